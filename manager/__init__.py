@@ -1,1 +1,1 @@
-"""flota.manager: consensus (raft, store), decisions (orchestrator, scheduler, allocator), and the services around."""
+"""The manager: consensus (raft, store), control loops (orchestrator, scheduler, allocator), and the API services."""

@@ -87,7 +87,7 @@ async def _input_ends(stopping: asyncio.Event) -> None:
 
 
 async def _done_before(stopping: asyncio.Event, work: Coroutine[Any, Any, None]) -> bool:
-    """Do `work`, and give it up when `stopping` comes first."""
+    """Run `work`, and cancel it if `stopping` is set first. Return whether it finished."""
     working, waiting = asyncio.create_task(work), asyncio.create_task(stopping.wait())
     try:
         await asyncio.wait({working, waiting}, return_when=asyncio.FIRST_COMPLETED)
@@ -101,6 +101,6 @@ async def _done_before(stopping: asyncio.Event, work: Coroutine[Any, Any, None])
 
 
 if __name__ == "__main__":
-    # For one that is forked the daemon has done it: done here, it would copy memory that they share.
+    # The daemon does this before it forks a manager. Doing it after the fork would copy their shared memory pages.
     settle_enums()
     sys.exit(main())

@@ -1,9 +1,8 @@
-"""Renews this manager's keys as the cluster's autolock wants, and tells the daemon how to start it again.
+"""Renews this manager's keys to match the cluster's autolock setting, and reports the unlock keys to the daemon.
 
-The unlock key stands in the cluster object, so every manager learns of a new one through Raft and renews its own
-directory's keys by itself (SwarmKit's manager.updateKEK). A manager that is down meanwhile keeps the old key until it
-has caught up. The daemon gets a key before it is used: if this process ends in between, the daemon can supply either
-key.
+The unlock key is stored in the cluster object, so every manager learns of a new key through Raft and renews the keys of
+its own directory (SwarmKit's manager.updateKEK). A manager that is down keeps the old key until it has caught up. The
+daemon receives a key before it is used, so it can restart this process with either key after a crash in between.
 """
 
 import asyncio
@@ -25,21 +24,21 @@ _RETRY = 1.0
 
 
 class ManagerHere(ManagerHereServicer):
-    """What the daemon is told; may be added to a server before there is a Raft member."""
+    """Serves this manager's status to the daemon. It may be added to a server before the Raft member exists."""
 
     def __init__(self) -> None:
         self._report: ManagerReport | None = None
         self._changed = asyncio.Event()
 
     def tell(self, report: ManagerReport) -> None:
-        """This is so from now on."""
+        """Publish a new report to the watchers."""
         if report != self._report:
             self._report = report
             self._changed.set()
             self._changed = asyncio.Event()
 
     async def WatchManager(self, request: WatchManagerRequest, context: Any) -> AsyncIterator[ManagerReport]:
-        """The report, now and whenever it changes."""
+        """Stream the current report and every later change."""
         sent: ManagerReport | None = None
         while True:
             changed = self._changed
@@ -50,12 +49,12 @@ class ManagerHere(ManagerHereServicer):
             await changed.wait()
 
     async def ListConditions(self, request: ListConditionsRequest, context: Any) -> ListConditionsResponse:
-        """Never fails."""
+        """Return this process's conditions. Never fails."""
         return ListConditionsResponse(conditions=conditions.listed())
 
 
 class Autolock:
-    """One per manager process; `run` it while the process lives."""
+    """Keeps this manager's keys up to date. There is one per manager process, and `run` lasts as long as the process."""
 
     def __init__(self, store: Store, raft: RaftNode, here: ManagerHere) -> None:
         self._store = store
@@ -63,7 +62,7 @@ class Autolock:
         self._here = here
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run until cancelled."""
         async with TaskGroup() as group:
             group.create_task(self._follow_keys())
             group.create_task(self._follow_problem())
@@ -92,7 +91,7 @@ class Autolock:
         self._tell()
 
     def _wanted(self) -> bytes | None:
-        """The unlock key; None: no autolock."""
+        """Return the unlock key that the cluster requires, or None if autolock is off."""
         cluster = self._store.cluster
         if cluster is None:
             return self._current()

@@ -1,7 +1,7 @@
-"""Bootstraps a new cluster: the cluster object, its root and tokens, the first node, two networks.
+"""Bootstraps a new cluster: the cluster object with its root CA and tokens, the first node, and two networks.
 
-Made in one transaction by the first manager. `first_identity` runs before, in the daemon: a manager needs its
-certificate to start at all.
+The first manager creates them in one transaction. The daemon calls `first_identity` beforehand, because a manager needs
+its certificate to start.
 """
 
 import copy
@@ -56,7 +56,7 @@ def first_identity(asked: CaConfig | None = None) -> tuple[IssuedIdentity, bytes
 
 
 def default_spec(asked: ClusterSpec) -> ClusterSpec:
-    """What the user asked for, with every default written out (Docker's, except for the heartbeat)."""
+    """Return the requested spec with all defaults filled in. They are Docker's, except for the heartbeat period."""
     spec = copy.deepcopy(asked)
     spec.annotations.name = CLUSTER_NAME
     if not spec.orchestration.HasField("task_history_retention_limit"):
@@ -104,7 +104,7 @@ def create_cluster(
     ingress.spec.annotations.name = INGRESS_NETWORK
     ingress.spec.driver.CopyFrom(Driver(name="overlay"))
     ingress.spec.ingress = True
-    # Published ports answer by IPv6, too.
+    # Published ports are also reachable over IPv6.
     ingress.spec.ipv6_enabled = True
     if subnet := _ingress_subnet(Pools.of(cluster), parsed(init.address_ranges)):
         ingress.spec.ipam.append(IpamConfig(subnet=str(subnet)))
@@ -123,7 +123,7 @@ def create_cluster(
 
 
 def _pools(init: InitRequest) -> list[str]:
-    """Those that were asked for. There is IPv4 in any case."""
+    """Return the requested address pools, with a default IPv4 pool added if there is none."""
     asked = list(init.address_pools)
     if any(":" not in pool for pool in asked):
         return asked
@@ -132,7 +132,7 @@ def _pools(init: InitRequest) -> list[str]:
         parsed(DEFAULT_POOLS), ranges
     ):
         return [*DEFAULT_POOLS, *asked]
-    # A company's VPN routes all of 10.0.0.0/8, say.
+    # The default pools are taken, for example because a VPN routes all of 10.0.0.0/8.
     spare = spare_range(ranges, min(16, length - 2))
     return [*([str(spare)] if spare else DEFAULT_POOLS), *asked]
 
@@ -148,7 +148,7 @@ def _ingress_subnet(pools: Pools, ranges: list[Range]) -> Range | None:
 
 
 def pool_warnings(init: InitRequest) -> list[str]:
-    """What to tell a user whose pools have no room beside the first node's addresses and routes."""
+    """Return a warning if the first node's addresses and routes leave no free subnet in the pools."""
     pools, ranges = (
         Pools(tuple(parsed(_pools(init))), init.subnet_length or DEFAULT_LENGTH),
         parsed(init.address_ranges),
@@ -176,14 +176,14 @@ def _first_node(init: InitRequest, node_id: str, hostname: str, certificate_pem:
 
 
 def take_over(tx: Transaction, init: InitRequest, node_id: str, hostname: str, certificate_pem: bytes) -> None:
-    """After a backup was restored: this node is a manager of that cluster, and the only one."""
+    """Make this node the only manager of a cluster that was restored from a backup."""
     if tx.nodes.get(node_id) is None:
         tx.create(_first_node(init, node_id, hostname, certificate_pem))
     begin_anew(tx, node_id)
 
 
 def restored_identity(cluster: Cluster) -> IssuedIdentity:
-    """The certificate of a new manager of a cluster whose root key a backup holds."""
+    """Issue an identity for a new manager, using the root key of a cluster from a backup."""
     root_pem = cluster.root_ca.certificate
     request_pem, key_pem = create_request()
     node_id, role = new_id(), NodeRole.NODE_ROLE_MANAGER
@@ -192,7 +192,7 @@ def restored_identity(cluster: Cluster) -> IssuedIdentity:
 
 
 def begin_anew(tx: Transaction, node_id: str) -> None:
-    """After a new cluster was forced: lost managers become workers, should they ever return."""
+    """Demote all other managers after a forced new cluster, so that they are workers if they ever return."""
     _stop_reboots(tx)
     for node in list(tx.nodes):
         if node.id == node_id or NodeRole.NODE_ROLE_MANAGER not in (node.role, node.spec.desired_role):
@@ -205,7 +205,7 @@ def begin_anew(tx: Transaction, node_id: str) -> None:
 
 
 def _stop_reboots(tx: Transaction) -> None:
-    """A queue from before a disaster must not continue by itself. One failed reboot empties it."""
+    """Stop a reboot queue that predates the restore. Marking one reboot as failed empties the queue."""
     unfinished = (node for node in tx.nodes if is_pending(node) or node.reboot.phase == NodeReboot.PHASE_FAILED)
     if (first := max(unfinished, key=lambda node: node.reboot.phase, default=None)) is not None:
         changed = copy.deepcopy(first)

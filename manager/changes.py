@@ -1,8 +1,8 @@
-"""The writes of a decision, and how they are committed.
+"""Commits the writes that a control loop's decision produces.
 
-A decision function reads, and returns groups of writes; each group is atomic, the groups are independent. `commit`
-packs groups into transactions and checks that every object is still as the decision saw it. When one has changed, the
-whole transaction is dropped and its owners are told, so that they decide again from the present state: decisions are
+A decision function reads the store and returns groups of writes. Each group is atomic, and independent of the others.
+`commit` packs groups into transactions and checks that every object is still as the decision saw it. If an object has
+changed, the whole transaction is dropped and its owners decide again from the current state. Decisions are
 level-triggered and never patched up.
 """
 
@@ -27,35 +27,35 @@ Writable = Task | Service | Network | Node
 
 
 class Stale(Exception):
-    """An object a decision rests on has changed since."""
+    """An object that a decision depends on has changed since it was read."""
 
 
 @dataclass(slots=True)
 class Group:
-    """Writes that belong together, and the key (a service's id, say) of the part that decided them."""
+    """Writes that are committed atomically. `owner` is the key of the decision, such as a service id."""
 
     owner: str
     create: list[Task] = field(default_factory=list)
     update: list[Writable] = field(default_factory=list)
     remove: list[Task] = field(default_factory=list)
-    # What the rest is right for only as long as it stays as it is.
+    # Nodes that must be unchanged for the writes to be valid.
     require: list[Node] = field(default_factory=list)
 
     def __len__(self) -> int:
         return len(self.create) + len(self.update) + len(self.remove) + len(self.require)
 
     def size(self) -> int:
-        """Bytes, about."""
+        """Return the approximate size in bytes."""
         return sum(thing.ByteSize() for thing in (*self.create, *self.update)) + 64 * len(self)
 
 
 def packed(groups: Iterable[Group]) -> Iterator[list[Group]]:
-    """Groups in order, as many to a transaction as fit."""
+    """Split the groups, in order, into batches that each fit into one transaction."""
     pack: list[Group] = []
     count = size = 0
     for group in groups:
         length, bytes_ = len(group), group.size()
-        # Room for audit records.
+        # Each rollback also writes an audit record.
         length += sum(isinstance(one, Service) and is_rolling_back(one) for one in group.update)
         if pack and (count + length > MAX_CHANGES_PER_TRANSACTION or size + bytes_ > _MAX_BYTES):
             yield pack
@@ -68,7 +68,7 @@ def packed(groups: Iterable[Group]) -> Iterator[list[Group]]:
 
 
 def write(tx: Transaction, groups: Iterable[Group]) -> None:
-    """Put the groups into a transaction. Raises Stale when something has moved on."""
+    """Add the groups to a transaction. Raises Stale if an object has changed since the decision."""
     views: dict[str, View[Any]] = {
         "task": tx.tasks, "service": tx.services, "network": tx.networks, "node": tx.nodes
     }  # fmt: skip
@@ -95,10 +95,10 @@ def write(tx: Transaction, groups: Iterable[Group]) -> None:
 
 
 async def commit(store: Store, groups: list[Group]) -> tuple[set[str], set[str]]:
-    """Commit the groups; returns the owners of those that were not committed, all of which must decide again.
+    """Commit the groups. Return the owners of uncommitted groups as (stale, failed). All of them must decide again.
 
-    First the owners whose decision rested on an object that has changed, then those whose transaction consensus (or the
-    store) could not take: for these an immediate retry would not help.
+    A stale decision depended on an object that has changed. A failed one was rejected by Raft or the store, so an
+    immediate retry would not help.
     """
     stale: set[str] = set()
     failed: set[str] = set()

@@ -1,7 +1,7 @@
-"""The clock of a manager's components, as a parameter.
+"""The clocks that are injected into a manager's components.
 
-asyncio does the waiting, so a virtual event loop can run weeks in a second. Timestamps in a simulation follow virtual
-time because the clock is passed in.
+Components wait through asyncio, so a virtual event loop can simulate weeks in a second. The injected clock makes
+timestamps follow that virtual time.
 """
 
 import time
@@ -27,7 +27,9 @@ class Clock(Protocol):
 
 
 class WallClock(Protocol):
-    """For expiry dates and display. It may step, so mypy refuses it as a Clock, and the difference of its readings."""
+    """A clock for expiry dates and display. It may step, so mypy rejects it as a Clock, and rejects subtracting
+    readings.
+    """
 
     def now(self) -> WallTime:
         """Seconds since the Unix epoch."""

@@ -1,11 +1,11 @@
-"""Keeps steps of the wall clock away from the leader's loops.
+"""Shields the leader's loops from steps of the wall clock.
 
-The loops read a SteadyClock, so all that they measure while they run is elapsed time. When the wall clock steps, they
-are stopped, the clock follows, and they begin again from the store as a new leader's would.
+The loops read a SteadyClock, so they only measure elapsed time. When the wall clock steps, the loops are stopped, the
+SteadyClock adopts the new time, and the loops restart from the store as under a new leader.
 
-Stored timestamps may then come from a clock that differed from this one. Those in the future are clamped
-(stored_times.py). Those that seem too old cannot be recognized, so waits that would do harm by ending early start
-again at `Store.waits_restart_at`.
+Stored timestamps may then come from a clock that differed from this one. Future timestamps are clamped
+(stored_times.py). Timestamps that are too old cannot be recognized, so waits that must not expire early restart at
+`Store.waits_restart_at`.
 """
 
 import asyncio
@@ -69,7 +69,7 @@ class ClockSteps:
             _log.warning("the clock has stepped", seconds=round(step))
             self._clock.follow()
         is_new, self._checked_index = store.index != self._checked_index, store.index
-        # A replayed log looks like another clock. It is as unknown how much time has really passed.
+        # A replayed log also looks like a clock difference. In both cases the real elapsed time is unknown.
         if step or (is_new and abs(self._clock.now() - store.proposed_at) > _MAX_LAG):
             store.waits_restart_at = self._clock.now()
 

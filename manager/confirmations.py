@@ -1,8 +1,8 @@
-"""Evidence from a node that a task still runs. Pure.
+"""Confirmations from a node that a task is still running. Pure.
 
-A stored RUNNING only says that no end has been reported, and a busy node reports late. So before the leader relies on
-a task having run until some time, it asks the task's node after that time. The question and the answer are stored in
-the task; the dispatcher carries both.
+A stored RUNNING state only means that no exit has been reported, and a busy node reports late. Before the leader relies
+on a task having run until some time, it therefore requests a confirmation from the node after that time. The request
+and the confirmation are stored in the task, and the dispatcher delivers both.
 """
 
 import copy
@@ -13,7 +13,7 @@ from flota.v1 import features
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 
-# Seconds that a time may lose when it is stored.
+# Tolerance in seconds for the rounding of stored timestamps.
 _ROUNDING = 0.001
 
 
@@ -31,7 +31,9 @@ def is_asked(task: Task) -> bool:
 
 
 def asked(task: Task, now: float) -> Task:
-    """A copy with the question. An open question must not be replaced: its answer would count for the later time."""
+    """Return a copy with a confirmation request. Never replace an open request: its answer would confirm the later
+    time.
+    """
     changed = copy.deepcopy(task)
     changed.confirmation_asked_at.CopyFrom(timestamp(now))
     return changed

@@ -1,9 +1,9 @@
-"""The audit log: which user changed what, from where, and the result. Written by the leader, kept by all managers.
+"""The audit log: which user changed what, from where, and the result. The leader writes it, and all managers store it.
 
-A change made by `operations/` carries its record in its own transaction, as a small page of its own, so that concurrent
-changes do not conflict. The gate (rpc/interceptor.py) reports all other calls, and refusals: a loop writes those in
-batches a moment later, and merges the small pages. A leader that loses power loses the batch it had not written; one
-that only loses leadership writes it when it leads again. An update that changes nothing has no record.
+A change made by `operations/` writes its record in the same transaction, as a separate small page, so that concurrent
+changes do not conflict. The interceptor (rpc/interceptor.py) reports all other calls, and refusals. A loop writes those
+records in batches, and merges the small pages. A leader that loses power loses its unwritten batch. A leader that only
+loses leadership writes the batch when it leads again. An update that changes nothing has no record.
 """
 
 import asyncio
@@ -36,14 +36,14 @@ R = TypeVar("R")
 
 _log = structlog.get_logger("audit")
 PAGE, PAGES = 100, 100
-# Seconds that calls are gathered for: a page is written anew with each batch.
+# Batching delay in seconds. Each batch rewrites a page.
 _MOMENT = 1.0
 _RETRY = 2.0
 _LONGEST = 300
-# Records of small pages that one transaction merges.
+# The maximum number of records from small pages that one transaction merges.
 _MAX_MERGED = 500
 _NAMING_FIELDS = ("name", "stack", "task", "task_id", "reference")
-# Records of one removed user in a minute: a client that keeps retrying must not push the others out of the log.
+# Records per minute for a removed user. A client that keeps retrying must not push other records out of the log.
 _MAX_OF_REMOVED_USER, _MINUTE = 10, 60.0
 # These calls do nothing but set fields, so they are recorded only if a field changes.
 _UPDATES = frozenset(
@@ -56,15 +56,15 @@ class Action(NamedTuple):
 
     call: str
     subject: str
-    # The position in `Transaction.writes` at which it begins.
+    # The index of the action's first write in `Transaction.writes`.
     start: int = 0
-    # It is known to leave everything as it is, although it writes.
+    # Whether the action's writes are known to change nothing.
     is_idle: bool = False
 
 
 @dataclass
 class _OpenCall:
-    """The RPC that is being answered; `recorded` once its transaction has carried its record, or needs none."""
+    """The RPC in progress. `recorded` is set once its transaction has written the audit record, or needs none."""
 
     call: str
     recorded: bool = False
@@ -75,7 +75,7 @@ _open_call: ContextVar[_OpenCall | None] = ContextVar("audited_call", default=No
 
 
 def describing(change: Callable[[Transaction], R]) -> Callable[[Transaction], R]:
-    """For the only transaction of an RPC outside `operations/`: the call's record gets the fields that it changes."""
+    """Wrap the only transaction of an RPC outside `operations/`, so that its audit record lists the changed fields."""
     call = _open_call.get()
 
     def described(tx: Transaction) -> R:
@@ -89,7 +89,7 @@ def describing(change: Callable[[Transaction], R]) -> Callable[[Transaction], R]
 
 
 class Audit(audit_pb2_grpc.AuditServicer):
-    """A loop of the leader, and what it has written."""
+    """The leader's loop that writes the audit log, and the service that lists it."""
 
     name = "audit"
 
@@ -127,7 +127,7 @@ class Audit(audit_pb2_grpc.AuditServicer):
         return self._attempts[key] <= per_minute
 
     def write_with(self, tx: Transaction, caller: Caller, actions: Sequence[Action]) -> bool:
-        """Add the records of those `actions` that change something to their transaction. False if it cannot."""
+        """Add a record to `tx` for each action that changes something. Return False if records cannot be added."""
         if not actions or not features.supports(tx.cluster, features.AUDIT_LOG):
             return False
         records = []
@@ -142,14 +142,14 @@ class Audit(audit_pb2_grpc.AuditServicer):
         return True
 
     def committed(self, actions: Iterable[Action]) -> None:
-        """The transaction that `write_with` added to is committed."""
+        """Note that the transaction passed to `write_with` was committed."""
         call = _open_call.get()
         if call is not None and any(action.call == call.call for action in actions):
             call.recorded = True
         self._wake.set()
 
     def failed(self, caller: Caller, action: Action, error: str) -> None:
-        """Record a change that was refused, unless the gate records it as the result of its call."""
+        """Record a refused change, unless the interceptor records it as the result of its call."""
         call = _open_call.get()
         if call is None or call.call != action.call:
             self._enqueue(self._record(caller, action), error)
@@ -185,7 +185,7 @@ class Audit(audit_pb2_grpc.AuditServicer):
                 more = more or bool(self._waiting)
 
     async def ListAudit(self, request: ListAuditRequest, context: Any) -> ListAuditResponse:
-        """The oldest first."""
+        """Return the records, oldest first."""
         since, who = seconds(request.since) if request.HasField("since") else 0.0, f"user {request.user}"
         records = _in_order(record for page in _pages(self._store.audits) for record in _indexed(page))
         return ListAuditResponse(
@@ -193,8 +193,8 @@ class Audit(audit_pb2_grpc.AuditServicer):
         )
 
     def _subject(self, request: Any) -> str:
-        """A name, if there is one: an id is meaningless once the object is gone."""
-        # The first message of a stream, and a request that is passed on to a node.
+        """Return the name of the request's object if known: an id is meaningless once the object is removed."""
+        # Unwrap the first message of a stream, or a request that is forwarded to a node.
         request = getattr(request, "start", None) or getattr(request, "request", None) or request
         if isinstance(location := getattr(request, "location", None), BackupLocation):
             return location.volume or "the swarm"
@@ -215,7 +215,7 @@ class Audit(audit_pb2_grpc.AuditServicer):
         if ids := getattr(request, "node_ids", None):
             nodes = ((id, self._store.nodes.get(id)) for id in ids[:PAGE])
             return ", ".join(one.description.hostname if one is not None else id for id, one in nodes)
-        # Beside a name, a node only says where.
+        # If the request also has a name, the node is only the object's location.
         if (id := getattr(request, "node_id", "")) and not getattr(request, "name", ""):
             node = self._store.nodes.get(id)
             return str(node.description.hostname if node is not None else id)
@@ -234,7 +234,7 @@ def _only_updates(action: Action, writes: Sequence[Write]) -> bool:
 
 
 def write_own(tx: Transaction, id: str, action: Action, at: float) -> None:
-    """Add the record of a change that the leader makes by itself to the transaction that makes it."""
+    """Add a record to `tx` for a change that the leader initiates itself."""
     if features.supports(tx.cluster, features.AUDIT_LOG):
         record = AuditRecord(at=timestamp(at), who="leader", call=action.call, subject=_short(action.subject))
         tx.create(AuditPage(id=id, records=[record]))
@@ -265,7 +265,10 @@ def write(tx: Transaction, records: Iterable[AuditRecord]) -> bool:
 
 
 def _indexed(page: AuditPage) -> Iterator[AuditRecord]:
-    """Records of earlier releases, and the leader's own, have no index: they precede the write of their page."""
+    """Yield the page's records, each with an index.
+
+    Records of earlier releases and of the leader itself have none, and get the index just before the page's write.
+    """
     for stored in page.records:
         record = stored
         if not stored.index:
@@ -283,7 +286,7 @@ def _in_order(records: Iterable[AuditRecord]) -> list[AuditRecord]:
 
 
 def _pages(pages: Iterable[AuditPage]) -> list[AuditPage]:
-    """The oldest first."""
+    """Return the pages, oldest first."""
     return sorted(pages, key=lambda page: _order(next(_indexed(page))))
 
 

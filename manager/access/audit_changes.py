@@ -21,9 +21,9 @@ from flota.specs.ownership import SHARED, STACK
 from flota.v1.audit_pb2 import AuditChange
 
 HIDDEN = "(hidden)"
-# The last entry of a record that has no room for all changes.
+# The last entry of a record whose changes do not all fit.
 MORE = "…"
-# Of all changes in one record. Transactions that merge pages of records must fit in a Raft entry.
+# The size limit for all changes in one record. Transactions that merge pages must fit in a Raft entry.
 MAX_BYTES = 800
 _MAX_TEXT = 160
 
@@ -68,9 +68,9 @@ _CREDENTIALS = (
 
 
 def changes_of(writes: Iterable[Write]) -> list[AuditChange]:
-    """The changed fields of the objects that were updated, within MAX_BYTES.
+    """Return the changed fields of the updated objects, within MAX_BYTES.
 
-    Fields take turns in getting room, so that a hundred new variables do not hide a new capability.
+    Changes are picked round-robin by field, so that a hundred new variables do not hide a new capability.
     """
     changes = [change for write in writes for change in _of_write(write)]
     seen: Counter[str] = Counter()
@@ -149,7 +149,7 @@ class _Differ:
                 is_told = True
                 yield difference
         if not is_told:
-            # An empty message has come or gone, or the difference is in a field of a newer release.
+            # An empty message was added or removed, or the difference is in a field of a newer release.
             yield path, "" if old is None else "set", "" if new is None else "set"
 
     def _entries(
@@ -167,7 +167,7 @@ class _Differ:
     def _elements(
         self, path: str, field: FieldDescriptor, old: Sequence[Message], new: Sequence[Message]
     ) -> Iterator[tuple[str, str, str]]:
-        """Elements that both lists have are skipped, so that one removal does not show as a change of all after it."""
+        """Compare two lists. Common elements are skipped, so that one removal does not show all later ones as changed."""
         pairs = list(zip_longest(_only_in(old, new), _only_in(new, old)))
         for gone, come in pairs:
             before, after = None if gone is None else old[gone], None if come is None else new[come]

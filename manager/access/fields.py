@@ -15,7 +15,7 @@ from flota.v1.auth_pb2 import ACCESS_OPERATING, access, hold
 from flota.v1.local_pb2 import CreateVolumeRequest
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 
-# What operators write. The specs of nodes and of the cluster are for admins as a whole.
+# The specs that operators write. Only admins write the specs of nodes and of the cluster.
 ROOTS = (ServiceSpec, NetworkSpec, SecretSpec, ConfigSpec, CreateVolumeRequest)
 
 
@@ -27,7 +27,7 @@ def access_of(field: FieldDescriptor) -> int:
 
 @cache
 def admin_reason(field: FieldDescriptor) -> str:
-    """What a field is, in words, if only admins may set it; else empty."""
+    """Return a description of the field if only admins may set it, otherwise an empty string."""
     if words := field.GetOptions().Extensions[hold]:
         return str(words)
     return "" if access_of(field) else f"the field {field.name}"
@@ -41,10 +41,10 @@ def has_classified_parts(field: FieldDescriptor) -> bool:
 
 
 def admin_fields(spec: Message) -> Iterator[str]:
-    """The fields of `spec` that only admins may set, in words."""
+    """Yield descriptions of the admin-only fields that are set in `spec`."""
     yield from _admin_fields(spec)
     if _has_unknown_fields(spec):
-        # They are stored, and a newer worker would act on them.
+        # Unknown fields are stored, and a newer worker would act on them.
         yield "a field that this manager's release does not know"
 
 
@@ -80,7 +80,7 @@ def _values(message: Message, prefix: str) -> Iterator[tuple[str, object]]:
         if not has_classified_parts(field):
             yield prefix + field.name, value
         elif field.name == "follow_image":
-            # It has a meaning although it is empty.
+            # The presence of this message matters even when it is empty.
             yield prefix + field.name, True
         elif isinstance(value, Message):
             yield from _values(value, f"{prefix}{field.name}.")

@@ -1,4 +1,4 @@
-"""Keeps the images that were built for a stack from the operators of other stacks (specs/image_ownership.py)."""
+"""Prevents operators from using images that were built for other stacks (specs/image_ownership.py)."""
 
 from collections.abc import Collection, Iterator
 
@@ -13,7 +13,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 
 
 def shared_images(tx: Transaction, stacks: Collection[str]) -> dict[str, set[str]]:
-    """The images of services that an admin has shared with `stacks`, by `image_key`, and those services' stacks."""
+    """Map the `image_key` of each image of a service that is shared with `stacks` to the stacks that share it."""
     found: dict[str, set[str]] = {}
     for service in (one for name in ("*", *stacks) for one in tx.services.by("shared_with", name)):
         if stack := stack_of(service.spec.annotations):
@@ -32,9 +32,9 @@ def check_images(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Ser
 
 
 def limit_images(tx: Transaction, caller: Caller, service: Service, stored: Service | None, *, goes_back: bool) -> None:
-    """Set `service.image_limits`, by which nodes check what the references resolve to.
+    """Set `service.image_limits`, against which nodes check the images that the references resolve to.
 
-    An image that an unlimited user gives the service has no limit, unless a rollback only brings it back.
+    An image set by a user who is not limited to stacks has no limit, unless a rollback merely restores it.
     """
     limits = {image: set(stacks.split(",")) for image, stacks in service.image_limits.items()}
     for image in _new_images(service.spec, stored.spec if stored is not None else None):
@@ -59,7 +59,7 @@ def _new_images(spec: ServiceSpec, before: ServiceSpec | None) -> list[str]:
 
 
 def _images_in_reach(tx: Transaction, service: Service, stored: Service | None) -> Iterator[str]:
-    """The images of all specs from which the orchestrator may make a task without another check."""
+    """Yield the images of all specs from which the orchestrator may create a task without another check."""
     yield from images_of(service.spec.task)
     if stored is not None:
         for spec in (stored.spec, stored.previous_spec, stored.schedule_status.active_spec):

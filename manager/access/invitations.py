@@ -14,12 +14,12 @@ from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import User
 
 DEFAULT_LIFE, MAX_LIFE = 3600.0, 7 * 86400.0
-# Open ones, at most: managers name each one's authority in every TLS handshake.
+# The limit on open invitations. Managers list each invitation's authority in every TLS handshake.
 MAX_INVITATIONS = 100
 
 
 def invite(cluster: Cluster, user: User, life: float, now: float) -> JoinToken:
-    """Give `user` an invitation in place of the one before. Raises InvalidArgument, FailedPrecondition."""
+    """Give `user` an invitation, replacing any earlier one. Raises InvalidArgument, FailedPrecondition."""
     if not 0 < life <= MAX_LIFE:
         raise InvalidArgument.of("life", f"{life:g}s", "more than 0s, up to 168h, is allowed")
     user.ClearField("invitation")
@@ -36,7 +36,7 @@ def invite(cluster: Cluster, user: User, life: float, now: float) -> JoinToken:
 
 
 def redeem(cluster: Cluster, secret: str, now: float) -> User:
-    """The user of `cluster` whom the secret invites, without the invitation. Raises PermissionDenied."""
+    """Consume the invitation with this secret and return its user. Raises PermissionDenied."""
     wanted = _hash(secret)
     for user in cluster.users.values():
         if hmac.compare_digest(user.invitation.secret_hash, wanted):

@@ -1,4 +1,4 @@
-"""Stored users: a loop writes with the rights that the user who asked for it has at the time of the write."""
+"""Owners of deferred work. A control loop writes with the rights that the owner has at the time of the write."""
 
 from dataclasses import replace
 
@@ -10,7 +10,7 @@ from flota.v1.users_pb2 import Owner
 
 
 def owner_of(caller: Caller) -> Owner:
-    """What to store with work that is done later for `caller`."""
+    """Return the owner to store with work that runs later on behalf of `caller`."""
     return Owner(user=caller.user, serial=caller.serial)
 
 
@@ -29,6 +29,6 @@ def current_rights(tx: Transaction, caller: Caller) -> Caller:
     user = cluster.users.get(caller.user) if cluster is not None else None
     if cluster is None or user is None or user.serial != caller.serial:
         raise PermissionDenied(f"user {caller.user} was removed, or has another certificate now")
-    # A removal of the user that is applied first makes this transaction run again.
+    # If the user's removal is committed first, this transaction is retried.
     tx.require(cluster)
     return replace(caller, user_role=user.role, stacks=frozenset(user.stacks))

@@ -1,4 +1,4 @@
-"""What a role may do with stacks and their objects. Callers come from `Operation.caller_in` or from the gate."""
+"""Role checks for stacks and their objects. Callers come from `Operation.caller_in` or from the RPC interceptor."""
 
 from collections.abc import Iterable, Mapping
 
@@ -43,7 +43,7 @@ def may_change(caller: Caller, stack: str) -> bool:
 
 
 def check_stack(caller: Caller, stack: str, what: str = "") -> None:
-    """Raises PermissionDenied unless the caller may change `stack`. `what` names the object of it that is meant."""
+    """Raise PermissionDenied unless the caller may change `stack`. `what` names the affected object for the error."""
     if not is_operator(caller):
         raise needs_role(caller, f"a change of {what or f'the stack {stack}'}", "operator")
     if not may_change(caller, stack):
@@ -59,7 +59,7 @@ def is_shared_with(labels: Mapping[str, str], stacks: Iterable[str]) -> bool:
 
 
 def may_use(caller: Caller, annotations: Annotations) -> bool:
-    """Whether the caller may give the object to a service."""
+    """Whether the caller may attach the object to a service."""
     return may_change(caller, stack_of(annotations)) or is_shared_with(annotations.labels, caller.stacks)
 
 
@@ -68,7 +68,7 @@ def sharing_advice(caller: Caller) -> str:
 
 
 def is_for_managers(annotations: Annotations) -> bool:
-    """Whether the managers or the front door act on an object for the whole cluster: certificates, credentials.
+    """Whether the managers or the reverse proxy use the object cluster-wide, as with certificates and credentials.
 
     User lists and error pages take effect only in the routes that name them.
     """
@@ -76,7 +76,7 @@ def is_for_managers(annotations: Annotations) -> bool:
 
 
 def may_read_secret(caller: Caller, secret: Secret) -> bool:
-    """Whether the caller could read the content by mounting it. Others get no hash of it and no comparison with it."""
+    """Whether the caller could read the secret by mounting it. Other callers may not see its hash or compare with it."""
     annotations = secret.spec.annotations
     if is_for_managers(annotations):
         return is_admin(caller) or (is_operator(caller) and is_shared_with(annotations.labels, caller.stacks))
@@ -108,13 +108,13 @@ def own_stack_for(caller: Caller, word: str, name: str) -> str:
 
 
 def adopt(caller: Caller, word: str, annotations: Annotations, before: Annotations | None = None) -> None:
-    """Give what a stack's operator creates or changes the label of the stack, if it has none."""
+    """If the caller is limited to stacks, add a stack label to a new or changed object that has none."""
     if caller.stacks and not stack_of(annotations):
         annotations.labels[STACK] = stack_of(before) if before else own_stack_for(caller, word, annotations.name)
 
 
 def check_labels_kept(caller: Caller, labels: Mapping[str, str], before: Mapping[str, str]) -> None:
-    """Only admins share an object. Raises PermissionDenied."""
+    """Raise PermissionDenied if a non-admin sets or changes the label that shares an object."""
     if not is_admin(caller) and labels.get(SHARED, "") not in ("", before.get(SHARED)):
         raise needs_role(caller, f"the label {SHARED}")
 
@@ -122,7 +122,7 @@ def check_labels_kept(caller: Caller, labels: Mapping[str, str], before: Mapping
 def check_annotations_change(
     tx: Transaction, caller: Caller, word: str, annotations: Annotations, before: Annotations | None
 ) -> None:
-    """The name and labels of a new or changed object are the caller's to give. Raises PermissionDenied."""
+    """Raise PermissionDenied unless the caller may give this name and these labels to a new or changed object."""
     what = f"the {word} {annotations.name}"
     check_stack(caller, stack_of(annotations), what)
     check_labels_kept(caller, annotations.labels, before.labels if before is not None else {})

@@ -1,4 +1,4 @@
-"""Finds what in a resolved spec gives a hold on a node or on the cluster: only admins may give that to a service."""
+"""Finds the privileged settings in a resolved spec. They give access to a node or the cluster, and need an admin."""
 
 import ipaddress
 import socket
@@ -15,9 +15,9 @@ from flota.v1.network_options import HOST, is_in_lan
 from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec
 from flota.v1.types_pb2 import Driver, Mount
 
-# Mounts that reach nothing of a node but what containers made.
+# Mount types that expose only container data, and none of the node's own files.
 _CONTAINED_MOUNTS = (Mount.TYPE_VOLUME, Mount.TYPE_TMPFS, Mount.TYPE_IMAGE)
-# Options of log drivers that name a file which the worker reads as root, and those that name where it connects to.
+# Log driver options that name a file which the worker reads as root, or an address to which it connects.
 LOG_FILES = frozenset({
     "syslog-tls-ca-cert", "syslog-tls-cert", "syslog-tls-key", "loki-tls-ca-file", "loki-tls-cert-file",
     "loki-tls-key-file",
@@ -25,12 +25,12 @@ LOG_FILES = frozenset({
 LOG_ADDRESSES = frozenset({"syslog-address", "gelf-address", "fluentd-address", "loki-url", "loki-proxy-url"})
 # Kernel parameters that belong to a container's own namespaces (namespaces(7)).
 _NAMESPACED_SYSCTLS = ("net.", "fs.mqueue.", "kernel.msg", "kernel.sem", "kernel.shm", "kernel.domainname")
-# Limits that let a process take the processor from the node's daemons.
+# Limits that let a process starve the node's daemons of CPU.
 _PRIORITY_ULIMITS = ("rtprio", "nice")
 
 
 def holds(tx: Transaction, caller: Caller, spec: ServiceSpec) -> Iterator[str]:
-    """Each hold in words. What an admin has shared with the caller is left out."""
+    """Yield a description of each privileged setting, except for objects that an admin has shared with the caller."""
     container = spec.task.container
     yield from _mounts(tx, caller, spec)
     yield from admin_fields(spec)

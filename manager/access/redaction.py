@@ -1,6 +1,6 @@
-"""What of an object may leave the managers: secrets without data, clusters without keys, specs without credentials.
+"""Redacts objects before they leave the managers: secret data, cluster keys and registry credentials are removed.
 
-Objects that hold nothing confidential are shown as they are, without a copy.
+Objects that hold nothing confidential are returned as they are, without a copy.
 """
 
 from flota.manager.access.permissions import may_read_secret
@@ -13,7 +13,7 @@ from flota.v1.users_pb2 import User
 
 
 def shown(thing: StoreObject) -> StoreObject:
-    """The object without what is confidential."""
+    """Return the object without its confidential fields."""
     if isinstance(thing, Task):
         return shown_task(thing)
     if isinstance(thing, Service):
@@ -28,7 +28,7 @@ def shown(thing: StoreObject) -> StoreObject:
 
 
 def shown_task(task: Task) -> Task:
-    """Without registry credentials."""
+    """Return the task without registry credentials."""
     if not task.spec.container.registry_auth:
         return task
     copy = Task()
@@ -38,7 +38,7 @@ def shown_task(task: Task) -> Task:
 
 
 def shown_service(service: Service) -> Service:
-    """Without registry credentials, and the number of a user's certificate."""
+    """Return the service without registry credentials and without the serial number of its owner's certificate."""
     serial = service.followed_image.owner.serial
     if not serial and not any(spec.task.container.registry_auth for spec in _specs_of(service)):
         return service
@@ -57,7 +57,7 @@ def _specs_of(service: Service) -> tuple[ServiceSpec, ...]:
 
 
 def shown_history(history: ServiceHistory) -> ServiceHistory:
-    """Without registry credentials."""
+    """Return the history without registry credentials."""
     copy = ServiceHistory()
     copy.CopyFrom(history)
     for revision in copy.revisions:
@@ -66,7 +66,7 @@ def shown_history(history: ServiceHistory) -> ServiceHistory:
 
 
 def shown_secret(secret: Secret) -> Secret:
-    """Without its data; and without the hash of it, unless the caller could read the data by mounting the secret."""
+    """Return the secret without its data. Its hash is kept only if the caller could read the data by mounting it."""
     copy = Secret(id=secret.id, meta=secret.meta)
     copy.spec.annotations.CopyFrom(secret.spec.annotations)
     if FINGERPRINT in secret.spec.annotations.labels and not may_read_secret(current_caller(), secret):
@@ -76,7 +76,7 @@ def shown_secret(secret: Secret) -> Secret:
 
 
 def shown_cluster(cluster: Cluster) -> Cluster:
-    """Without the root's key, the join tokens, the unlock key, and the dashboard's sessions and secret."""
+    """Return the cluster without root keys, join tokens, unlock key, dashboard sessions and sign-on secret."""
     copy = Cluster()
     copy.CopyFrom(cluster)
     copy.root_ca.private_key = b""
@@ -93,6 +93,6 @@ def shown_cluster(cluster: Cluster) -> Cluster:
 
 
 def hide_invitation(user: User) -> None:
-    """Leave only its end."""
+    """Clear everything in the user's invitation except its expiry."""
     if user.HasField("invitation"):
         user.invitation.secret_hash = user.invitation.authority = b""

@@ -1,6 +1,6 @@
-"""What a stack's operator may do at the front door: which requests a route takes, and what its guards use.
+"""Checks the routes of a stack's operator: the requests that they match, and the auth services and user lists they use.
 
-Only what a change adds is checked. What the service has already was given by somebody who had the right.
+Only additions are checked. A service's existing routes were set by a user who had the right.
 """
 
 from collections.abc import Iterator
@@ -22,7 +22,10 @@ from flota.v1.types_pb2 import Annotations
 
 
 def check_routes(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """No new route on a host that others serve, unless within a route of the own stacks. Raises PermissionDenied."""
+    """Refuse a new route on another stack's host, unless it lies within one of the caller's routes.
+
+    Raises PermissionDenied.
+    """
     kept = set(map(route_key, before.routes)) if before is not None else set()
     new = [route for route in spec.routes if route_key(route) not in kept and not route.auth_only]
     if not new:
@@ -40,7 +43,7 @@ def check_routes(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Ser
 
 
 def _prefix(route: HttpRoute) -> str:
-    """What each path of the route begins with, once a slash is appended: PathPrefix(`/a`) also takes /ab."""
+    """Return the prefix of every matching path, with a slash appended to the path. PathPrefix(`/a`) also matches /ab."""
     path = normal_path(route.path)
     is_open_ended = any(
         one.kind == RouteCondition.KIND_PATH_PREFIX and not one.negated and one.value == route.path
@@ -54,7 +57,7 @@ def _contains(outer: HttpRoute, route: HttpRoute) -> bool:
 
 
 def _displaces(route: HttpRoute, granted: int, other: HttpRoute) -> bool:
-    """Whether `route`, which lies within an own route of the rank `granted`, gets requests that are `other`'s."""
+    """Whether `route` takes requests from `other`. `route` lies within a route of the caller with rank `granted`."""
     ours, theirs = _prefix(route), _prefix(other)
     if rank(other) < granted or not (ours.startswith(theirs) or theirs.startswith(ours)):
         return False
@@ -78,9 +81,10 @@ def _covers(wildcard: str, host: str) -> bool:
 
 
 def check_guards(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """Forward auth and lists of users name only what is the caller's, shared or offered. Raises PermissionDenied.
+    """Check that forward auth and user lists name only objects that the caller owns, or that are shared or offered.
 
-    The front door asks a service past that service's own guards, and shows its refusals to the visitor.
+    The reverse proxy calls an auth service without applying that service's own authentication, and passes its refusals
+    to the client. Raises PermissionDenied.
     """
     kept = set(_guards(before)) if before is not None else set()
     stack = stack_of(spec.annotations)
@@ -92,9 +96,10 @@ def check_guards(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Ser
 
 
 def limit_names(caller: Caller, service: Service, stored: Service | None) -> None:
-    """Record the caller's stacks for what the new spec names anew (Service.name_limits).
+    """Record the caller's stacks in `Service.name_limits` for each name that the new spec adds.
 
-    What a name stands for changes whenever services come and go, so managers apply the limit when they resolve routes.
+    A name can resolve differently as services are created and removed, so managers apply the limit when they resolve
+    routes.
     """
     names, limits = _names(service.spec), service.name_limits
     before = _names(stored.spec) if stored is not None else set()
@@ -103,14 +108,14 @@ def limit_names(caller: Caller, service: Service, stored: Service | None) -> Non
             limits[name] = ",".join(sorted(caller.stacks))
         else:
             limits.pop(name, None)
-    # A failed update goes back to an earlier spec without a caller.
+    # An automatic rollback restores an earlier spec without a caller, so that spec's limits must be kept.
     reachable = names | before | (_names(stored.previous_spec) if stored is not None else set())
     for name in set(limits) - reachable:
         del limits[name]
 
 
 def _names(spec: ServiceSpec) -> set[str]:
-    """What the service names and does not define itself."""
+    """Return the names that the service references but does not define."""
     labels = traefik_labels(spec)
     kinds = ("http", "tcp") if is_enabled(labels) else ()
     defined = {(kind, name) for kind in kinds for name in sections(labels, kind, "middlewares")}
@@ -123,7 +128,10 @@ def _names(spec: ServiceSpec) -> set[str]:
 
 
 def _named_middlewares(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """Kinds and names of the middlewares of labels that routers and chains name. Those of files are an admin's."""
+    """Yield the kind and name of each label middleware that a router or chain references.
+
+    Middlewares from files belong to admins and are skipped.
+    """
     kinds = ((route, "tcp" if route.protocol in BY_SERVER_NAME else "http") for route in spec.routes)
     references = [(kind, name) for route, kind in kinds for name in route.router.middlewares]
     for options in sections(traefik_labels(spec), "http", "middlewares").values():
@@ -135,7 +143,7 @@ def _named_middlewares(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 
 def _guards(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """Hosts that are asked and files of users, in routes and in the middlewares of labels."""
+    """Yield the forward-auth hosts and user files that the routes and label middlewares reference."""
     urls = [route.auth for route in spec.routes]
     for options in sections(traefik_labels(spec), "http", "middlewares").values():
         urls.append(options.get("forwardauth.address", ""))
@@ -145,7 +153,7 @@ def _guards(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         try:
             yield "service", (urlsplit(url).hostname or "").removeprefix("tasks.")
         except ValueError:
-            # The front door closes a route with such a middleware.
+            # The reverse proxy rejects all requests to a route with such a middleware.
             continue
 
 
@@ -155,9 +163,9 @@ def _user_list(tx: Transaction, stack: str, name: str) -> list[Annotations]:
 
 
 def _asked(tx: Transaction, spec: ServiceSpec, host: str) -> list[Annotations]:
-    """Services that `host` stands for (Catalog.service_called) and that nobody has offered for forward auth.
+    """Return the services that `host` resolves to (Catalog.service_called) and that are not offered for forward auth.
 
-    Not those of other stacks with this alias: the stack's own service of that name may be deployed next.
+    Services of other stacks with this alias are ignored: the stack's own service of that name may be deployed next.
     """
     specs = [spec, *(one.spec for one in tx.services if one.spec.annotations.name != spec.annotations.name)]
     reachable, stack = list(filter(can_be_asked, specs)), stack_of(spec.annotations)

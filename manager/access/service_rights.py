@@ -1,8 +1,7 @@
-"""Judges the change from a service's stored spec to its new, resolved one.
+"""Authorizes the change from a service's stored spec to its new, resolved one.
 
-A service with a hold on a node (privileged_settings.py) can be scaled, restarted and stopped by operators, but what
-runs with the
-hold is the admin's. Objects of other stacks that a service has already may stay; new ones must be shared.
+Operators can scale, restart and stop a service with privileged settings (privileged_settings.py), but only an admin can
+change what it runs. Existing references to other stacks' objects may stay. New ones require a shared object.
 """
 
 from collections.abc import Iterator

@@ -1,6 +1,6 @@
-"""Sessions of browsers, opened by a link or by single sign-on. The cluster stores only digests of their tokens.
+"""Browser sessions, opened by a link or by single sign-on. The cluster stores only digests of their tokens.
 
-A session names a user and nothing else: the dashboard calls in that user's name, so rights are checked as usual.
+A session only identifies a user. The dashboard makes calls as that user, so rights are checked as usual.
 """
 
 import hashlib
@@ -46,14 +46,14 @@ _HOUR, _DAY = 3600.0, 86400.0
 _LINK, _CODE = 600.0, 60.0
 # The provider is asked about a user's groups only at a sign-in, so those sessions are short.
 _AFTER_LINK, _AFTER_SIGN_ON = 30 * _DAY, 12 * _HOUR
-# Of sessions, and of links, of one user: a further one ends the oldest. They are all in the cluster object.
+# The limit on sessions, and on links, per user, since all are stored in the cluster object. The oldest is evicted.
 _MAX_OF_USER = 8
 _MAX_USERS = 1000
 _ENDED = "the link or session has ended"
 
 
 class Sessions(sessions_pb2_grpc.SessionsServicer):
-    """On the leader."""
+    """The Sessions service. Runs on the leader."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         note: Audit | None = None,
         managers: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """`note` writes to the audit log. `managers` gives their addresses."""
+        """`note` writes to the audit log. `managers` returns the managers' addresses."""
         self._managers = managers
         self._store, self._clock, self._note = store, clock or SystemClock(), note
 
@@ -75,7 +75,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
             if not current_rights(tx, caller).user:
                 raise FailedPrecondition("a link is for a user, and root is none: flota user invite NAME --role admin")
             if (user := cluster.users[caller.user]).subject:
-                # Its session could get the next certificate, so the provider would never be asked again.
+                # The link's session could obtain the next certificate, so the provider would never be consulted again.
                 raise FailedPrecondition(f"user {user.name} logs in by single sign-on: open https://{host_of(cluster)}")
             link = self._add(cluster, token, user, _LINK, is_link=True)
             tx.update(cluster)
@@ -120,7 +120,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         return GetSessionResponse(session=self._find(self._store.cluster or Cluster(), request.token))
 
     async def CloseSession(self, request: CloseSessionRequest, context: Any) -> CloseSessionResponse:
-        """Does nothing for one that has ended."""
+        """Close a session. Does nothing if it has already ended."""
 
         def close(tx: Transaction) -> None:
             cluster = _copy(tx)
@@ -174,7 +174,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         return answer
 
     async def GetSignOn(self, request: GetSignOnRequest, context: Any) -> GetSignOnResponse:
-        """Empty without a provider."""
+        """Return the single sign-on configuration, which is empty if no provider is set."""
         return GetSignOnResponse(config=(self._store.cluster or Cluster()).spec.dashboard.sign_on)
 
     def _find(self, cluster: Cluster, token: str) -> BrowserSession:
@@ -192,7 +192,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         )
 
     def _add(self, cluster: Cluster, token: str, user: User, life: float, is_link: bool = False) -> BrowserSession:
-        """Also drops those that have ended."""
+        """Add a session or link, and drop expired and invalid ones."""
         ended = [key for key, one in cluster.sessions.items() if not self._holds(cluster, one)]
         for key in ended:
             del cluster.sessions[key]
@@ -210,7 +210,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
             raise PermissionDenied("this provider is not the swarm's")
         if not rights_of(config, claims.groups)[0]:
             raise PermissionDenied(f"no group of {claims.name} has a role in this swarm")
-        # Only the subject identifies: at many providers users choose their own names.
+        # Match by subject only: many providers let users choose their own names.
         user = next((one for one in cluster.users.values() if one.subject == _subject(claims)), None)
         if user is None:
             if not USER_NAME.fullmatch(claims.name):
@@ -239,7 +239,7 @@ def end_sessions(cluster: Cluster, users: Iterable[str]) -> None:
 
 
 def follow_provider(cluster: Cluster, forget_groups: bool) -> None:
-    """Give the users of single sign-on the rights that their groups have now, in a cluster that is to be stored."""
+    """Update the rights of single sign-on users from their groups, in a cluster object that is about to be stored."""
     for user in cluster.users.values():
         if user.subject:
             if forget_groups:
@@ -248,12 +248,15 @@ def follow_provider(cluster: Cluster, forget_groups: bool) -> None:
 
 
 def _follow_groups(cluster: Cluster, user: User) -> None:
-    """Webhooks and followed stacks act for a user without a session: one without a role remains as a viewer."""
+    """Set a user's role and stacks from the user's groups.
+
+    A user left without a role becomes a viewer, because webhooks and followed stacks act without a session.
+    """
     role, stacks = rights_of(cluster.spec.dashboard.sign_on, user.groups)
     if (role, stacks) != (user.role, list(user.stacks)):
         end_sessions(cluster, [user.name])
     user.role, user.stacks[:] = role or UserRole.USER_ROLE_VIEWER, stacks
-    # An older leader would not take it back.
+    # A leader of an older release would never clear this flag.
     user.locked_out = not role and features.supports(cluster, features.SIGN_ON_CERTIFICATES)
 
 

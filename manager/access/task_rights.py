@@ -1,8 +1,7 @@
-"""Who may enter a task: with `exec`, `run`, `debug` or `forward`.
+"""Authorizes access to a task by `exec`, `run`, `debug` or `forward`.
 
-Operators may enter the tasks of their stacks that have no hold on a node (privileged_settings.py). The task's own spec
-decides, not
-its service's: a task of an earlier version keeps what that version was given.
+Operators may access the tasks of their stacks that have no privileged settings (privileged_settings.py). The task's
+spec is checked rather than the service's, because an older task keeps the settings that it was created with.
 """
 
 from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
@@ -22,7 +21,7 @@ def check_own_task(tx: Transaction, caller: Caller, task: Task) -> None:
 
 
 def check_entry(tx: Transaction, caller: Caller, task: Task, command: str) -> None:
-    """Raises PermissionDenied. `command` names the way in."""
+    """Raise PermissionDenied unless the caller may access the task. `command` names the command for the error."""
     if is_admin(caller):
         return
     check_own_task(tx, caller, task)

@@ -1,6 +1,6 @@
-"""Who may take which requests: published ports, and names on shared networks.
+"""Authorizes published ports, and DNS names on shared networks.
 
-Only what a change adds is checked. What the service has already was given by somebody who had the right.
+Only additions are checked. A service's existing ports and names were set by a user who had the right.
 """
 
 import re
@@ -36,12 +36,12 @@ NODE_PORTS: dict[_Port, str] = {
     (_UDP, TUNNEL_PORT): "tunnels between nodes",
 }
 _FRONT_DOOR_PORTS = ((_TCP, 80), (_TCP, 443), (_UDP, 443))
-# What the DNS names of tasks add to the name of their service: tasks.web, web.3, web.3.ID.
+# The parts that task DNS names add to the service name: tasks.web, web.3, web.3.ID.
 _TASK_NAMES = re.compile(r"^tasks\.|\.\d+(\.\w+)?$")
 
 
 def _vital_ports(tx: Transaction, manager_addresses: Iterable[str]) -> dict[_Port, str]:
-    """Ports without which nodes do not reach each other, or front doors the dashboard."""
+    """Return the ports that nodes need to reach each other, and that reverse proxies need to reach the dashboard."""
     ports: dict[_Port, str] = {(_UDP, cluster.data_path_port): "the nodes' networks" for cluster in tx.clusters}
     ports |= {(_TCP, cluster.spec.dashboard.port): "the dashboard" for cluster in tx.clusters if host_of(cluster)}
     numbers = (address.rpartition(":")[2] for address in manager_addresses)
@@ -67,7 +67,7 @@ def _shown(port: PortConfig) -> str:
 def check_cluster_stays_reachable(
     tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None, manager_addresses: Iterable[str]
 ) -> None:
-    """Only admins publish a vital port, and not on all addresses. Raises InvalidArgument, PermissionDenied."""
+    """Allow only admins to publish a vital port, and never on all addresses. Raises InvalidArgument, PermissionDenied."""
     vital = _vital_ports(tx, manager_addresses)
     for port in _new_ports(spec, before):
         key = port.protocol, port.published_port
@@ -80,12 +80,12 @@ def check_cluster_stays_reachable(
 
 
 def check_ports(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """For operators: no port of the nodes or of another stack. Raises PermissionDenied."""
+    """Raise PermissionDenied if an operator publishes a reserved node port or another stack's port."""
     if not (ports := _new_ports(spec, before)):
         return
     reserved = NODE_PORTS | {(_TCP, cluster.spec.dashboard.port): "the dashboard" for cluster in tx.clusters}
     if caller.stacks or any(map(host_of, tx.clusters)):
-        # A published port takes the requests of every route. Those of the dashboard have the sessions of admins.
+        # Publishing these ports would capture the requests of all routes, including admins' dashboard sessions.
         reserved |= dict.fromkeys(_FRONT_DOOR_PORTS, "the front door (use a route)")
     for port in ports:
         key = port.protocol, port.published_port
@@ -98,9 +98,9 @@ def check_ports(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Serv
 
 
 def check_aliases(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """For a stack's operator: no name on a network is the DNS name of somebody else's service there.
+    """Raise PermissionDenied if a stack's operator claims the DNS name of another stack's service on a shared network.
 
-    Short aliases such as `web` are nobody's: each stack gives them. Raises PermissionDenied.
+    Short aliases such as `web` have no owner, because every stack uses them.
     """
     new = _names_on_networks(spec) - _names_on_networks(before or ServiceSpec())
     for network in sorted({network for network, _ in new}):
@@ -116,6 +116,6 @@ def _names_on_networks(spec: ServiceSpec) -> set[tuple[str, str]]:
 
 
 def _dns_names(annotations: Annotations) -> list[str]:
-    """shop_web and web.shop (overlay/dns/names.py)."""
+    """Return a service's DNS names, such as shop_web and web.shop (overlay/dns/names.py)."""
     name, stack = annotations.name.lower(), stack_of(annotations).lower()
     return [name, f"{name.removeprefix(f'{stack}_')}.{stack}"] if stack else [name]

@@ -1,4 +1,4 @@
-"""What this manager's server trusts now, according to the store: the root, join tokens, the roles of nodes."""
+"""The trust configuration of this manager's server, read from the store: root CA, join tokens and node roles."""
 
 import datetime
 
@@ -11,13 +11,13 @@ from flota.v1.types_pb2 import NodeRole
 
 
 class ClusterTrust:
-    """Called at every handshake and every call (rpc.servers), so it gives the same object while nothing changed."""
+    """Returns the current `Trust`. The result is cached, because rpc.servers calls this at every handshake and RPC."""
 
     def __init__(self, store: Store, root_pem: bytes) -> None:
-        """`root_pem` is what this node itself trusts.
+        """`root_pem` is the root certificate that this node itself trusts.
 
-        It counts until the store knows the cluster, for a joining manager must be called back by then, and beside what
-        the store has: after a loss of power that may be of before the root was replaced.
+        It stays trusted until the store has the same root. A joining manager must accept calls before its store has the
+        cluster, and after a power loss the store may predate a root rotation.
         """
         self._store = store
         self._root_pem = root_pem
@@ -52,11 +52,10 @@ class ClusterTrust:
     def role_now(
         self, node_id: str, role: "NodeRole.ValueType", begin: datetime.datetime
     ) -> "NodeRole.ValueType | None":
-        """The role of a node whose certificate gives it `role`, and is good since `begin`.
+        """Return the current role of a node whose certificate states `role` and is valid from `begin`.
 
-        None when this store does not know. Each certificate stands in the store before its node has it (ca/service.py),
-        so a newer one shows that this manager's store is behind: it was away, say, and today's managers were workers
-        then.
+        Return None if this store cannot tell. A certificate is stored before its node receives it (ca/service.py), so a
+        newer certificate shows that this store is stale, for example because this manager was down during a promotion.
         """
         node = self._store.nodes.get(node_id)
         if node is None:
@@ -66,15 +65,15 @@ class ClusterTrust:
         return node.role
 
     def _roots(self, root: RootCa) -> bytes:
-        """While the root is being replaced, nodes have certificates of both."""
+        """Return the trusted roots. During a rotation, nodes have certificates of either root."""
         if self._root_pem in (root.certificate, root.rotation.certificate):
-            # The store knows the cluster: from here on only the store counts.
+            # The store has caught up, so only its roots are trusted from now on.
             self._root_pem = b""
         return root.certificate + root.rotation.certificate + self._root_pem
 
 
 def begin_of(certificate: Certificate) -> datetime.datetime:
-    """Since when a node's certificate is good. Without one, no other is newer."""
+    """Return the start of a node certificate's validity, or the maximum time if the node has no certificate."""
     if not certificate.certificate_chain:
         return datetime.datetime.max.replace(tzinfo=datetime.UTC)
     return validity(certificate.certificate_chain)[0]

@@ -1,8 +1,8 @@
-"""Users' certificates: issuing them, and when one is due for renewal.
+"""Issues user certificates and decides when they are due for renewal.
 
-A user is known by name and serial, which every certificate of that user repeats; so rights, schedules and webhooks
-outlast a renewal. The user's public keys are recorded: after a rotation of the root, a certificate of the former root
-counts only with one of them, so the former root's key is of no use to anybody.
+A user is identified by name and serial, which all of the user's certificates share. Rights, schedules and webhooks
+therefore survive a renewal. The user's public keys are recorded. After a root rotation, a certificate of the former
+root is accepted only with a recorded key, so the former root's key is useless.
 """
 
 import datetime
@@ -18,7 +18,7 @@ from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import User
 
-# Of one user; the one that was renewed longest ago is forgotten.
+# The limit on recorded keys per user. The least recently renewed key is dropped.
 MAX_KEYS = 10
 
 
@@ -32,7 +32,7 @@ def issue(cluster: Cluster, user: User, csr: bytes, now: float, life: datetime.t
 
 
 def issue_after_sign_on(cluster: Cluster, user: User, csr: bytes, now: float, end: float) -> bytes:
-    """One that lasts until `end`, or else an hour. Its expiry is routine, so `user` does not record it."""
+    """Issue a certificate valid until `end`, but at least an hour. Its expiry is routine, so it is not recorded."""
     return _sign(cluster, user, csr, now, datetime.timedelta(seconds=end - now))[0]
 
 
@@ -61,7 +61,10 @@ def is_of_newest_root(cluster: Cluster, certificate: x509.Certificate) -> bool:
 
 
 def is_due(cluster: Cluster, user: User, certificate: x509.Certificate, now: float) -> bool:
-    """After a third of its life, so that two thirds are left for a long absence; at once after a rotation."""
+    """Whether a certificate should be renewed.
+
+    Renewal is due after a third of the lifetime, which allows for a long absence, and at once after a root rotation.
+    """
     begin, end = lifetime(certificate)
     begin += BACKDATE
     if now >= (begin + (end - begin) / 3).timestamp():

@@ -55,15 +55,15 @@ from flota.v1.users_pb2 import (
     UserRole,
 )
 
-# Users, at most: they are all stored in the cluster object.
+# The number of users is limited because they are all stored in the cluster object.
 MAX_USERS = 1000
-# Seconds for which the audit record of a machine's own call waits for its result. A later failure is another record.
+# Seconds that the audit record of a node-local call waits for its result. A later failure gets a second record.
 _RESULT_WITHIN = 5.0
 _MAX_CERTIFICATE = datetime.timedelta(days=3650)
 
 
 class Users(users_pb2_grpc.UsersServicer):
-    """On the leader."""
+    """The Users service. Runs on the leader."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class Users(users_pb2_grpc.UsersServicer):
         note: Audit | None = None,
         managers: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """`note` records what users ask of the managers' machines. `managers` gives their addresses."""
+        """`note` writes to the audit log. `managers` returns the managers' addresses."""
         self._manager_addresses = managers
         self._store = store
         self._note = note
@@ -229,7 +229,7 @@ class Users(users_pb2_grpc.UsersServicer):
         return sorted(filter(None, self._manager_addresses()))
 
     async def ListUsers(self, request: ListUsersRequest, context: Any) -> ListUsersResponse:
-        """By name."""
+        """Return the users, sorted by name."""
         cluster = self._store.cluster
         known: dict[str, User] = dict(cluster.users) if cluster is not None else {}
         return ListUsersResponse(users=[_shown(known[name]) for name in sorted(known)])
@@ -275,7 +275,11 @@ class Users(users_pb2_grpc.UsersServicer):
             raise FailedPrecondition(f"user {request.name} owns too many services for one transfer") from None
 
     async def HoldRight(self, request: HoldRightRequest, context: Any) -> AsyncIterator[HoldRightResponse]:
-        """Raises InvalidArgument, PermissionDenied. The gate (rpc/open_streams.py) ends it when the user is removed."""
+        """Authorize a node-local call, and keep the stream open while the user keeps the right.
+
+        The interceptor (rpc/open_streams.py) closes the stream when the user is removed. Raises InvalidArgument,
+        PermissionDenied.
+        """
         method, caller = methods().get(request.method), current_caller()
         if method is None:
             raise InvalidArgument.of("method", request.method, "a method of flota.v1 is needed")
@@ -340,7 +344,10 @@ def _add(cluster: Cluster, name: str, role: "UserRole.ValueType", stacks: Sequen
 
 
 def _updated_stacks(user: User, request: UpdateUserRequest) -> set[str]:
-    """`user` has the new role already. An empty set means all stacks, so it never comes about by removing."""
+    """Return the stacks of `user`, who already has the new role.
+
+    An empty set means all stacks, so removing the last stack is refused.
+    """
     if sum(map(bool, (request.all_stacks, request.stacks, request.add_stacks or request.remove_stacks))) > 1:
         raise InvalidArgument("all stacks, a list of stacks, and stacks to add or remove exclude each other")
     if request.stacks:

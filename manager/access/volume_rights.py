@@ -1,7 +1,7 @@
-"""Whose a named volume is. Volumes are no objects of the store: nodes report theirs, and services name them.
+"""Ownership of named volumes. Volumes are not stored objects: nodes report them, and services name them.
 
-A volume belongs to the stack in its label; without one, to the stack whose name it begins with (`shop_data`); else to
-the stacks of the services that mount it. A name that nobody has is free, and becomes its first user's.
+A volume belongs to the stack in its label. Without a label, it belongs to the stack whose name it begins with
+(`shop_data`), or else to the stacks of the services that mount it. An unused name belongs to the first stack to use it.
 """
 
 from collections import defaultdict
@@ -31,7 +31,7 @@ from flota.v1.types_pb2 import Mount, Volume
 
 
 class _Name(NamedTuple):
-    """A volume's name, or its beginning when a template follows: that may expand to anything."""
+    """A volume's name, or the prefix before its first template, which may expand to anything."""
 
     text: str
     is_prefix: bool = False
@@ -112,7 +112,7 @@ def _check_usable(tx: Transaction, caller: Caller, name: _Name, shown: str) -> b
 
 
 def check_mounts(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """For a stack's operator: each new volume is the stack's, shared, or free. Raises PermissionDenied."""
+    """Check that each new volume of a stack's operator is the stack's own, shared or unused. Raises PermissionDenied."""
     kept = _named_mounts(before)
     for mount in spec.task.container.mounts:
         old = kept.get(mount.source)
@@ -130,7 +130,7 @@ def _depends_on_changed_labels(mount: Mount, spec: ServiceSpec, before: ServiceS
 
 
 def label_new_volumes(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """Give volumes with a free name the label of the service's stack, so that they stay the stack's."""
+    """Label previously unused volumes with the service's stack, so that the stack keeps owning them."""
     kept = _named_mounts(before)
     for mount in filter(_is_named, spec.task.container.mounts):
         old = kept.get(mount.source)

@@ -1,4 +1,4 @@
-"""Webhooks of the dashboard are configs. Each has the rights of its creator, and ends with that user or its service."""
+"""Dashboard webhooks, stored as configs. Each has its creator's rights, and is removed with that user or its service."""
 
 from flota.manager.access.permissions import check_stack, stack_of
 from flota.manager.store import Transaction
@@ -14,7 +14,7 @@ def is_webhook(annotations: Annotations) -> bool:
 
 
 def check_webhook(tx: Transaction, caller: Caller, annotations: Annotations) -> None:
-    """A webhook belongs to the stack of its service. Raises PermissionDenied."""
+    """Raise PermissionDenied unless the caller may change the stack of the webhook's service."""
     service = tx.services.get(annotations.labels.get(HOOK_SERVICE, ""))
     if service is None:
         check_stack(caller, "", f"the webhook {annotations.name}")

@@ -1,7 +1,7 @@
-"""Pools of numbers that are allocated and released: addresses of one subnet, identifiers, ports.
+"""Allocation pools for subnet addresses, identifiers and ports. In memory only.
 
-In memory only. The search for a free number starts behind the last one given, going round, so a released number is
-reused as late as possible: caches that still map it to its last owner have time to expire.
+The search for a free number starts after the last allocated one and wraps around. A released number is thus reused as
+late as possible, so that caches which still map it to its previous owner can expire.
 """
 
 import ipaddress
@@ -45,11 +45,11 @@ class Numbers:
         self._next = number + 1 if number < self._last else self._first
 
     def begin_at(self, number: int) -> None:
-        """Look for the next free one from here on."""
+        """Start the next search for a free number at `number`."""
         self._next = number
 
     def free(self, number: int) -> None:
-        """It is not used any longer."""
+        """Release a number."""
         self._taken.discard(number)
 
     def __contains__(self, number: int) -> bool:
@@ -60,7 +60,7 @@ class Numbers:
 
 
 class Subnet:
-    """The addresses of one subnet, IPv4 or IPv6. Network, broadcast and gateway addresses are never given."""
+    """The addresses of one IPv4 or IPv6 subnet. Network, broadcast and gateway addresses are never allocated."""
 
     def __init__(
         self, subnet: str, gateway: str = "", range: str = "", reserved: Iterable[str] = (), network: str = ""
@@ -75,7 +75,7 @@ class Subnet:
         part = ipaddress.ip_network(range) if range else self.network
         low, high = max(first, int(part.network_address)), min(last, int(part.broadcast_address))
         self._free = Numbers(low, high, f"address in {subnet}" + (f" of network {network}" if network else ""))
-        # Asked for by address, outside the range others are given from.
+        # Explicitly requested addresses outside the range for automatic allocation.
         self._outside: set[int] = set()
         for address in (self.gateway, *map(ipaddress.ip_address, reserved)):
             if low <= int(address) <= high and int(address) not in self._free:
@@ -83,11 +83,11 @@ class Subnet:
         self._free.begin_at(low)
 
     def give(self) -> str:
-        """A free address with its prefix length: "10.0.1.5/24". Raises Exhausted."""
+        """Allocate a free address and return it with its prefix length: "10.0.1.5/24". Raises Exhausted."""
         return f"{self._address(self._free.give())}/{self.network.prefixlen}"
 
     def take(self, address: str) -> str:
-        """This address (with or without prefix length). Raises Taken."""
+        """Allocate this address, given with or without prefix length. Raises Taken."""
         wanted = ipaddress.ip_address(address.partition("/")[0])
         number = int(wanted)
         if not self._first <= number <= self._last:
@@ -101,7 +101,7 @@ class Subnet:
         return f"{wanted}/{self.network.prefixlen}"
 
     def free(self, address: str) -> None:
-        """It is not used any longer."""
+        """Release an address."""
         number = int(ipaddress.ip_address(address.partition("/")[0]))
         self._free.free(number)
         self._outside.discard(number)

@@ -1,8 +1,8 @@
-"""The allocator's loop: NEW tasks get addresses and become PENDING; networks get subnets, services their endpoints.
+"""The allocator's loop. NEW tasks get addresses and become PENDING. Networks get subnets, and services get endpoints.
 
-Each round allocates all new objects in as few transactions as possible, in the order networks, services, tasks, so that
-tasks never wait for another round. An object that cannot be served now gets a message that says why, and is tried again
-when something is released. Semantics: SwarmKit's manager/allocator.
+Each iteration allocates all new objects in as few transactions as possible: first networks, then services, then tasks,
+so that tasks never wait for another iteration. An object that cannot be allocated gets a message with the reason, and
+is retried when a resource is released. Semantics: SwarmKit's manager/allocator.
 """
 
 import copy
@@ -27,22 +27,22 @@ from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState, TaskState
 
 _log = structlog.get_logger("allocator")
-# Looked at in one go.
+# Batch size of one iteration.
 _AT_ONCE = 1000
 
 
 class Allocator(WatchLoop):
-    """A loop of the leader."""
+    """The allocator's control loop. Runs on the leader."""
 
     name = "allocator"
     kinds = ("network", "service", "task", "node", "cluster")
 
     def __init__(self, store: Store, clock: Clock) -> None:
         super().__init__(store, clock)
-        # Objects to look at, by id, oldest first; and those that must wait until something is released.
+        # The kind of each object by id, oldest first. Dirty objects are due now, and blocked ones wait for a release.
         self._dirty: dict[str, str] = {}
         self._blocked: dict[str, str] = {}
-        # Services whose request was refused, and what was refused.
+        # The reason for each service whose allocation failed.
         self._refused: dict[str, str] = {}
 
     def _begin(self) -> Iterator[None]:
@@ -72,7 +72,7 @@ class Allocator(WatchLoop):
                     else:
                         self._dirty[network.id] = "network"
                         if isinstance(event.old, Network) and event.old.renumbering != network.renumbering:
-                            # They need virtual addresses in the new subnet.
+                            # The network's services need virtual addresses in the new subnet.
                             self._dirty |= {one.id: "service" for one in self._store.services.by("network", network.id)}
                     self._unblock()
                 case Node() as node:
@@ -82,12 +82,12 @@ class Allocator(WatchLoop):
                     if removed or node.status.state == NodeState.NODE_STATE_DOWN:
                         self._unblock()
                 case Cluster() if event.kind == StoreAction.KIND_CREATE:
-                    # Only now are the address pools known.
+                    # Rebuild the allocation state, because the address pools were unknown until now.
                     do_at_once(self._begin())
                 case Cluster() as cluster:
                     if not isinstance(event.old, Cluster) or event.old.renumbering != cluster.renumbering:
                         self._dirty |= dict.fromkeys(cluster.renumbering.network_ids, "network")
-                    # With another feature level, or other pools, networks may grow.
+                    # A new feature level or new pools may allow networks to grow.
                     self._unblock()
                 case _:
                     pass
@@ -101,11 +101,11 @@ class Allocator(WatchLoop):
             self._note_retired(task)
         elif task.status.state == TaskState.TASK_STATE_NEW and task.id not in self._blocked:
             self._dirty[task.id] = "task"
-            # It may be in a slot that has no addresses yet.
+            # The task may be in a slot that has no addresses yet.
             self._dirty.setdefault(task.service_id, "service")
 
     def _note_retired(self, ended: Task) -> None:
-        """The task may have had an address in a retired subnet."""
+        """Recheck the networks of a terminated task, which may have had an address in a retired subnet."""
         for attachment in ended.networks:
             network = self._store.networks.get(attachment.network_id)
             if network is not None and network.retired.subnets:
@@ -114,15 +114,15 @@ class Allocator(WatchLoop):
     # For tasks that are about to be created.
 
     def is_at_work_on(self, service: Service) -> bool:
-        """Whether the service will have its endpoint in a moment."""
+        """Whether the service's endpoint is about to be allocated."""
         return (
             self._changes is not None and service.id not in self._blocked and not self._allocation.is_allocated(service)
         )
 
     def allocate_new(self, task: Task) -> Task | None:
-        """A copy, with its addresses, of a task that is not in the store yet; None if it has to wait for something.
+        """Return a copy of a not yet stored task with addresses, or None if they cannot be allocated now.
 
-        `settle` has to be told of it when its transaction is over.
+        The caller must call `settle` when the task's transaction has finished.
         """
         if self._changes is None or task.service_id in self._refused:
             return None
@@ -130,11 +130,11 @@ class Allocator(WatchLoop):
             service = self._store.services.get(task.service_id)
             return self._allocation.allocate_task(task, service, self._clock.now())
         except (NotYet, Exhausted, Taken):
-            # It is created without addresses: then this loop says why it waits.
+            # The task is created without addresses, and this loop later records why it waits.
             return None
 
     def settle(self, new: Task) -> None:
-        """Take its addresses back if it was not created."""
+        """Release the addresses from `allocate_new` if the task was not stored."""
         if self._store.tasks.get(new.id) is None and self._allocation.release_task(new.id):
             self._unblock()
             self._note_retired(new)
@@ -147,7 +147,7 @@ class Allocator(WatchLoop):
         return bool(self._dirty)
 
     async def _round(self) -> float:
-        """Allocate what is dirty and commit it."""
+        """Allocate a batch of dirty objects and commit it."""
         dirty = self._take()
         groups: list[Group] = []
         services: dict[str, Service] = {}
@@ -163,12 +163,12 @@ class Allocator(WatchLoop):
             if object_id in dirty:
                 self._dirty[object_id] = dirty[object_id]
             else:
-                # A network that did not grow.
+                # A network's new subnet was not committed. Retry the objects that wait for it.
                 self._unblock()
         return RETRY_DELAY if failed else 0.0
 
     def _take(self) -> dict[str, str]:
-        """Take the next batch: all dirty networks and services, and a bounded number of tasks. Stacks take turns."""
+        """Take the next batch: all dirty networks and services, and a bounded number of tasks, round-robin by stack."""
         some = {object_id: word for object_id, word in self._dirty.items() if word != "task"}
         ids = round_robin(self._dirty, self._owner_of) if len(self._dirty) > _AT_ONCE else self._dirty
         some |= {object_id: self._dirty[object_id] for object_id in islice(ids, _AT_ONCE)}
@@ -197,7 +197,7 @@ class Allocator(WatchLoop):
         return None if made is None else Group(object_id, update=[made])
 
     def _grow(self, full: Full, object_id: str, kind: str) -> Group | None:
-        """Give a full network another subnet. The object that needs an address waits for that, or for a free one."""
+        """Add a subnet to a full network. The object that needs an address waits for that subnet, or for a release."""
         try:
             grown = (
                 None if self._allocation.is_growing(full.network_id) else self._allocation.grow_network(full.network_id)
@@ -243,7 +243,7 @@ class Allocator(WatchLoop):
         return self._allocation.allocate_task(task, service, self._clock.now())
 
     def _block(self, object_id: str, kind: str, reason: str, tell: bool) -> Group | None:
-        """Set the object aside until something is released; a task then shows why it waits."""
+        """Block the object until a resource is released. For a task, return a write that records the reason."""
         self._blocked[object_id] = kind
         if tell:
             _log.warning("cannot allocate", kind=kind, id=object_id, reason=reason)

@@ -1,12 +1,13 @@
-"""Subnets and VXLAN identifiers for networks, and the addresses within them.
+"""Allocates subnets and VXLAN identifiers (VNIs) for networks, and the addresses within them.
 
-In memory; rebuilt from the store when a manager becomes leader. It allocates, and writes nothing. Defaults: pools of
-the cluster cut in subnets of its length (IPv6: /64), 10.0.0.0/24 left to the ingress network (as SwarmKit's allocator
-does), and clear of the nodes' addresses and routes. Without a pool of IPv6 its subnets are unique local. VNIs are from
-the upper half: a machine has each one once for a UDP port,
-and Docker's swarm, which may run on the same machines, counts from 4096.
+The state is in memory, and is rebuilt from the store when a manager becomes leader. Nothing is written to the store.
 
-A network whose IPv4 subnets were chosen here gets another one when its addresses are used up (moby#37338, moby#43052).
+By default, subnets are cut from the cluster's pools at the configured length (IPv6: /64), and avoid the nodes'
+addresses and routes. 10.0.0.0/24 is reserved for the ingress network, as in SwarmKit. Without an IPv6 pool, IPv6
+subnets are unique local. VNIs come from the upper half of the range: a VNI must be unique per machine and UDP port, and
+Docker Swarm, which may run on the same machines, counts from 4096.
+
+A network with automatically chosen IPv4 subnets gets another subnet when it is full (moby#37338, moby#43052).
 """
 
 import copy
@@ -25,13 +26,13 @@ from flota.v1.types_pb2 import IpamConfig
 
 FIRST_VNI = 1 << 23
 LAST_VNI = (1 << 24) - 1
-# IPv4 addresses up to which a network grows, and the feature level that it needs: workers of the first release give
-# running tasks no way to another subnet.
+# The number of IPv4 addresses up to which a network grows. Growth needs a feature level, because workers of the first
+# release do not add routes to a new subnet for running tasks.
 LARGEST = 1 << 16
 
 
 _Network = ipaddress.IPv4Network | ipaddress.IPv6Network
-# Stands for an IPv6 subnet that the user did not choose.
+# Placeholder for an IPv6 subnet that the user did not specify.
 _SIX = IpamConfig()
 
 
@@ -44,26 +45,28 @@ class Full(Exhausted):
 
 
 class Networks:
-    """Which subnets, identifiers and addresses are in use."""
+    """Tracks the subnets, VNIs and addresses in use."""
 
     def __init__(self, pools: Iterable[str] = DEFAULT_POOLS, length: int = DEFAULT_LENGTH) -> None:
         self.choose_from(Pools(tuple(map(ipaddress.ip_network, pools)), length), ())
         self._vnis = Numbers(FIRST_VNI, LAST_VNI, "VXLAN identifier")
         self._subnets: dict[str, list[Subnet]] = {}
-        # What networks are about to get beside it: no address is given there before that is committed.
+        # Uncommitted new subnets by network id. No address is allocated from them before the commit.
         self._coming: dict[str, _Network] = {}
-        # Of networks that were ever renumbered.
+        # The retired subnets of each network that was ever renumbered.
         self._retired: dict[str, list[_Network]] = {}
         self._vni_of: dict[str, int] = {}
-        # Those in which services have no virtual addresses.
+        # Ids of networks in the nodes' LAN, in which services have no virtual addresses.
         self._lans: set[str] = set()
 
     def choose_from(self, pools: Pools, avoided: Iterable[_Network], bridges: Iterable[_Network] = ()) -> None:
-        """Take further subnets from these pools; `avoided` are the nodes' addresses and routes, `bridges` their own."""
+        """Set the pools for new subnets. `avoided` lists the nodes' addresses and routes, `bridges` their bridge
+        subnets.
+        """
         self._pools = {version: pools.of_version(version) for version in (4, 6)}
         self._lengths = {4: pools.length, 6: IPV6_LENGTH}
         self._avoided = list(avoided)
-        # A larger one is not from these pools, and must not stop every deploy.
+        # A larger bridge subnet cannot come from these pools, and must not block every deploy.
         self._bridges = [one for one in bridges if one.prefixlen >= pools.length]
 
     def __contains__(self, network_id: str) -> bool:
@@ -71,11 +74,11 @@ class Networks:
 
     @staticmethod
     def is_allocated(network: Network) -> bool:
-        """Whether a network has what it needs."""
+        """Whether a network has its subnets and, if it needs one, a VNI."""
         return bool((network.vni or is_in_lan(network.spec)) and network.ipam)
 
     def restore(self, network: Network) -> None:
-        """Take over what a network was given before (by a leader before this one), or in addition."""
+        """Register a stored network's allocation: one made by an earlier leader, or a newly committed subnet."""
         if not self.is_allocated(network):
             return
         if network.id in self._subnets:
@@ -84,7 +87,7 @@ class Networks:
             self._subnets[network.id] = [known.get(one.network, one) for one in _subnets(network)]
             self._note_retired(network)
             return
-        # Networks of older clusters keep what they were given, from 4096 on.
+        # Networks of older clusters keep their VNIs, which start at 4096 and lie outside this pool.
         if network.vni >= FIRST_VNI:
             self._vnis.take(network.vni)
         self._keep(network)
@@ -109,9 +112,9 @@ class Networks:
         return given
 
     def grow(self, network: Network) -> Network | None:
-        """A copy with another IPv4 subnet, if possible as large as all that it has; None if that is enough.
+        """Return a copy with another IPv4 subnet that doubles the network if possible, or None at the size limit.
 
-        The subnet counts once `restore` is told of it. Raises Exhausted.
+        The subnet becomes usable once the copy is passed to `restore`. Raises Exhausted.
         """
         size = sum(one.network.num_addresses for one in self._subnets[network.id] if one.network.version == 4)
         if size >= LARGEST:
@@ -123,9 +126,9 @@ class Networks:
         return grown
 
     def renumber(self, network: Network, asked: str = "") -> Network:
-        """A copy whose IPv4 subnets are retired, with the subnet `asked` or one from the pools in their place.
+        """Return a copy whose IPv4 subnets are retired and replaced by `asked`, or by a subnet from the pools.
 
-        The subnet counts once `restore` is told of it. Raises Exhausted, Taken.
+        The subnet becomes usable once the copy is passed to `restore`. Raises Exhausted, Taken.
         """
         subnet = self._checked(asked) if asked else self._next_subnet(4)
         moved = copy.deepcopy(network)
@@ -146,15 +149,15 @@ class Networks:
         return not any(ipaddress.ip_interface(address).ip in one.network for one in self._subnets[network_id])
 
     def is_growing(self, network_id: str) -> bool:
-        """Whether what `grow` gave is not there yet."""
+        """Whether the network has a new subnet that is not yet committed."""
         return network_id in self._coming
 
     def stay(self, network_id: str) -> None:
-        """What `grow` gave was not committed."""
+        """Discard a new subnet that was not committed."""
         self._coming.pop(network_id, None)
 
     def release(self, network_id: str) -> None:
-        """The network is gone (or what was given to it was not committed)."""
+        """Release the subnets and VNI of a network that was removed, or whose allocation was not committed."""
         self._coming.pop(network_id, None)
         self._subnets.pop(network_id, None)
         self._retired.pop(network_id, None)
@@ -164,17 +167,17 @@ class Networks:
             self._vnis.free(vni)
 
     def versions(self, network_id: str) -> tuple[int, ...]:
-        """The IP versions of a network's subnets, 4 first; of one that is not known, 4 alone."""
+        """Return the IP versions of a network's subnets in ascending order, or only 4 for an unknown network."""
         return tuple(sorted({subnet.network.version for subnet in self._subnets.get(network_id, ())})) or (4,)
 
     def is_lan(self, network_id: str) -> bool:
-        """Whether it is in the nodes' own LAN: nodes do not forward a virtual address to tasks there."""
+        """Whether the network is in the nodes' LAN, where nodes do not forward virtual addresses to tasks."""
         return network_id in self._lans
 
     def give(self, network_id: str, asked: Iterable[str] = (), versions: Iterable[int] = (4, 6)) -> list[str]:
-        """Addresses on a network, with prefix lengths, IPv4 first: those asked for, and one of each other version.
+        """Allocate the addresses in `asked`, and one for each other IP version. Return them with prefix lengths.
 
-        Raises Full, Taken, KeyError; then nothing is given.
+        IPv4 comes first. Raises Full, Taken, KeyError, and then allocates nothing.
         """
         subnets = self._subnets[network_id]
         given: list[str] = []
@@ -195,7 +198,7 @@ class Networks:
         return sorted(given, key=version_of)
 
     def take(self, network_id: str, addresses: Iterable[str]) -> None:
-        """Take over addresses that were given before; ones that cannot be are left alone."""
+        """Mark previously allocated addresses as in use. Taken or unknown addresses are ignored."""
         for address in addresses:
             try:
                 _subnet_of(self._subnets.get(network_id, []), address).take(address)
@@ -203,7 +206,7 @@ class Networks:
                 continue
 
     def take_back(self, network_id: str, addresses: Iterable[str]) -> None:
-        """Addresses are not used any longer."""
+        """Release addresses."""
         for address in addresses:
             try:
                 _subnet_of(self._subnets.get(network_id, []), address).free(address)
@@ -234,7 +237,7 @@ class Networks:
         return asked
 
     def _next_local(self, network_id: str) -> ipaddress.IPv6Network:
-        """A unique local /64 (RFC 4193) that follows from the network's id."""
+        """Return a unique local /64 (RFC 4193) derived from the network's id."""
         taken = [*self._used(), ipaddress.ip_network(OWN_RANGE_IPV6)]
         for attempt in range(1000):
             digest = hashlib.sha256(f"{network_id} {attempt}".encode()).digest()[:7]
@@ -244,7 +247,7 @@ class Networks:
         raise Exhausted("no free unique local subnet of length /64")
 
     def _next_subnet_of(self, length: int) -> _Network:
-        """An IPv4 subnet of this length, or else of the shortest that is free, up to the usual one."""
+        """Return a free IPv4 subnet of this prefix length, or else the largest free one down to the default size."""
         for shorter in range(length, self._lengths[4]):
             subnet = first_free(self._pools[4], shorter, (*self._used(), INGRESS_SUBNET, *self._avoided))
             if subnet is not None:
@@ -254,7 +257,7 @@ class Networks:
     def _next_subnet(self, version: int, length: int = 0) -> _Network:
         length, pools = length or self._lengths[version], self._pools[version]
         used = [*self._used(), *self._bridges, INGRESS_SUBNET]
-        # One node with a route to a whole pool must not stop every deploy: `doctor` then asks for another pool.
+        # One node with a route to a whole pool must not block every deploy. `doctor` then recommends another pool.
         narrow = [
             one
             for one in self._avoided
@@ -275,12 +278,12 @@ def _subnets(network: Network) -> list[Subnet]:
 
 
 def may_grow(network: Network, cluster: Cluster | None) -> bool:
-    """Whether it gets further IPv4 subnets when it is full: no one asked for those it has, or for a part of them."""
+    """Whether a full network gets more IPv4 subnets. It does not if the user specified a subnet or an address range."""
     return features.supports(cluster, features.NETWORK_GROWTH) and is_chosen(network)
 
 
 def _asked(network: Network) -> list[IpamConfig]:
-    """What the network asks for, with an IPv4 subnet in any case, and an IPv6 one if that is wanted."""
+    """Return the network's IPAM configs, with placeholders for a missing IPv4 subnet and, if enabled, IPv6 subnet."""
     asked = list(network.spec.ipam)
     if all(":" in one.subnet for one in asked):
         asked.insert(0, IpamConfig())
@@ -290,7 +293,7 @@ def _asked(network: Network) -> list[IpamConfig]:
 
 
 def version_of(address: str) -> int:
-    """4 or 6."""
+    """Return the IP version of an address."""
     return 6 if ":" in address else 4
 
 

@@ -1,7 +1,7 @@
-"""Published ports of the ingress mesh: one owner per protocol and port in the whole cluster.
+"""Allocates the published ports of the ingress mesh. Each protocol and port has one owner in the cluster.
 
-A service that names a port gets that one or nothing; the others get one from 30000-32767. A port that did not change
-keeps its number when its service changes. Host-mode ports belong to nodes; the scheduler checks them.
+An explicit port is either granted or refused. Other ports are allocated from 30000-32767, and keep their number when
+the service is updated. Host-mode ports belong to nodes, and the scheduler checks them.
 """
 
 import copy
@@ -24,15 +24,15 @@ class Ports:
         self._owners: dict[Key, str] = {}
 
     def restore(self, service_id: str, ports: Iterable[PortConfig]) -> None:
-        """Take over what a service was given before."""
+        """Register the ports of a stored service."""
         for port in ports:
             if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and port.published_port:
                 self._take(service_id, port.protocol, port.published_port)
 
     def assign(self, service_id: str, asked: Iterable[PortConfig], had: Iterable[PortConfig]) -> list[PortConfig]:
-        """The service's ports with numbers; what it `had` and no longer needs is free afterwards.
+        """Return the requested ports with published numbers, and release the ports in `had` that are no longer needed.
 
-        Raises Taken, naming the port and the service that has it, and Exhausted; then nothing has changed.
+        Raises Exhausted, or Taken with the port and its owner. Nothing changes on an error.
         """
         asked = list(asked)
         mesh = [port for port in had if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS]
@@ -66,7 +66,7 @@ class Ports:
         return given
 
     def release(self, service_id: str) -> None:
-        """The service is gone."""
+        """Release the ports of a removed service."""
         self._free([key for key, owner in self._owners.items() if owner == service_id])
 
     def _pool(self, protocol: int) -> Numbers:

@@ -1,4 +1,4 @@
-"""What is left of a network's subnets from before it was renumbered. Pure."""
+"""Tracks the subnets that a network had before it was renumbered. Pure."""
 
 import copy
 from collections.abc import Iterable
@@ -12,8 +12,9 @@ from flota.v1.objects_pb2 import Network
 def with_retired_in_use(
     network: Network, task_addresses: Iterable[str], tables: ReadTables, *, is_final: bool
 ) -> Network:
-    """A copy that lists the retired addresses still in use; without retired subnets if no task has one, and
-    (`is_final`) none can get one any more.
+    """Return a copy of the network that lists the retired addresses still in use.
+
+    The retired subnets are dropped if no task has an address in them and `is_final` says that none can get one.
     """
     subnets = parsed(network.retired.subnets)
 

@@ -1,10 +1,10 @@
-"""Stable addresses: they belong to a slot of a service, not to the task in it (moby#24170).
+"""Stable addresses, which belong to a service's slot rather than to the task in it (moby#24170).
 
-A service asks for them network by network: with the option `stable-address` of its attachment every slot keeps the
-address it was first given, with a fixed address (one replica only) that one. They are in the service object
-(`slot_addresses`), so they outlive every task, a scaling down and the leader; they are released when the service is
-removed, no longer asks for them, or their network is renumbered. One address cannot be at two places: a task has to
-wait until its predecessor has ended, or its predecessor's node is down.
+A service requests them per network. With the attachment option `stable-address`, each slot keeps its first address.
+With a fixed address (one replica only), the slot keeps that address. The addresses are stored in the service
+(`slot_addresses`), so they survive task replacement, scaling down and leader changes. They are released when the
+service is removed or stops requesting them, or when the network is renumbered. Two tasks must not have the same
+address, so a task waits until its predecessor has terminated or the predecessor's node is down.
 """
 
 from collections.abc import Iterable, Iterator
@@ -22,7 +22,7 @@ Place = tuple[int, str]
 
 
 class KeptAddresses:
-    """Those of all services. In memory; takes from and gives back to `networks`."""
+    """The stable addresses of all services, in memory. They are allocated from `networks`."""
 
     def __init__(self, tables: ReadTables, networks: Networks) -> None:
         self._tables = tables
@@ -30,7 +30,7 @@ class KeptAddresses:
         self._services: dict[str, dict[Place, list[str]]] = {}
 
     def restore(self, service: Service) -> None:
-        """Take over what a service was given before."""
+        """Register the slot addresses of a stored service."""
         kept = {(one.slot, one.network_id): list(one.addresses) for one in service.slot_addresses}
         for (_, network_id), addresses in kept.items():
             self._networks.take(network_id, addresses)
@@ -38,12 +38,12 @@ class KeptAddresses:
             self._services[service.id] = kept
 
     def is_current(self, service: Service) -> bool:
-        """Whether the service has what it asks for, and nothing else."""
+        """Whether the service has exactly the slot addresses that its spec requests."""
         has = {(one.slot, one.network_id): list(one.addresses) for one in service.slot_addresses}
         return not self._missing(service, has) and not self._surplus(service, has)
 
     def allocate(self, service: Service) -> list[SlotAddresses]:
-        """What the service is to have. Raises Exhausted, Taken; then nothing has changed."""
+        """Allocate and return the service's slot addresses. Raises Exhausted, Taken, and then changes nothing."""
         kept = dict(self._services.get(service.id, {}))
         given: list[tuple[str, list[str]]] = []
         surplus = {place: kept.pop(place) for place in self._surplus(service, kept)}
@@ -65,7 +65,7 @@ class KeptAddresses:
         ]
 
     def release(self, service_id: str) -> None:
-        """The service is gone."""
+        """Release the slot addresses of a removed service."""
         for (_, network_id), addresses in self._services.pop(service_id, {}).items():
             self._release(service_id, network_id, addresses)
 
@@ -74,7 +74,9 @@ class KeptAddresses:
         return self._services.get(task.service_id, {}).get((task.slot, network_id))
 
     def holder(self, task: Task) -> Task | None:
-        """Another task that is still where an address of the task's slot leads; its node may be asked no longer."""
+        """Return another task that still uses an address of this task's slot. Tasks on down or removed nodes are
+        ignored.
+        """
         kept = self._services.get(task.service_id)
         if not kept:
             return None
@@ -92,7 +94,7 @@ class KeptAddresses:
         return bool(task.node_id) and (node is None or node.status.state == NodeState.NODE_STATE_DOWN)
 
     def _release(self, service_id: str, network_id: str, addresses: list[str]) -> None:
-        """Give back what no task uses; the rest goes with its task (`own`)."""
+        """Release the addresses that no task uses. The others are released with their tasks (see `own`)."""
         used = {
             address
             for task in self._tables.tasks.by("service", service_id)
@@ -104,7 +106,7 @@ class KeptAddresses:
         self._networks.take_back(network_id, [address for address in addresses if address not in used])
 
     def own(self, task: Task) -> list[tuple[str, list[str]]]:
-        """The addresses of a task, by network, that are not its slot's."""
+        """Return the task's addresses that do not belong to its slot, by network."""
         kept = self._services.get(task.service_id, {})
         return [
             (one.network_id, list(one.addresses))
@@ -113,7 +115,7 @@ class KeptAddresses:
         ]
 
     def _missing(self, service: Service, has: dict[Place, list[str]]) -> dict[Place, list[str]]:
-        """Places without addresses, and which ones are asked for there."""
+        """Return the (slot, network) pairs that lack addresses, each with the fixed addresses that the spec requests."""
         keeping = list(_keeping(service))
         if not keeping:
             return {}
@@ -126,7 +128,7 @@ class KeptAddresses:
         }
 
     def _surplus(self, service: Service, has: dict[Place, list[str]]) -> list[Place]:
-        """Places whose addresses the service asks for no longer, or asks for others, or whose subnet is retired."""
+        """Return the (slot, network) pairs whose addresses are no longer requested, or lie in a retired subnet."""
         asked = {attachment.target: _bare(attachment.addresses) for attachment in _keeping(service)}
         return [
             (slot, network_id)

@@ -1,7 +1,7 @@
-"""What is allocated: networks, virtual addresses and ports of services, addresses of tasks.
+"""The allocation state: networks, virtual addresses and ports of services, and addresses of tasks.
 
-In memory, rebuilt from the store. Given an object of the store it makes the copy that has what it needs; it writes
-nothing. When such a copy could not be committed, `reload` brings the memory back to what the store says.
+The state is in memory, and is rebuilt from the store. Its methods return an allocated copy of a stored object, and
+write nothing. If a copy could not be committed, `reload` resets the state to the store's.
 """
 
 import copy
@@ -26,11 +26,11 @@ from flota.v1.types_pb2 import Endpoint, EndpointSpec, PortConfig, TaskState
 
 
 class NotYet(Exception):
-    """Something it rests on is not allocated yet; the message says what."""
+    """A dependency of the object is not allocated yet. The message names it."""
 
 
 class NotThere(NotYet):
-    """Something it rests on does not exist, and a person has to make it."""
+    """A dependency of the object does not exist, and a user has to create it."""
 
 
 Addresses = list[tuple[str, list[str]]]
@@ -39,17 +39,17 @@ _Place = tuple[str, int]
 
 
 class Allocation:
-    """See the module's docstring."""
+    """The in-memory allocation state of networks, services and tasks."""
 
     def __init__(self, tables: ReadTables) -> None:
-        """Tasks keep what they have once `begin` has been gone through."""
+        """Load networks and services. The caller must exhaust `begin` to load the addresses of tasks."""
         self._tables = tables
         self._networks = Networks()
         self._ports = Ports()
         self._kept = KeptAddresses(tables, self._networks)
         self._services: dict[str, Addresses] = {}
         self._tasks: dict[str, Addresses] = {}
-        # The ingress network's id, once it was needed.
+        # The ingress network's id, cached at first use.
         self._ingress = ""
         for network in tables.networks:
             self._networks.restore(network)
@@ -57,8 +57,8 @@ class Allocation:
             self._take_service(service)
 
     def begin(self) -> Iterator[None]:
-        """Take over what tasks were given, step by step."""
-        # In the order in which they were given, so that the next ones come after the newest.
+        """Register the addresses of stored tasks, yielding after each step."""
+        # Register them in allocation order, so that the next allocation continues after the newest address.
         tasks = yield from sorted_in_steps(self._tables.tasks, lambda task: creation_order(task.meta))
         for task in tasks:
             self._take_task(task)
@@ -67,7 +67,7 @@ class Allocation:
     # Networks.
 
     def allocate_network(self, network: Network) -> Network | None:
-        """A copy with the subnets and the VNI that it is to have, or None if it has them. Raises Exhausted, Taken."""
+        """Return a copy with subnets and VNI, or None if the network needs no change. Raises Exhausted, Taken."""
         if network.id not in self._networks and not Networks.is_allocated(network):
             return self._choosing().allocate(network)
         self._networks.restore(network)
@@ -78,20 +78,20 @@ class Allocation:
             changed = self._choosing().renumber(network, asked)
             changed.renumbering = cluster.renumbering.number
         if changed.retired.subnets:
-            # Until the move is committed, the former subnets still give addresses.
+            # Until the renumbering is committed, addresses are still allocated from the former subnets.
             is_final = changed is network
             changed = with_retired_in_use(changed, self._task_addresses(network.id), self._tables, is_final=is_final)
         return changed if changed != network else None
 
     def _choosing(self) -> Networks:
-        """The networks, told of the present pools and of the nodes' addresses and routes."""
+        """Return the network allocator, updated with the current pools and the nodes' addresses and routes."""
         avoided = {one for node in self._tables.nodes for one in ranges_of(node)}
         bridges = {one for node in self._tables.nodes for one in bridges_of(node)}
         self._networks.choose_from(Pools.of(next(iter(self._tables.clusters), None)), avoided, bridges)
         return self._networks
 
     def _task_addresses(self, network_id: str) -> Iterator[str]:
-        """Those of tasks on a network that have not ended, also of tasks that are not stored yet."""
+        """Yield the addresses of non-terminal tasks on a network, including tasks that are not stored yet."""
         for addresses in self._tasks.values():
             yield from (address for place, given in addresses if place == network_id for address in given)
         for task in self._tables.tasks.by("network", network_id):
@@ -106,19 +106,19 @@ class Allocation:
         return self._choosing().grow(network) if network is not None and may_grow(network, cluster) else None
 
     def is_growing(self, network_id: str) -> bool:
-        """Whether it will have a new subnet in a moment: its first one, or another."""
+        """Whether the network is about to get a subnet, either its first or an additional one."""
         network = self._tables.networks.get(network_id)
         is_new = network is not None and not Networks.is_allocated(network)
         return is_new or self._networks.is_growing(network_id)
 
     def release_network(self, network_id: str) -> None:
-        """The network is gone."""
+        """Release the subnets and VNI of a removed network."""
         self._networks.release(network_id)
 
     # Services.
 
     def allocate_service(self, service: Service) -> Service | None:
-        """A copy with its endpoint and its slots' addresses, or None if both are as they should be.
+        """Return a copy with the endpoint and slot addresses allocated, or None if both are up to date.
 
         Raises Exhausted, Taken, NotYet.
         """
@@ -134,11 +134,11 @@ class Allocation:
         return allocated
 
     def is_allocated(self, service: Service) -> bool:
-        """Whether its endpoint and its slots' addresses are as they should be."""
+        """Whether the service's endpoint and slot addresses are up to date."""
         return self._has_endpoint(service) and self._kept.is_current(service)
 
     def _endpoint(self, service: Service) -> Endpoint:
-        """The endpoint that the service asks for, with what it had of it. Raises Exhausted, Taken."""
+        """Allocate the endpoint that the spec requests, reusing existing addresses and ports. Raises Exhausted, Taken."""
         spec = service.spec.endpoint
         wanted, had = self._wanted(service), self._virtual_addresses(service)
         endpoint = Endpoint(spec=spec)
@@ -161,7 +161,7 @@ class Allocation:
         return endpoint
 
     def release_service(self, service_id: str) -> None:
-        """The service is gone."""
+        """Release the addresses and ports of a removed service."""
         for network_id, addresses in self._services.pop(service_id, ()):
             self._networks.take_back(network_id, addresses)
         self._kept.release(service_id)
@@ -169,7 +169,7 @@ class Allocation:
         self._ports.release(service_id)
 
     def _settle_tasks(self, service_id: str) -> None:
-        """An address is its task's if it is not its slot's (any longer)."""
+        """Recompute which addresses belong to the service's tasks rather than to their slots."""
         for task in self._tables.tasks.by("service", service_id):
             if task.id in self._tasks:
                 self._tasks[task.id] = self._kept.own(task)
@@ -177,9 +177,9 @@ class Allocation:
     # Tasks.
 
     def allocate_task(self, task: Task, service: Service | None, now: float) -> Task:
-        """A copy with its addresses, PENDING; a container's place is ASSIGNED. `service` as it will be.
+        """Return a copy of the task with addresses, in state PENDING (ASSIGNED for a network attachment task).
 
-        Raises Exhausted, Taken, NotYet.
+        `service` is the version that is about to be committed. Raises Exhausted, Taken, NotYet.
         """
         if service is not None and not self.is_allocated(service):
             raise NotYet("waits for its service's endpoint")
@@ -195,7 +195,7 @@ class Allocation:
         try:
             for attachment in task.spec.networks:
                 if attachment.target in PREDEFINED:
-                    # Its node knows what to make of that.
+                    # The node sets up predefined networks itself.
                     pending.networks.add(network_id=attachment.target, aliases=attachment.aliases)
                     continue
                 given = self._kept.of(task, attachment.target)
@@ -218,7 +218,7 @@ class Allocation:
         status.state = TaskState.TASK_STATE_PENDING
         status.message = "pending task scheduling"
         if task.attachment_of:
-            # It is where its container is: there is nothing to schedule.
+            # An attachment task is on its container's node, so there is nothing to schedule.
             status.state, status.message = TaskState.TASK_STATE_ASSIGNED, "assigned to the node of its container"
         status.error = ""
         status.timestamp.CopyFrom(timestamp(now))
@@ -226,7 +226,7 @@ class Allocation:
         return pending
 
     def release_task(self, task_id: str) -> bool:
-        """The task has stopped or is gone. True when that freed something."""
+        """Release the addresses of a terminated or removed task. Return whether the task had an allocation."""
         addresses = self._tasks.pop(task_id, None)
         if addresses is None:
             return False
@@ -234,7 +234,7 @@ class Allocation:
         return True
 
     def reload(self, object_id: str) -> None:
-        """What was made of this object was not committed: go back to what the store has."""
+        """Reset the state of an object to the store's, after its allocation failed to commit."""
         network = self._tables.networks.get(object_id)
         service = self._tables.services.get(object_id)
         task = self._tables.tasks.get(object_id)
@@ -251,7 +251,9 @@ class Allocation:
             self._take_task(task)
 
     def _wanted(self, service: Service) -> list[_Place]:
-        """Where the service is to have a virtual address. Networks that are not known (yet) have IPv4 only."""
+        """Return each (network, IP version) on which the service needs a virtual address. Unknown networks count as
+        IPv4.
+        """
         networks = [one for one in _virtual_networks(service) if not self._networks.is_lan(one)]
         return [(network_id, version) for network_id in networks for version in self._networks.versions(network_id)]
 
@@ -262,7 +264,7 @@ class Allocation:
         return self._virtual_addresses(service).keys() == set(self._wanted(service))
 
     def _virtual_addresses(self, service: Service) -> dict[_Place, str]:
-        """Those that it was given and can keep."""
+        """Return the service's virtual addresses, except those in retired subnets."""
         return {
             (vip.network_id, version_of(vip.address)): vip.address
             for vip in service.endpoint.virtual_ips
@@ -270,10 +272,10 @@ class Allocation:
         }
 
     def _ingress_of(self, task: Task, *, routed: bool) -> str | None:
-        """The ingress network if the task is reached through it, else None. Raises NotYet.
+        """Return the id of the ingress network if the task needs it, else None. Raises NotYet.
 
-        It is by a route of the front door, by a port in ingress mode, and by one in host mode if nothing else leads to
-        the task from outside.
+        A task needs it for a reverse proxy route, for a port in ingress mode, and for a port in host mode if none of
+        its other networks is reachable from outside.
         """
         modes = {port.publish_mode for port in task.endpoint.spec.ports}
         if not modes and not routed:
@@ -315,7 +317,7 @@ class Allocation:
         try:
             self._ports.restore(service.id, service.endpoint.ports)
         except Taken:
-            # Cannot be: ports were checked when they were given. A store that says so is kept working.
+            # Ports are checked at allocation, so this should not happen. Keep working with such a store anyway.
             return
 
     def _take_task(self, task: Task) -> None:

@@ -1,5 +1,5 @@
-"""The control API: the RPC handlers for people and tools (proto/flota/v1/control.proto).
+"""The control API: the RPC handlers for users and tools (proto/flota/v1/control.proto).
 
-`Control` (servicer.py) answers on the leader. Each kind of object has a module with its calls. Changes to services,
-networks, secrets and configs are made by `flota.manager.operations`; `redaction` withholds what is confidential.
+`Control` (servicer.py) runs on the leader. Each kind of object has its own module of RPCs. `flota.manager.operations`
+changes services, networks, secrets and configs. `redaction` removes confidential fields from responses.
 """

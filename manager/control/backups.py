@@ -17,15 +17,15 @@ from flota.v1.store_pb2 import BackupHeader
 
 
 class Backups(ControlBase):
-    """The call that makes one."""
+    """The backup RPC."""
 
     async def CreateBackup(self, request: CreateBackupRequest, context: Any) -> AsyncIterator[CreateBackupMessage]:
-        """Everything that was committed before the call, on this manager; it goes on serving meanwhile."""
+        """Stream a backup of everything committed before the call. The manager keeps serving meanwhile."""
         store = await self._fresh()
         cluster = store.cluster
         if cluster is None:
             raise FailedPrecondition("this swarm is not set up yet")
-        # No await from here to the next comment: all of it is one moment of the store.
+        # Do not await before the next comment: these reads must see a single state of the store.
         things = store.everything()
         write = store.snapshot()
         own = store.nodes.get(self._own_node_id)
@@ -38,7 +38,7 @@ class Backups(ControlBase):
             index=store.index,
             stale=why_stale(),
         )
-        # Writing it out is left to a thread.
+        # Count and serialize in a thread.
         for word, count in (await asyncio.to_thread(lambda: Counter(map(word_of, things)))).items():
             header.objects[word] = count
         pieces = write_backup(header, write(), cluster.unlock_key)

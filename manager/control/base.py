@@ -1,4 +1,4 @@
-"""Base of every part of the Control service: reads the store, commits changes, withholds what is confidential.
+"""The base class of all parts of the Control service, with helpers to read the store and commit changes.
 
 Nothing in this module depends on a kind of object.
 """
@@ -25,15 +25,15 @@ R = TypeVar("R")
 
 
 class Stream(Protocol):
-    """An answer that goes on."""
+    """An open streaming response."""
 
     def cut(self, error: FlotaError) -> None:
-        """End it with an error."""
+        """Close the stream with an error."""
         ...
 
 
 class ControlBase(control_pb2_grpc.ControlServicer):
-    """Common to the parts; each part answers the calls of one kind of object."""
+    """The base class of the Control mixins. Each mixin handles the RPCs for one kind of object."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class ControlBase(control_pb2_grpc.ControlServicer):
         clones: Callable[[str], list[str]] = lambda _: [],
         open_calls: Callable[[str], list[str]] = lambda _: [],
     ) -> None:
-        """`members` is Raft's view of its group; `rng` makes ids; `usage` tells how full a node is."""
+        """`members` returns the Raft members, `rng` generates ids, and `usage` returns a node's resource usage."""
         self._operations = operations or Operations(store, clock, rng)
         self._store = store
         self._clock = clock
@@ -61,9 +61,9 @@ class ControlBase(control_pb2_grpc.ControlServicer):
         self._streams: set[Stream] = set()
 
     async def _fresh(self) -> Store:
-        """The store, as new as anything that was committed before this call.
+        """Return the store once it has applied everything that was committed before this call.
 
-        Without a quorum it is what this manager knows, and the answer is marked as stale.
+        Without a quorum, return this manager's local state and mark the response as stale.
         """
         if not why_stale():
             try:
@@ -74,7 +74,7 @@ class ControlBase(control_pb2_grpc.ControlServicer):
         return self._store
 
     def _id_for(self, request: Message) -> str:
-        """The id of what `request` creates. There is something of this id already if it was asked before."""
+        """Return the id for the object that `request` creates. A retried request gets the same id."""
         return id_for(request, lambda: new_id(self._rng))
 
     async def _commit(self, change: Callable[[Transaction], R]) -> R:

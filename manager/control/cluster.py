@@ -42,7 +42,7 @@ _FEW = 5
 
 
 class ClusterCalls(ControlBase):
-    """The calls about the cluster as a whole."""
+    """The cluster-wide RPCs."""
 
     async def GetCluster(self, request: GetClusterRequest, context: Any) -> GetClusterResponse:
         """The cluster, without keys and tokens."""
@@ -50,7 +50,7 @@ class ClusterCalls(ControlBase):
         return GetClusterResponse(cluster=shown_cluster(self._the_cluster()))
 
     async def UpdateCluster(self, request: UpdateClusterRequest, context: Any) -> UpdateClusterResponse:
-        """Another spec, new join tokens, another unlock key. Raises OutOfSequence, InvalidArgument, Unsupported."""
+        """Update the spec, or rotate join tokens or the unlock key. Raises OutOfSequence, InvalidArgument, Unsupported."""
         if request.HasField("spec"):
             check_cluster_spec(request.spec)
         elif not (
@@ -80,7 +80,7 @@ class ClusterCalls(ControlBase):
                 known = stored.spec.floating_addresses
                 _check_floating_addresses(tx, (one for one in request.spec.floating_addresses if one not in known))
                 changed.spec.CopyFrom(default_spec(request.spec))
-                # Clients that do not know it leave it out.
+                # Older clients omit these fields.
                 changed.spec.volume_on_loss = request.spec.volume_on_loss or stored.spec.volume_on_loss
                 changed.spec.node_tunnels = request.spec.node_tunnels or stored.spec.node_tunnels
                 admit_dashboard(tx, changed, stored)
@@ -99,7 +99,7 @@ class ClusterCalls(ControlBase):
         return UpdateClusterResponse(cluster=shown_cluster(self._the_cluster()))
 
     async def GetJoinTokens(self, request: GetJoinTokensRequest, context: Any) -> GetJoinTokensResponse:
-        """The tokens, and where to join; the leader's address first."""
+        """Return the join tokens and the managers' addresses, the leader's first."""
         await self._fresh()
         members = sorted(self._members(), key=lambda member: (not member.leader, not member.reachable, member.raft_id))
         return GetJoinTokensResponse(
@@ -135,7 +135,7 @@ def _check_floating_addresses(tx: Transaction, addresses: Iterable[str]) -> None
 
 
 def set_unlock_key(cluster: Cluster, rotate: bool) -> None:
-    """Make the key that the spec asks for, or forget it. Raises FailedPrecondition: nothing to rotate."""
+    """Create, rotate or clear the unlock key to match the spec. Raises FailedPrecondition if there is none to rotate."""
     if not cluster.spec.encryption.auto_lock_managers:
         if rotate:
             raise FailedPrecondition("there is no unlock key to rotate: autolock is off (swarm update --autolock)")

@@ -14,10 +14,10 @@ from flota.v1.control_pb2 import CheckChangesRequest, CheckChangesResponse
 
 
 class Checking(ControlBase):
-    """Tries the calls that make networks, secrets, configs and services."""
+    """The dry-run RPC for changes to networks, secrets, configs and services."""
 
     async def CheckChanges(self, request: CheckChangesRequest, context: Any) -> CheckChangesResponse:
-        """Make the changes on a copy of the newest state that is then forgotten. Raises what the first one raises."""
+        """Apply the changes to a throwaway copy of the current state. Raises the error of the first refused change."""
         tx = (await self._fresh()).trial()
         with self._operations.begin(current_caller()) as op:
             for change in request.changes:
@@ -31,7 +31,7 @@ class Checking(ControlBase):
                     if request.only_asks and isinstance(error, PermissionDenied):
                         return CheckChangesResponse(denied=str(error))
                     raise type(error)(f"{word.partition('_')[2]} {_name(call)}: {error}") from None
-                # A stack may be large, and this thread carries Raft's heartbeats. What changes meanwhile is seen.
+                # Yield, since a stack may be large and this loop sends Raft heartbeats. Concurrent changes are visible.
                 await asyncio.sleep(0)
         return CheckChangesResponse()
 

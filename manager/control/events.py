@@ -1,6 +1,6 @@
-"""The stream of the cluster's events.
+"""Streams the cluster's events.
 
-The past is what the store still keeps: its last changes, and before them what the snapshot it started from could tell.
+Past events come from the recent changes that the store retains, preceded by the events restored from its snapshot.
 """
 
 import asyncio
@@ -16,19 +16,19 @@ from flota.rpc.errors import InvalidArgument
 from flota.v1.control_pb2 import EventsRequest
 from flota.v1.store_pb2 import SwarmEvent
 
-# So many changes of the past are read before others get their turn.
+# The number of past changes to read before yielding to the event loop.
 _AT_ONCE = 200
 
 
 class _Everything(Selection):
-    """Also the kinds that clients cannot watch: only their summaries are sent."""
+    """Selects all kinds, including those that clients cannot watch, since only summaries are sent."""
 
     def takes(self, word: str, thing: object) -> bool:
         return True
 
 
 class Events(ControlBase):
-    """The call that tells what happens."""
+    """The event stream RPC."""
 
     max_waiting: int
 

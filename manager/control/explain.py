@@ -33,15 +33,15 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.problems_pb2 import Problem
 from flota.v1.types_pb2 import TaskState
 
-# What a person reads, and what fits into an answer whatever the size of the cluster.
+# Keeps the response readable, and bounds its size in a large cluster.
 MAX_NODES = 200
 
 
 class Explaining(ProblemCalls):
-    """The calls that look with the scheduler's eyes."""
+    """The RPCs that explain the scheduler's decisions."""
 
     async def ExplainService(self, request: ExplainServiceRequest, context: Any) -> ExplainServiceResponse:
-        """Every task of a service with what was decided about it, and every node's verdict. Raises NotFound."""
+        """Return each task of a service with its placement decision, and each node's verdict. Raises NotFound."""
         listed, store = await self._visible_problems(), self._store
         service = find(store.services, "service", request.service_id)
         tasks = store.tasks.by("service", service.id)
@@ -57,7 +57,7 @@ class Explaining(ProblemCalls):
             explanation = TaskExplanation(task=shown_with_node(task, store))
             alike = (task.spec_version.index, task.node_id)
             if _waits_for_a_node(task) and alike not in told:
-                # The others of its kind are refused for the same reasons.
+                # Other tasks with the same spec version and node are refused for the same reasons.
                 told.add(alike)
                 demand = avoiding(snapshot.demand_of(task), avoided_by(task, snapshot.nodes, store, now))
                 nodes, explanation.nodes_left_out = _verdicts(snapshot, demand, task.node_id)
@@ -66,7 +66,7 @@ class Explaining(ProblemCalls):
         return answer
 
     async def RebalanceServices(self, request: RebalanceServicesRequest, context: Any) -> RebalanceServicesResponse:
-        """What would be moved; unless it is a dry run, also begin to. Raises NotFound, PermissionDenied."""
+        """Return the planned moves and, unless this is a dry run, start them. Raises NotFound, PermissionDenied."""
         store = await self._fresh()
         caller = current_caller()
         asked = [service for service in store.services if may_change(caller, stack_of(service.spec.annotations))]
@@ -106,7 +106,7 @@ def _waits_for_a_node(task: Task) -> bool:
 
 
 def _verdicts(snapshot: NodeSnapshot, demand: Demand, node_id: str = "") -> tuple[list[NodeVerdict], int]:
-    """The nodes' verdicts, those that refuse least first, and how many more there are."""
+    """Return the nodes' verdicts, fewest refusals first, and the number of nodes omitted beyond MAX_NODES."""
     counts = snapshot.nodes.by_service.get(demand.service_id, {})
     judged = [
         (refusals(demand, info, snapshot.nodes), info)

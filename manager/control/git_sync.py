@@ -1,4 +1,4 @@
-"""The calls about stacks that follow a repository. The work is in controllers/git_sync/."""
+"""The RPCs for stacks that follow a Git repository. controllers/git_sync/ implements them."""
 
 import copy
 import hashlib
@@ -21,7 +21,7 @@ from flota.v1 import following_pb2 as api
 
 
 class GitSync(ControlBase):
-    """The assembly sets `followed`."""
+    """The Git sync RPCs. The manager sets `followed` at startup."""
 
     followed: FollowedStacks | None = None
 
@@ -68,7 +68,7 @@ class GitSync(ControlBase):
     async def ListFollowedStacks(
         self, request: api.ListFollowedStacksRequest, context: Any
     ) -> api.ListFollowedStacksResponse:
-        """All of them."""
+        """Return all followed stacks."""
         return api.ListFollowedStacksResponse(stacks=map(self._shown, (await self._fresh()).followed_stacks))
 
     async def StackWebhook(self, request: api.StackWebhookRequest, context: Any) -> api.StackWebhookResponse:

@@ -1,4 +1,4 @@
-"""Networks: create, look, remove. Addresses and VXLAN identifiers are given by the allocator afterwards."""
+"""Network RPCs: create, get, list, remove. The allocator assigns subnets and VXLAN identifiers afterwards."""
 
 from typing import Any
 
@@ -40,6 +40,6 @@ class Networks(ControlBase):
         return CreateNetworkResponse(network=self._store.networks.get(id) or made)
 
     async def RemoveNetwork(self, request: RemoveNetworkRequest, context: Any) -> RemoveNetworkResponse:
-        """Forget a network that nothing is on. Raises NotFound, FailedPrecondition that names its users."""
+        """Remove an unused network. Raises NotFound, or FailedPrecondition that names its users."""
         await self._operate(lambda tx, op: remove_network(tx, op, request.network_id))
         return RemoveNetworkResponse()

@@ -1,7 +1,7 @@
-"""Nodes: look, update (role, availability, labels), remove. Their standing in the Raft group is filled in on answers.
+"""Node RPCs: get, list, update (role, availability, labels), remove. Responses include each node's Raft status.
 
-A manager is demoted before it is removed, and never when the rest could not decide anything any more. Semantics:
-SwarmKit's manager/controlapi/node.go.
+A manager must be demoted before it is removed. A demotion is refused if the remaining managers would have no quorum.
+Semantics: SwarmKit's manager/controlapi/node.go.
 """
 
 import re
@@ -45,7 +45,7 @@ class Nodes(ControlBase):
         return GetNodeResponse(node=self._with_usage(self._shown_node(find(store.nodes, "node", request.node_id))))
 
     def _with_usage(self, node: Node) -> Node:
-        """The node, and how full it is."""
+        """Return the node with its resource usage filled in."""
         usage = self._usage(node.id)
         if usage is None or node.status.state != NodeState.NODE_STATE_READY:
             return node
@@ -66,7 +66,7 @@ class Nodes(ControlBase):
         return ListNodesResponse(nodes=map(self._with_usage, shown) if request.with_usage else shown)
 
     async def UpdateNode(self, request: UpdateNodeRequest, context: Any) -> UpdateNodeResponse:
-        """Another spec for a node. Raises OutOfSequence, NotFound, InvalidArgument, FailedPrecondition (the role)."""
+        """Update a node's spec. Raises OutOfSequence, NotFound, InvalidArgument, FailedPrecondition (refused demotion)."""
         if not request.HasField("spec"):
             raise InvalidArgument("the request has no node spec")
         check_node_spec(request.spec)
@@ -89,11 +89,11 @@ class Nodes(ControlBase):
         return UpdateNodeResponse(node=self._shown_node(find(self._store.nodes, "node", id)))
 
     async def RemoveNode(self, request: RemoveNodeRequest, context: Any) -> RemoveNodeResponse:
-        """Forget a node and refuse its certificate. Raises NotFound, FailedPrecondition (still a manager, still up)."""
+        """Remove a node and revoke its certificate. Raises NotFound, FailedPrecondition (still a manager, or still up)."""
 
         def change(tx: Transaction) -> None:
             if request.node_id and any(node.replaced_node_id == request.node_id for node in tx.nodes):
-                # Scripts remove a machine's former node after it has joined again.
+                # Succeed, because scripts remove a machine's former node after the machine has rejoined.
                 return
             node = find(tx.nodes, "node", request.node_id)
             check_removal(node, self._members(), request.force)
@@ -130,7 +130,7 @@ def check_node_spec(spec: NodeSpec) -> None:
 
 
 def check_demotion(node: Node, nodes: Iterable[Node], members: list[MemberStatus]) -> None:
-    """Refuse to demote the last manager, and one without which the rest has no quorum. Raises FailedPrecondition."""
+    """Raise FailedPrecondition for the last manager, or if the remaining managers would have no quorum."""
     managers = [one for one in nodes if one.spec.desired_role == NodeRole.NODE_ROLE_MANAGER and one.id != node.id]
     if not managers:
         raise FailedPrecondition(f"node {name_of(node)}: attempting to demote the last manager of the swarm")
@@ -161,7 +161,7 @@ def check_removal(node: Node, members: list[MemberStatus], force: bool) -> None:
 
 
 def with_member(node: Node, members: Iterable[MemberStatus]) -> Node:
-    """The node with what Raft knows of it now."""
+    """Return the node with its current Raft status filled in."""
     member = next((member for member in members if member.node_id == node.id), None)
     if member is None and not node.HasField("manager_status"):
         return node

@@ -37,7 +37,7 @@ class Notifiers(ControlBase):
         return CreateNotifierResponse(notifier=made)
 
     async def ListNotifiers(self, request: ListNotifiersRequest, context: Any) -> ListNotifiersResponse:
-        """All, without their URLs."""
+        """Return all notifiers, without their URLs."""
         return ListNotifiersResponse(notifiers=(await self._fresh()).notifiers)
 
     async def RemoveNotifier(self, request: RemoveNotifierRequest, context: Any) -> RemoveNotifierResponse:
@@ -46,7 +46,9 @@ class Notifiers(ControlBase):
         return RemoveNotifierResponse()
 
     async def TestNotifier(self, request: TestNotifierRequest, context: Any) -> TestNotifierResponse:
-        """A successful test retries the waiting messages. Raises NotFound, FailedPrecondition (not delivered)."""
+        """Send a test message. On success, pending messages are retried. Raises NotFound, FailedPrecondition (not
+        sent).
+        """
         tx = (await self._fresh()).trial()
         notifier = notifiers.named(tx, request.name)
         url = notifiers.url_of(tx, notifier)

@@ -1,7 +1,7 @@
-"""Creates the tasks of `flota run` and `flota debug`. orchestrator/one_offs.py ends them.
+"""Creates the tasks of `flota run` and `flota debug`. orchestrator/one_offs.py stops them.
 
-Both are tasks of a service, in slots of their own. A run task is made from the service's present spec, and is placed
-as any task. A debug task is made from its target's spec, and has its target's node from the start.
+Both are tasks of a service, in dedicated slots. A run task is created from the service's current spec, and is scheduled
+like any task. A debug task is created from its target's spec, and is assigned directly to the target's node.
 """
 
 from collections.abc import Sequence
@@ -36,7 +36,7 @@ from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec
 from flota.v1.task_states import DEBUG_SLOTS, RUN_SLOTS, is_terminal, task_name
 from flota.v1.types_pb2 import Driver, TaskState
 
-# Tasks of each kind that a service may have at once. It also bounds their history, which is kept by slot.
+# The limit on a service's concurrent tasks of each kind. It also bounds their history, which is kept by slot.
 MAX_AT_ONCE = 20
 
 
@@ -84,7 +84,7 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
 
 
 def create_debug_task(tx: Transaction, op: Operation, request: CreateDebugTaskRequest, id: str) -> Task:
-    """A task of the request's image beside a running one."""
+    """Create a task that runs the request's image next to a running target task."""
     target, caller = running_task(tx, request.task), op.caller_in(tx)
     op.record("CreateDebugTask", task_name(target))
     check_entry(tx, caller, target, "debug")
@@ -104,7 +104,7 @@ def create_debug_task(tx: Transaction, op: Operation, request: CreateDebugTaskRe
     limit_images(tx, caller, tools, None, goes_back=False)
     task = _new_task(tx, op, tools, DEBUG_SLOTS, id, request.command)
     _expect_client(task)
-    # It needs neither addresses nor room, so allocator and scheduler have nothing to do.
+    # A debug task needs neither addresses nor resources, so it skips the allocator and the scheduler.
     task.one_off.target_id, task.node_id = target.id, target.node_id
     task.status.state, task.status.message = TaskState.TASK_STATE_ASSIGNED, "assigned"
     tx.create(task)
@@ -112,7 +112,7 @@ def create_debug_task(tx: Transaction, op: Operation, request: CreateDebugTaskRe
 
 
 def _debug_spec(service: Service, target: Task, request: CreateDebugTaskRequest) -> ServiceSpec:
-    """The target's privileges and limits with another image. Its node adds the user and the namespaces."""
+    """Return a spec with the target's privileges and limits but another image. The node adds the user and namespaces."""
     own, spec = target.spec.container, ServiceSpec(annotations=service.spec.annotations)
     spec.task.container.CopyFrom(
         ContainerSpec(
@@ -172,7 +172,7 @@ def _expect_client(task: Task) -> None:
 
 
 def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
-    """The volumes of which the task will be the one writer. Raises FailedPrecondition while there may be another."""
+    """Return the volumes that the task will write exclusively. Raises FailedPrecondition if another writer may exist."""
     name, tasks = service.spec.annotations.name, tx.tasks.by("service", service.id)
     for mount in lasting_volumes(task.spec.container.mounts):
         if ".Task.Slot" in mount.source:

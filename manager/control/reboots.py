@@ -28,10 +28,10 @@ _MAX_TIMEOUT = 24 * 3600
 
 
 class RebootCalls(ControlBase):
-    """The calls about reboots."""
+    """The reboot RPCs."""
 
     def reboot_facts(self) -> checks.Facts:
-        """What this manager knows beside the store."""
+        """Return the inputs of the reboot checks that are not in the store."""
         return checks.Facts(self._members(), self._open_calls)
 
     async def PlanMaintenance(self, request: PlanMaintenanceRequest, context: Any) -> MaintenancePlan:
@@ -45,7 +45,7 @@ class RebootCalls(ControlBase):
         return plan
 
     async def RebootNodes(self, request: RebootNodesRequest, context: Any) -> RebootNodesResponse:
-        """Queue nodes; none if one is refused. Raises InvalidArgument, NotFound, FailedPrecondition."""
+        """Queue nodes for reboot, or none if any is refused. Raises InvalidArgument, NotFound, FailedPrecondition."""
         timeout = request.timeout.seconds if request.HasField("timeout") else DEFAULT_TIMEOUT
         if not 1 <= timeout <= _MAX_TIMEOUT:
             raise InvalidArgument.of("timeout", f"{timeout}s", "allowed is 1s to 24h")
@@ -77,7 +77,7 @@ class RebootCalls(ControlBase):
         return answer
 
     def _why_stopped(self, tx: Transaction, node_ids: set[str]) -> str:
-        """Why the queue takes none of these nodes now; empty if it does."""
+        """Return why the queue currently refuses these nodes, or an empty string if it accepts them."""
         if not features.supports(tx.cluster, features.REBOOTS):
             return features.refusal(tx.cluster, features.REBOOTS)
         if tx.cluster is not None and is_isolated(tx.cluster):
@@ -100,7 +100,7 @@ class RebootCalls(ControlBase):
             return cancel(tx, list(nodes.values()))
 
         def some(tx: Transaction) -> list[Node]:
-            # The current node is last, so that no other one gets its turn in between.
+            # Cancel the current node last, so that no waiting node starts its reboot in between.
             nodes = [*queue.waiting(tx), *filter(None, [queue.current(tx)])]
             return cancel(tx, queue.first_batch(node for node in nodes if not is_expected_back(node)))
 

@@ -11,7 +11,7 @@ from flota.v1.objects_pb2 import ServiceHistory
 
 
 class Histories(ControlBase):
-    """The call about histories."""
+    """The service history RPC."""
 
     async def GetServiceHistory(self, request: GetServiceHistoryRequest, context: Any) -> GetServiceHistoryResponse:
         """The kept revisions of a service, oldest first. Raises NotFound."""

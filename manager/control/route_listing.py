@@ -1,4 +1,4 @@
-"""ListRoutes: the front door's routes as nodes get them, and what users should know of them."""
+"""ListRoutes: the reverse proxy's routes as nodes receive them, with warnings and certificates."""
 
 import asyncio
 from typing import Any
@@ -17,10 +17,10 @@ from flota.v1.routes_pb2 import HttpRoute
 
 
 class Routes(ControlBase):
-    """See the module's docstring."""
+    """The route listing RPC."""
 
     async def ListRoutes(self, request: ListRoutesRequest, context: Any) -> ListRoutesResponse:
-        """Of all services that have routes, or labels that give none."""
+        """List the routes of every service that has routes or Traefik labels, even if the labels produce no route."""
         store = await self._fresh()
         catalog, answer = catalog_of(store), ListRoutesResponse()
         constraints = store.cluster.spec.front_door_constraints if store.cluster is not None else ()
@@ -32,7 +32,7 @@ class Routes(ControlBase):
             warnings += outdated_nodes(doors, service.spec)
             name = service.spec.annotations.name
             answer.services.add(service_id=service.id, service_name=name, routes=map(_shown, routes), warnings=warnings)
-            # The event loop carries heartbeats, too.
+            # Yield, because this event loop also sends heartbeats.
             await asyncio.sleep(0)
         for one in await listed(store, self._clock.now()):
             answer.certificates.add(
@@ -46,7 +46,7 @@ class Routes(ControlBase):
 
 
 def _shown(route: HttpRoute) -> HttpRoute:
-    """Without hashes of passwords, and headers, which may have tokens."""
+    """Strip password hashes, and request headers, which may contain tokens."""
     del route.users[:]
     route.request_headers.clear()
     for step in route.resolution.steps:

@@ -50,21 +50,21 @@ class Secrets(ControlBase):
         return api.CreateConfigResponse(config=await self._create(CONFIG, request))
 
     async def UpdateSecret(self, request: api.UpdateSecretRequest, context: Any) -> api.UpdateSecretResponse:
-        """Other labels. Raises OutOfSequence, NotFound, InvalidArgument (anything else is to change)."""
+        """Update a secret's labels. Raises OutOfSequence, NotFound, InvalidArgument (any other change)."""
         updated = await self._relabel(SECRET, request.secret_id, request)
         return api.UpdateSecretResponse(secret=shown_secret(updated))
 
     async def UpdateConfig(self, request: api.UpdateConfigRequest, context: Any) -> api.UpdateConfigResponse:
-        """Other labels. Raises OutOfSequence, NotFound, InvalidArgument (anything else is to change)."""
+        """Update a config's labels. Raises OutOfSequence, NotFound, InvalidArgument (any other change)."""
         return api.UpdateConfigResponse(config=await self._relabel(CONFIG, request.config_id, request))
 
     async def RemoveSecret(self, request: api.RemoveSecretRequest, context: Any) -> api.RemoveSecretResponse:
-        """Forget a secret that nothing uses. Raises NotFound, FailedPrecondition that names the users."""
+        """Remove an unused secret. Raises NotFound, or FailedPrecondition that names its users."""
         await self._remove(SECRET, request.secret_id, request.force)
         return api.RemoveSecretResponse()
 
     async def RemoveConfig(self, request: api.RemoveConfigRequest, context: Any) -> api.RemoveConfigResponse:
-        """Forget a config that nothing uses. Raises NotFound, FailedPrecondition that names the users."""
+        """Remove an unused config. Raises NotFound, or FailedPrecondition that names its users."""
         if self._store.stack_revisions.get(request.config_id) is not None:
             await self._operate(lambda tx, op: history.remove_as_config(tx, op, request.config_id))
         else:

@@ -48,7 +48,7 @@ from flota.v1.local_pb2 import ResolveImageRequest, ResolveImageResponse
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
 
-# Counted in one go; some milliseconds of work.
+# Tasks to count before yielding to the event loop: a few milliseconds of work.
 _TASKS_AT_ONCE = 500
 
 
@@ -68,7 +68,7 @@ class Services(ControlBase):
         )
 
     async def CreateService(self, request: CreateServiceRequest, context: Any) -> CreateServiceResponse:
-        """A new service; one without a name gets one made up.
+        """Create a service, generating a name if it has none.
 
         Raises InvalidArgument, NotFound (a reference), AlreadyExists (the name, a port), Unsupported.
         """
@@ -78,9 +78,9 @@ class Services(ControlBase):
         return CreateServiceResponse(service=shown_service(created), warnings=self._all_warnings(created))
 
     async def UpdateService(self, request: UpdateServiceRequest, context: Any) -> UpdateServiceResponse:
-        """Another spec for a service, or back to the one before.
+        """Update a service's spec, or roll it back.
 
-        Raises OutOfSequence, NotFound, InvalidArgument, Unsupported (another name or mode), AlreadyExists (a port),
+        Raises OutOfSequence, NotFound, InvalidArgument, Unsupported (a changed name or mode), AlreadyExists (a port),
         FailedPrecondition.
         """
         changed = await self._operate(lambda tx, op: update_as_requested(tx, op, request))
@@ -93,12 +93,12 @@ class Services(ControlBase):
         return UpdateServiceResponse(service=shown_service(after), warnings=warnings)
 
     async def PauseUpdate(self, request: PauseUpdateRequest, context: Any) -> PauseUpdateResponse:
-        """Hold a service's update. Raises NotFound, FailedPrecondition (there is none)."""
+        """Pause a service's update. Raises NotFound, FailedPrecondition (no update in progress)."""
         changed = await self._operate(lambda tx, op: services.pause_update(tx, op, request.service_id))
         return PauseUpdateResponse(service=shown_service(self._store.services.get(changed.id) or changed))
 
     async def ResumeUpdate(self, request: ResumeUpdateRequest, context: Any) -> ResumeUpdateResponse:
-        """Go on with a service's paused update. Raises NotFound, FailedPrecondition (there is none)."""
+        """Resume a service's paused update. Raises NotFound, FailedPrecondition (no paused update)."""
         changed = await self._operate(lambda tx, op: services.resume_update(tx, op, request.service_id))
         return ResumeUpdateResponse(service=shown_service(changed))
 
@@ -120,14 +120,14 @@ class Services(ControlBase):
         return await self._operations.resolve_image(request.reference, request.registry_auth)
 
     async def RemoveService(self, request: RemoveServiceRequest, context: Any) -> RemoveServiceResponse:
-        """Forget a service; the orchestrators then stop and delete its tasks."""
+        """Remove a service. The orchestrators then stop and delete its tasks."""
         await self._operate(lambda tx, op: services.remove_service(tx, op, request.service_id))
         return RemoveServiceResponse()
 
     async def ListServiceStatuses(
         self, request: ListServiceStatusesRequest, context: Any
     ) -> ListServiceStatusesResponse:
-        """How many tasks shall be and are; no ids = all services. Services that do not exist are left out."""
+        """Return the desired and actual task counts of the given services, or of all. Unknown ids are skipped."""
         store = await self._fresh()
         asked = [store.services.get(id) for id in request.service_ids] if request.service_ids else list(store.services)
         answer = ListServiceStatusesResponse()
@@ -137,7 +137,7 @@ class Services(ControlBase):
             answer.statuses.append(status_of(service, tasks, store.nodes.get))
             checked_at += len(tasks)
             if checked_at > _TASKS_AT_ONCE:
-                # The event loop carries heartbeats, too.
+                # Yield, because this event loop also sends heartbeats.
                 await asyncio.sleep(0)
                 checked_at = 0
         return answer
@@ -153,20 +153,23 @@ class Services(ControlBase):
         ]
 
     def _all_warnings(self, service: Service) -> list[str]:
-        """A stack gets those about its routes only when all its services, which the routes may name, are there."""
+        """Return `warnings` plus route and policy warnings.
+
+        A stack gets route warnings only after all its services exist, because routes may name them.
+        """
         store = self._store
         resolution = (line for _, line in resolution_warnings(store, [service]))
         return [*self.warnings(service), *resolution, *policy_warnings(service.spec, store.services, store.nodes)]
 
     def _door_nodes(self) -> list[Node]:
-        """Those whose front door is to answer."""
+        """Return the nodes that should run the reverse proxy."""
         cluster = self._store.cluster
         constraints = cluster.spec.front_door_constraints if cluster is not None else ()
         return [node for node in self._store.nodes if node_fits(constraints, node)]
 
 
 def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRequest) -> Service:
-    """UpdateService is both an update and a rollback."""
+    """Carry out an UpdateService request, which is either an update or a rollback."""
     if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS:
         before = find(tx.services, "service", request.service_id)
         service = services.roll_back_service(tx, op, request.service_id, request.rollback_to, request.version)
@@ -178,7 +181,7 @@ def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRe
 
 
 def _keep_replicas(stored: Service, spec: ServiceSpec) -> None:
-    """A number of replicas would have no effect beside autoscaling. Raises FailedPrecondition."""
+    """Raise FailedPrecondition if the replica count of an autoscaled service is changed, which would have no effect."""
     old, new = stored.spec.autoscale, spec.autoscale
     if not (old.max_replicas and new.max_replicas):
         return

@@ -43,7 +43,7 @@ class Stacks(ControlBase):
         """The lock, release and history of a stack; all are empty for an unknown name. Raises PermissionDenied."""
         store, name = await self._fresh(), request.name
         if request.with_source:
-            # Comments and disabled services are in no spec, so viewers have not seen them.
+            # The Compose source has comments and disabled services that viewers cannot see in any spec.
             check_stack(current_caller(), name)
         revisions = copy.deepcopy(history.revisions(store, name)) if request.with_revisions else []
         for revision in revisions[1:] if request.with_source else revisions:

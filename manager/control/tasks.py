@@ -1,7 +1,7 @@
-"""Tasks: clients only ask about them; they are made, changed and deleted by the managers' loops.
+"""Task RPCs. Clients only read tasks. The managers' loops create, update and delete them.
 
-A cluster may have very many: a list of 100,000 takes a second or two, in which a leader that does nothing else sends
-no heartbeats, and is replaced. So it is made and encoded in parts.
+Listing 100,000 tasks takes a second or two. A leader that blocks for that long misses its heartbeats and loses
+leadership, so lists are built and encoded in chunks.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from flota.v1.control_pb2 import (
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NodeState
 
-# Some milliseconds of work.
+# Tasks per chunk: a few milliseconds of work.
 _AT_ONCE = 300
 
 
@@ -52,7 +52,7 @@ class Tasks(ControlBase):
         for first in range(0, len(tasks), _AT_ONCE):
             parts.append(_answer(tasks[first : first + _AT_ONCE], request.filters, store).SerializeToString())
             await asyncio.sleep(0)
-        # Encoded one after the other they are one list: protobuf.dev/programming-guides/encoding/#last-one-wins
+        # Concatenated encodings parse as one list: protobuf.dev/programming-guides/encoding/#last-one-wins
         return Encoded(b"".join(parts))
 
     async def ConfirmTasks(self, request: ConfirmTasksRequest, context: Any) -> ConfirmTasksResponse:
@@ -66,7 +66,7 @@ def _answer(tasks: Iterable[Task], filters: ListFilters, store: Store) -> ListTa
 
 
 def shown_with_node(task: Task, store: Store) -> Task:
-    """The task as users see it. Its status is what its node said last: if that is silent, the error says so."""
+    """Return the task as users see it. If its node is unreachable, the status is the last reported, with an error note."""
     shown, node = shown_task(task), store.nodes.get(task.node_id)
     if node is None or (node.status.state == NodeState.NODE_STATE_READY and not task.HasField("set_aside")):
         return shown
@@ -78,7 +78,7 @@ def shown_with_node(task: Task, store: Store) -> Task:
 
 
 def _candidates(store: Store, filters: ListFilters) -> list[Task]:
-    """By the narrowest index there is."""
+    """Return the candidate tasks for the filters, using the most selective index."""
     if filters.service_ids:
         return [task for id in dict.fromkeys(filters.service_ids) for task in store.tasks.by("service", id)]
     if filters.node_ids:
@@ -93,5 +93,5 @@ def _select(tasks: Iterable[Task], filters: ListFilters) -> list[Task]:
     if filters.desired_states:
         desired = set(filters.desired_states)
         tasks = [task for task in tasks if task.desired_state in desired]
-    # Places on networks that containers without a service have are no tasks to people.
+    # Hide the network attachment tasks of standalone containers from users.
     return matching([task for task in tasks if not task.attachment_of], filters)

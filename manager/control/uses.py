@@ -1,4 +1,4 @@
-"""The call that lists what uses an object."""
+"""The RPC that lists the users of a secret, config, network or image."""
 
 from typing import Any
 

@@ -1,8 +1,8 @@
 """Watch: a stream of committed changes, so that clients need not poll.
 
-A pump reads the store's watch and keeps what the client selected, up to a limit; the stream hands it out as fast as
-the client takes it. A client that falls too far behind is cut with an error that says so: it then asks again, with
-include_existing. So a slow client costs a bounded amount of memory and delays no other.
+A background task reads the store's watch and buffers the changes that the client selected, up to a limit. The stream
+sends them as fast as the client reads. A client that falls too far behind is disconnected with an error, and must
+reopen the watch with include_existing. A slow client thus costs bounded memory and delays no other client.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from flota.v1.control_pb2 import WatchMessage, WatchRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.store_pb2 import StoreAction
 
-# Changes that may wait for a client.
+# The limit on buffered changes per client.
 MAX_WAITING = 20_000
 # Changes in one message, for clients that accept several; fewer when objects are large.
 _BATCH = 500
@@ -29,7 +29,7 @@ _WATCHABLE = tuple(kind.word for kind in KINDS.values() if kind.watchable)
 
 
 class Selection:
-    """What a client wants to see."""
+    """The kinds and objects that a client watches."""
 
     def __init__(self, selectors: Iterable[WatchRequest.Selector]) -> None:
         """Raises InvalidArgument for a kind that does not exist. No selectors = everything."""
@@ -49,7 +49,7 @@ class Selection:
         return tuple(self._selectors)
 
     def takes(self, word: str, thing: StoreObject) -> bool:
-        """Whether the client wants to hear of this object."""
+        """Whether the client has selected this object."""
         if not self._selectors:
             # Past specs of services are not sent.
             return word in _WATCHABLE and word != "service_history"
@@ -65,7 +65,7 @@ def _selects(selector: WatchRequest.Selector, thing: StoreObject) -> bool:
 
 
 class EventBuffer:
-    """What waits for one client."""
+    """The changes buffered for one client."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -90,18 +90,18 @@ class EventBuffer:
         except WatchClosed:
             self.cut(Unavailable("the store was replaced by a snapshot: open the watch again with include_existing"))
         finally:
-            # Nothing more will come, whatever the reason; a stream must not wait for it.
+            # No more changes will arrive, so the stream must not keep waiting.
             if self._error is None:
                 self.cut(Unavailable("this watch has ended: open it again"))
 
     def cut(self, error: FlotaError) -> None:
-        """End the stream; what waits is dropped."""
+        """Close the stream with `error`, and drop the buffered changes."""
         self._waiting.clear()
         self._error = error
         self._wakeup.set()
 
     async def take(self) -> Event:
-        """The next change. Raises what `cut` was given."""
+        """Return the next change. Raises the error that was passed to `cut`."""
         while not self._waiting:
             if self._error is not None:
                 raise self._error
@@ -148,7 +148,7 @@ class Watch(ControlBase):
                 await asyncio.gather(pump, return_exceptions=True)
 
     async def run(self) -> None:
-        """Runs until cancelled; then open Watch streams end with Unavailable, as another manager leads."""
+        """Run until cancelled by the loss of leadership, then close the open streams with Unavailable."""
         try:
             await asyncio.get_running_loop().create_future()
         finally:
@@ -186,7 +186,7 @@ def _changed(kind: "StoreAction.Kind.ValueType", thing: StoreObject, version: in
 
 
 def _sent(request: WatchRequest, changes: Iterable[WatchMessage]) -> Iterator[WatchMessage]:
-    """Changes in as many messages as the client wants: each costs a round of both event loops."""
+    """Yield the changes, batched if the client accepts that. Each message costs an iteration of both event loops."""
     if not request.in_batches:
         yield from changes
         return

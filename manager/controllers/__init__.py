@@ -1,1 +1,1 @@
-"""The leader's loops beside orchestration, allocation and scheduling."""
+"""The leader's control loops other than the orchestrator, allocator and scheduler."""

@@ -28,7 +28,7 @@ UP_AFTER = 2.5
 _TOLERANCE = 0.1
 # Seconds after its start in which a task's CPU use says nothing about the load.
 _WARM_UP = 10.0
-# A step down removes at most half, and the next follows after this many seconds at the earliest.
+# The minimum number of seconds between two scale-downs. Each removes at most half of the replicas.
 _BETWEEN_STEPS_DOWN = 30.0
 # The window restarts after a gap of this many seconds between polls, caused by a stall or a clock change.
 _MAX_GAP = 10.0
@@ -36,9 +36,9 @@ _MAX_GAP = 10.0
 
 @dataclass(frozen=True)
 class Load:
-    """What the nodes have lately reported."""
+    """The load that the nodes reported recently."""
 
-    # Requests a second through all front doors, and whether some door may be missing in that.
+    # Requests per second through all reverse proxies, and whether any proxy's report may be missing.
     requests: float
     is_partial: bool
     # CPUs that a task uses; None without a sample.
@@ -47,7 +47,7 @@ class Load:
 
 @dataclass(frozen=True)
 class Recommendation:
-    """The load needs `least` replicas; with what is not known it may need `most`."""
+    """The load needs at least `least` replicas, and up to `most` when missing samples are taken into account."""
 
     at: float
     least: int
@@ -56,7 +56,7 @@ class Recommendation:
 
 
 def recommendation(service: Service, tasks: Iterable[Task], load: Load, now: float) -> Recommendation:
-    """The largest numbers that any of the service's targets asks for."""
+    """Return the highest replica counts that any of the service's targets requires."""
     target, replicas = service.spec.autoscale, replicas_of(service)
     needs: list[tuple[float, float, str]] = []
     if target.target_requests:
@@ -68,7 +68,7 @@ def recommendation(service: Service, tasks: Iterable[Task], load: Load, now: flo
         need = sum(used) / (base * target.target_cpu / 100)
         mean = 100 * sum(used) / base / len(used) if used else 0.0
         why = f"CPU use of {mean:.0f} %, with a target of {target.target_cpu:g} %"
-        # A slot without a sample is idle for growing, and at the target for shrinking.
+        # A slot without a sample counts as idle for scaling up, and as at the target for scaling down.
         needs.append((need, need + max(0, replicas - len(used)), why))
     least, _, why = max(needs, default=(replicas, replicas, ""))
     most = max((one[1] for one in needs), default=replicas)
@@ -79,7 +79,7 @@ def recommendation(service: Service, tasks: Iterable[Task], load: Load, now: flo
 
 
 def _cpus_by_slot(tasks: Iterable[Task], load: Load, now: float) -> Collection[float]:
-    """A slot counts once: an update's second task there is not more load."""
+    """Return the CPU use per slot. A slot with two tasks during an update counts once."""
     used: dict[int, float] = {}
     for task in tasks:
         counts = is_replica(task) and serves(task) and not (task.status.unready or task.on_trial)
@@ -113,7 +113,7 @@ class Recommendations:
         return self._all[-1], self._all[-2]
 
     def of_last(self, window: float) -> list[Recommendation]:
-        """Those that held in the last seconds, newest first; none if they do not reach back so far."""
+        """Return the recommendations of the last `window` seconds, newest first, or none if the history is shorter."""
         found = []
         for one in reversed(self._all):
             found.append(one)
@@ -131,7 +131,10 @@ def down_after(service: Service) -> float:
 def decide(
     service: Service, tasks: Collection[Task], recommendations: Recommendations, now: float
 ) -> tuple[int, str] | None:
-    """Another number of replicas, or why a higher one is withheld; None = leave the status as it is."""
+    """Return a new replica count with its reason, or the current count with the reason for not scaling up.
+
+    Return None to leave the status unchanged.
+    """
     spec, replicas = service.spec, replicas_of(service)
     if is_asleep(service):
         return (least, "it sleeps") if (least := within_bounds(spec, 0)) < replicas else None
@@ -153,7 +156,7 @@ def _against_growth(service: Service, tasks: Collection[Task]) -> str:
     status = service.update_status
     began = seconds(status.started_at) if update_status.is_under_way(service) else math.inf
     crashed = any(is_replica(one) and ended_by_itself(one) and seconds(one.meta.created_at) >= began for one in tasks)
-    # Behind a closed gate new replicas have the old version.
+    # While an update waits at a gate, new replicas run the old version, so scaling up is safe.
     is_failing = crashed or update_status.has_failed(service) or status.state == UpdateStatus.STATE_ROLLBACK_STARTED
     if is_failing and not service.gate.stage:
         return "its update fails"

@@ -1,10 +1,10 @@
-"""The cluster's feature level: what all managers understand, and when the leader raises it.
+"""The cluster's feature level, which all managers support, and the loop that raises it.
 
-During an upgrade managers of two releases share one log. Data that an older release would not understand may be written
-only when no such manager is left. Each release has a level, and managers tell theirs when they open a stream to each
-other. The leader raises the cluster's level to the lowest of them when it has heard from all for ten minutes; until
-then one can go back to the older release. The level never falls, and a manager with a lower one cannot join.
-docs/internals/releases.md says how to add something that needs a level.
+During an upgrade, managers of two releases share one log. Data that an older release would not understand may be
+written only when no such manager is left. Each release has a level, which managers exchange when they open a stream to
+each other. The leader raises the cluster's level to the lowest of them once all have been reachable for ten minutes.
+Until then, a downgrade is possible. The level never falls, and a manager with a lower level cannot join.
+docs/internals/releases.md explains how to add a feature that needs a level.
 """
 
 import asyncio
@@ -20,12 +20,12 @@ from flota.v1.features import LEVEL
 
 _log = structlog.get_logger("features")
 _EVERY = 1.0
-# Seconds in which operators can try a release before the way back is closed.
+# Seconds during which operators can try a release and still downgrade.
 WAY_BACK = 600.0
 
 
 def common_level(members: Iterable[MemberStatus], level_of: Callable[[int], int], own_node_id: str) -> int:
-    """The level that all members have; 0 while one of them cannot be asked. Pure."""
+    """Return the lowest level of all members, or 0 while any is unreachable. Pure."""
     levels = [
         LEVEL if member.node_id == own_node_id else level_of(member.raft_id) if member.reachable else 0
         for member in members
@@ -34,14 +34,14 @@ def common_level(members: Iterable[MemberStatus], level_of: Callable[[int], int]
 
 
 class Features:
-    """A loop of the leader."""
+    """The control loop that raises the feature level. Runs on the leader."""
 
     name = "features"
 
     def __init__(
         self, store: Store, members: Callable[[], list[MemberStatus]], level_of: Callable[[int], int], own_node_id: str
     ) -> None:
-        """`level_of` a member, by its Raft id, as it told us."""
+        """`level_of` returns the level that a member reported, given its Raft id."""
         self._store, self._members, self._level_of, self._own = store, members, level_of, own_node_id
 
     async def run(self) -> None:
@@ -63,7 +63,7 @@ class Features:
 
 
 def raise_level(tx: Transaction, level: int) -> None:
-    """From now on, what needs this level may be written."""
+    """Raise the cluster's feature level, which allows writing data that needs it."""
     cluster = next(iter(tx.clusters), None)
     if cluster is not None and cluster.feature_level < level:
         changed = copy.deepcopy(cluster)

@@ -21,14 +21,14 @@ _LEAST_RSA_BITS = 2048
 
 @dataclass(frozen=True)
 class Facts:
-    """Of one certificate; times are wall seconds."""
+    """The parsed properties of a certificate. Times are wall-clock seconds."""
 
     names: tuple[str, ...]
     begin: float
     end: float
     # The name of the authority that signed it.
     issuer: str = ""
-    # What its ACME server calls it (RFC 9773, 4.1); empty if it does not name its authority's key.
+    # The certificate's ARI identifier (RFC 9773, 4.1). Empty if the certificate has no authority key identifier.
     ari_id: str = ""
     # When its ACME server advises to renew it.
     advised_at: float | None = None
@@ -56,7 +56,7 @@ class Facts:
 
 
 def read(pem: bytes) -> Facts:
-    """Of the first certificate in `pem`, which also has the key. Raises InvalidArgument."""
+    """Parse the first certificate in `pem`, which must also contain its private key. Raises InvalidArgument."""
     text = normalized(pem)
     try:
         certificate = x509.load_pem_x509_certificates(text)[0]
@@ -90,6 +90,6 @@ def _ari_id(certificate: x509.Certificate) -> str:
         return ""
     if not key_id:
         return ""
-    # As in DER, with room for the sign.
+    # Encode the serial number as in DER, including a sign bit.
     serial = certificate.serial_number.to_bytes(certificate.serial_number.bit_length() // 8 + 1, signed=True)
     return ".".join(base64.urlsafe_b64encode(part).decode().rstrip("=") for part in (key_id, serial))

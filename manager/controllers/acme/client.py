@@ -1,15 +1,15 @@
-"""Does one job at an ACME server, in a separate process: `python -m flota.manager.controllers.acme.client`.
+"""Runs one job against an ACME server, in a separate process: `python -m flota.manager.controllers.acme.client`.
 
-So the manager neither waits for the server nor keeps the ACME libraries in memory. Messages are JSON, one a line. The
-first is the job (client_process.py). With an account, and a host if a certificate is wanted, the answers are:
+The manager thus neither blocks on the server nor keeps the ACME libraries in memory. Messages are JSON, one per line.
+The first input line is the job (client_process.py). A job with an account, and optionally a host, produces:
 
-    {"account_key": PEM}                    a new one, when it was told none
+    {"account_key": PEM}                    a new account key, if the job had none
     {"contact": ADDRESS}                    the account exists and has this address
-    {"path": PATH, "answer": TEXT}          what the host has to answer there; it is told "ready" when it does
-    {"record": NAME, "answer": TEXT}        what DNS has to say (TXT), if it was told to prove it that way: the same
+    {"path": PATH, "answer": TEXT}          an HTTP challenge; the manager replies "ready" once it is served
+    {"record": NAME, "answer": TEXT}        a DNS (TXT) challenge; the manager replies "ready" once it is served
     {"certificate": PEM, "key": PEM}
 
-With `advice`, a list of certificates' ids (RFC 9773), there is one for each:
+A job with `advice`, a list of certificate ids (RFC 9773), produces one message per id:
 
     {"advice": ID, "window": [START, END] or null, "retry_after": SECONDS}
 
@@ -38,9 +38,9 @@ from josepy.util import ComparableRSAKey
 
 from flota.base.wall_time import seconds_until
 
-# Seconds for the server to validate the host, and again to sign; and for one request.
+# Timeouts in seconds. `_LIMIT` applies to validation and again to signing, `_REQUEST_LIMIT` to each request.
 _LIMIT, _REQUEST_LIMIT = 120, 30
-# Seconds before the last look at a validation.
+# The maximum wait in seconds before the last poll of a validation.
 _LAST_WAIT = 15.0
 _NONCE_ATTEMPTS = 5
 _PEM = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -49,7 +49,7 @@ Job = dict[str, Any]
 
 
 class Unfit(Exception):
-    """The settings do not suit the server."""
+    """The ACME settings are incompatible with the server."""
 
 
 class Pending(Exception):
@@ -63,7 +63,7 @@ class Replacement(messages.NewOrder):
 
 
 class Network(client.ClientNetwork):
-    """Remembers what the library's errors leave out of the last response."""
+    """Records the status and Retry-After header of the last response, which the library's errors omit."""
 
     def __init__(self, root_file: str) -> None:
         super().__init__(user_agent="flota", timeout=_REQUEST_LIMIT)
@@ -76,7 +76,7 @@ class Network(client.ClientNetwork):
         self.status, self.retry_after = response.status_code, seconds_of(response.headers.get("Retry-After", ""))
 
     def post(self, *args: Any, **kwargs: Any) -> requests.Response:
-        """The library gives up at the second refused nonce."""
+        """POST with more retries on a bad nonce. The library itself retries only once."""
         for _ in range(_NONCE_ATTEMPTS - 1):
             try:
                 return super().post(*args, **kwargs)
@@ -87,7 +87,7 @@ class Network(client.ClientNetwork):
 
 
 def say(**words: Any) -> None:
-    """One message."""
+    """Send one message to the manager."""
     print(json.dumps(words), flush=True)
 
 
@@ -163,7 +163,7 @@ def place_order(acme: client.ClientV2, network: Network, job: Job, request: byte
         try:
             response = _post(acme, acme.directory["newOrder"], order.update(replaces=job["replaces"]))
         except (messages.Error, errors.ConflictError):
-            # An order that failed, or another account, makes servers refuse the field for good, with various errors.
+            # After a failed order or an account change, servers permanently refuse `replaces`, with various errors.
             if network.status in _BUSY:
                 raise
     if response is None:
@@ -185,14 +185,14 @@ def validate(
     challenge: messages.ChallengeBody,
     response: challenges.ChallengeResponse,
 ) -> None:
-    """Have the server validate the challenge, again if it offers a retry after a failure (RFC 8555, 8.2).
+    """Ask the server to validate the challenge, and retry after a failure if the server allows it (RFC 8555, 8.2).
 
-    Returns when it has come to a result, good or bad. Raises Pending.
+    Returns once validation has succeeded or failed. Raises Pending on timeout.
     """
     acme.answer_challenge(challenge, response)
     end, is_last = time.monotonic() + _LIMIT, False
     while not is_last:
-        # A server that asks for a longer wait than other hosts can afford is usually done much sooner: look once.
+        # A very long Retry-After would delay other hosts, and the server usually finishes sooner, so poll once more.
         wait = network.retry_after or 1.0
         is_last = time.monotonic() + wait >= end
         time.sleep(min(wait, _LAST_WAIT) if is_last else wait)
@@ -230,7 +230,7 @@ def fetch(acme: client.ClientV2, network: Network, job: Job) -> None:
 
 
 def _advice_url(acme: client.ClientV2) -> str:
-    """Empty if the server gives none."""
+    """Return the server's renewal information (ARI) URL, or an empty string if it has none."""
     with suppress(KeyError):
         return str(acme.directory["renewalInfo"]).rstrip("/")
     return ""
@@ -263,7 +263,7 @@ def reason_of(error: BaseException) -> str:
 
 
 def explained(error: Exception) -> str:
-    """What went wrong, in one line for people."""
+    """Describe the error in one line for users."""
     if isinstance(error, errors.ValidationError):
         found = [
             f"{one.error.detail or one.error.description}"
@@ -290,7 +290,7 @@ def explained(error: Exception) -> str:
 
 
 def work(job: Job, network: Network) -> None:
-    """Do the job, or say why not."""
+    """Run the job, and report any failure as an error message."""
     is_ordering = False
     try:
         acme = client.ClientV2(client.ClientV2.get_directory(job["server"], network), network)
@@ -309,7 +309,7 @@ def work(job: Job, network: Network) -> None:
             is_ordering = True
             fetch(acme, network, job)
     except Exception as error:  # noqa: BLE001 - it is the answer
-        # In a good response the header is about polling, and no reason to order again so soon.
+        # In a successful response, Retry-After is a polling interval and does not apply to the next order.
         is_long = isinstance(error, Pending) and network.retry_after > _LIMIT
         retry_after = network.retry_after if is_long or network.status >= HTTPStatus.BAD_REQUEST else 0.0
         # A rate limit on an order may be that of one domain.
@@ -318,9 +318,9 @@ def work(job: Job, network: Network) -> None:
 
 
 def main() -> None:
-    """One job from standard input."""
+    """Run one job from standard input."""
     job = json.loads(sys.stdin.readline())
-    # Without a name, so that nothing is left when the process is killed.
+    # The file is unnamed, so that nothing is left behind if the process is killed.
     with tempfile.TemporaryFile("w") as root:
         root.write(job["server_root"])
         root.flush()

@@ -1,4 +1,4 @@
-"""The leader's side of the talk with client.py, which runs as a separate process for each job."""
+"""The leader's side of the protocol with client.py, which runs as a separate process for each job."""
 
 import asyncio
 import sys
@@ -20,9 +20,9 @@ from flota.v1.types_pb2 import NodeState
 
 _log = structlog.get_logger("acme")
 _CLIENT = (sys.executable, "-P", "-m", "flota.manager.controllers.acme.client")
-# Seconds for an order, for any other job, for nodes to know what to answer, and for one node's answer.
+# Timeouts in seconds: an order, any other job, a challenge's propagation to the nodes, and one node's response.
 _ORDER_LIMIT, _LIMIT, _SPREAD, _ANSWER = 300.0, 60.0, 20.0, 2.0
-# A replaced HAProxy, which lacks the answer, shares the port for a moment: a node must be right so often in a row.
+# A replaced HAProxy without the challenge briefly shares the port, so several consecutive probes must succeed.
 _IN_A_ROW, _INTERVAL = 6, 0.1
 Message = dict[str, Any]
 
@@ -38,7 +38,7 @@ class Refused(Exception):
 
 
 def account_of(store: Store, settings: Settings) -> Secret | None:
-    """An account is bound for good, so each external account has its own."""
+    """Return the account for the settings. A binding is permanent, so each external account needs a separate one."""
     accounts = records.secrets_for(store, ACCOUNT)
     key_id = settings.eab_key_id
     return next((one for one in accounts if one.spec.annotations.labels.get(records.KEY_ID, "") == key_id), None)
@@ -143,14 +143,14 @@ async def _messages(client: programs.Child) -> AsyncIterator[Message]:
 
 
 async def _publish(secrets: records.Secrets, host: str, path: str, answer: str) -> None:
-    """Have the front doors answer the challenge. The loop removes its secret."""
+    """Make the reverse proxies serve the HTTP challenge. The certificate loop later removes the challenge's secret."""
     content = f"{path} {answer}".encode()
     await secrets.put(None, "acme-challenge", content, {PURPOSE: CHALLENGE})
     await _until_answered(secrets.store, host, path, answer)
 
 
 async def _until_answered(store: Store, host: str, path: str, answer: str) -> None:
-    """Wait until all nodes answer the challenge, as the server may ask any of them, and once only. Not for ever."""
+    """Wait up to `_SPREAD` seconds until all nodes serve the challenge. The server may ask any node, and only once."""
     cluster = store.cluster
     constraints = cluster.spec.front_door_constraints if cluster is not None else ()
     unreachable = {
@@ -176,7 +176,7 @@ async def _until_answered(store: Store, host: str, path: str, answer: str) -> No
 
 
 async def _ask(address: str, host: str, path: str) -> str:
-    """What a node answers at port 80; empty if that is too long for the answer to a challenge."""
+    """Return a node's HTTP response on port 80, or an empty string if it fails or is too long for a challenge."""
     try:
         async with asyncio.timeout(_ANSWER):
             reader, writer = await asyncio.open_connection(address, 80)

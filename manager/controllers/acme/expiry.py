@@ -1,4 +1,4 @@
-"""Which certificates visitors depend on, for `doctor` and the metrics."""
+"""Determines which certificates clients depend on, for `doctor` and the metrics."""
 
 import asyncio
 from dataclasses import dataclass, field
@@ -18,7 +18,7 @@ class Listed:
     names: tuple[str, ...]
     begin: float
     end: float
-    # Hosts that have no valid certificate after its end.
+    # Hosts that have no valid certificate once this one expires.
     needed_for: list[str] = field(default_factory=list)
 
 
@@ -29,10 +29,10 @@ async def listed(store: Store, now: float) -> list[Listed]:
         if facts := summary(secret.spec.data):
             found.append(Listed(secret.spec.annotations.name, facts.names, facts.begin, facts.end))
             given.update(() if is_managed(secret) else facts.names)
-        # The event loop carries heartbeats, too.
+        # Yield, because this event loop also sends heartbeats.
         await asyncio.sleep(0)
     hosts = route_hosts(routing_services(store)) if found else set()
-    # Routes for many hosts are also reached by the names of users' own certificates.
+    # Wildcard and catch-all routes also serve the names in user-provided certificates.
     hosts |= {name for name in given if "" in hosts or wildcard_of(name) in hosts}
     index = ByHost(found)
     for host in sorted(hosts - {""}):
@@ -42,7 +42,7 @@ async def listed(store: Store, now: float) -> list[Listed]:
 
 
 def _last(certificates: list[Listed], now: float) -> Listed:
-    """The one that ends last, of those that follow one another without a gap."""
+    """Return the certificate that expires last, among those whose validity periods follow without a gap."""
     last, *later = sorted(certificates, key=lambda one: one.begin)
     for one in later:
         if one.begin <= max(now, last.end) and one.end > last.end:

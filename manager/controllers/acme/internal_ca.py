@@ -1,7 +1,7 @@
 """The certificate authority for hosts in an internal network, which no public authority can validate.
 
-Its root is valid for the domains it was made for and no others (RFC 5280, 4.2.1.10: name constraints): clients that
-trust it accept no certificate of it for foreign domains. Other domains therefore need another root.
+Name constraints (RFC 5280, 4.2.1.10) limit the root to the configured domains, so clients that trust it reject its
+certificates for other domains. Adding a domain therefore needs a new root.
 """
 
 import datetime
@@ -24,7 +24,7 @@ _PEM = serialization.Encoding.PEM
 
 
 def is_internal(host: str, domains: Collection[str]) -> bool:
-    """Whether the host is one of these domains, or in one."""
+    """Whether the host is one of these domains or a subdomain of one."""
     return any(host == domain or host.endswith(f".{domain}") for domain in domains)
 
 
@@ -39,7 +39,7 @@ class Authority:
     def make(cls, domains: Collection[str], now: datetime.datetime) -> "Authority":
         """A new authority for these domains."""
         key = ec.generate_private_key(ec.SECP256R1())
-        # Unlike any name before it: certificates are matched to their authority by its name.
+        # The name must be unique, because certificates are matched to their authority by name.
         name = f"{INTERNAL} {now:%Y-%m-%d %H:%M:%S}"
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         builder = _builder(subject, subject, key, min(EARLIEST, now - BACKDATE), now + ROOT_LIFE)
@@ -62,7 +62,7 @@ class Authority:
         return x509.load_pem_x509_certificate(self.certificate).subject.rfc4514_string()
 
     def is_for(self, domains: Collection[str], now: datetime.datetime) -> bool:
-        """Whether it can sign for all of them, and lasts longer than what it signs."""
+        """Whether this authority covers all `domains`, and outlives the certificates that it would sign."""
         root = x509.load_pem_x509_certificate(self.certificate)
         allowed = root.extensions.get_extension_for_class(x509.NameConstraints).value.permitted_subtrees or ()
         return {one.value for one in allowed} >= set(domains) and root.not_valid_after_utc - now > 2 * _LIFE

@@ -1,7 +1,7 @@
-"""Gets and renews certificates for the hosts of routes, one after the other, while this manager leads.
+"""Obtains and renews certificates for the hosts of routes, one at a time, while this manager leads.
 
-A certificate is a secret with the label `flota.front-door`, which every node with a front door gets; so is the answer
-to the ACME server's challenge. Each round reads the store and takes one step.
+Certificates and ACME challenge responses are secrets with the label `flota.front-door`, which every node with a reverse
+proxy receives. Each iteration reads the store and takes one step.
 """
 
 import asyncio
@@ -33,28 +33,28 @@ from flota.v1.objects_pb2 import Cluster
 from flota.v1.reverse_proxy import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
 
 _log = structlog.get_logger("acme")
-# Keys among the hosts' failures: a pause that the server has asked of all jobs, and a refused e-mail address.
+# Special keys in the per-host failures: a server-requested pause of all jobs, and a refused e-mail address.
 _SERVER, _CONTACT = "@server", "@contact"
-# The source of a certificate that an earlier release has got from a server that is not known.
+# The source label for a certificate that an earlier release obtained from an unknown server.
 _UNKNOWN = "unknown"
 # Seconds: the longest sleep, as the wall clock may jump; and the wait after a request for advice has failed.
 _MAX_SLEEP, _ADVICE_RETRY = 600.0, 3600.0
-# Certificates in one job, so that orders need not wait long.
+# Certificates per renewal information job, limited so that orders need not wait long.
 _ADVICE_BATCH = 50
-# After a change the next round waits one second for every so many services with routes.
+# After a change, the next iteration is delayed by one second per this many services with routes.
 _ROUTES_PER_SECOND = 500
 
 
 @dataclass(frozen=True)
 class _View:
-    """What a round decides by."""
+    """The inputs of one iteration."""
 
     now: float
     cluster: Cluster
     settings: Settings | None
-    # The internal authority, unless it is for fewer domains or near its end.
+    # The internal authority. None if it does not cover all internal domains or is close to expiry.
     authority: Authority | None
-    # All hosts of routes, those that it signs for, and those that the ACME server is asked for.
+    # All hosts of routes, the hosts served by the internal authority, and the hosts served by the ACME server.
     routed: list[str]
     internal: list[str]
     public: list[str]
@@ -62,9 +62,9 @@ class _View:
     failures: dict[str, Failure]
 
     def is_current(self, one: Stored) -> bool:
-        """Whether a certificate spares its hosts another one. That of a former server or authority does not."""
+        """Whether a certificate still counts for its hosts. One from a former server or authority does not."""
         if one.facts.is_internal:
-            # It was signed under a clock that was ahead, unless the present one is obviously wrong.
+            # A future start means that the signing clock was ahead, unless the current clock is obviously wrong.
             is_early = EARLIEST.timestamp() < self.now < one.facts.begin
             return self.authority is not None and one.facts.issuer == self.authority.name and not is_early
         if one.is_managed:
@@ -78,19 +78,19 @@ class _View:
         ]
 
     def managed(self, host: str) -> Stored | None:
-        """The certificate that a new one for the host takes the place of."""
+        """Return the managed certificate that a new one for the host would replace."""
         return next((one for one in self.certificates if one.is_managed and one.host == host), None)
 
 
 class CertificateLoop:
-    """A loop of the leader."""
+    """The certificate control loop. Runs on the leader."""
 
     name = "acme"
 
     def __init__(self, operations: Operations, node_id: str) -> None:
         self._store, self._clock = operations.store, operations.clock
         self._secrets = records.Secrets(operations, Caller(Kind.CALLER_MANAGER, node_id=node_id))
-        # By the secrets' contents.
+        # A cache of parsed certificates, keyed by PEM content.
         self._facts: dict[bytes, Facts | None] = {}
         # When to ask for advice again, by the certificates' ARI ids. A new leader asks at once.
         self._checks: dict[str, float] = {}
@@ -107,7 +107,7 @@ class CertificateLoop:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(wait and min(wait, _MAX_SLEEP)):
                             await changes.next()
-                            # A round reads all routes and certificates, so a large swarm's changes are taken together.
+                            # Each iteration reads all routes and certificates, so batch the changes in a large swarm.
                             await asyncio.sleep(self._store.services.count("routed", True) / _ROUTES_PER_SECOND)
 
     async def _round(self) -> float | None:
@@ -171,7 +171,7 @@ class CertificateLoop:
         due = {
             host for host, at in due_times(view.public, view.good(internal=False), view.now).items() if at <= view.now
         }
-        # A wait outlasts its route, so that deploying again does not reach the server's limits.
+        # Keep a backoff after its route is removed, so that redeploying does not hit the server's rate limits.
         failures = {
             key: one for key, one in view.failures.items() if key in due or key == _CONTACT or one.again_at > view.now
         }
@@ -206,7 +206,7 @@ class CertificateLoop:
         await self._secrets.put(former.secret if former else None, name, pem, labels)
 
     def _next_job(self, view: _View, settings: Settings) -> tuple[float | None, Coroutine[Any, Any, None] | None]:
-        """What is to be done at the ACME server now; or else when to look again, if ever."""
+        """Return (None, job) if an ACME job is due now, otherwise (the next due time or None, None)."""
         now, failures = view.now, view.failures
         if _SERVER in failures and failures[_SERVER].again_at > now:
             return failures[_SERVER].again_at, None
@@ -216,7 +216,7 @@ class CertificateLoop:
         wakes = [] if due.wake_at is None else [due.wake_at]
         account = client_process.account_of(self._store, settings)
         told = account.spec.annotations.labels.get(records.CONTACT) if account is not None else settings.contact
-        # An order that has failed has tried it, too.
+        # Skip the contact update while orders fail, since each order also attempts it.
         if told != settings.contact and not failures.keys() - {_CONTACT}:
             if _CONTACT not in failures or failures[_CONTACT].again_at <= now:
                 return None, self._update_contact(view, settings)
@@ -284,7 +284,7 @@ class CertificateLoop:
             await self._forgive(_CONTACT, view, settings)
 
     async def _take_advice(self, certificates: Collection[Stored], settings: Settings) -> None:
-        """Without a new window the former one holds."""
+        """Fetch and store renewal windows. A certificate without a new window keeps its previous one."""
         answers = await client_process.advice(settings, [one.facts.ari_id for one in certificates])
         for one in certificates:
             ari_id = one.facts.ari_id
@@ -325,14 +325,17 @@ def _obsolete(view: _View) -> list[Stored]:
     def is_obsolete(one: Stored) -> bool:
         if fresh[is_internal(one.host, view.cluster.spec.internal_domains)].covering(one.host):
             return True
-        # Without it a route would no longer lead visitors to HTTPS.
+        # Keep an expired certificate while it has a route, which would otherwise stop redirecting clients to HTTPS.
         return one.facts.end <= now and not any(map(one.facts.covers, view.routed))
 
     return list(filter(is_obsolete, due))
 
 
 def _presumed_source(facts: Facts, settings: Settings | None) -> str:
-    """Earlier releases did not record it. Replacing all their certificates could reach the server's limits."""
+    """Guess the source of a certificate from an earlier release, which did not record it.
+
+    Replacing all such certificates could hit the server's rate limits.
+    """
     if settings is None or ("(STAGING)" in facts.issuer and "staging" not in settings.server):
         return _UNKNOWN
     return settings.source

@@ -1,7 +1,7 @@
-"""Which host needs a certificate now, and when to look again. Pure.
+"""Decides which host needs a certificate now, and when to check again. Pure.
 
-Hosts are those of routes; a wildcard can only be validated by DNS, not by HTTP. After a failure a host waits, so that
-an ACME server's limits (Let's Encrypt: five failures an hour) are not reached.
+Hosts come from routes. A wildcard can be validated only by DNS, not by HTTP. A host backs off after a failure, to stay
+within the ACME server's rate limits (Let's Encrypt: five failures an hour).
 """
 
 import hashlib
@@ -17,20 +17,20 @@ from flota.v1.routes_pb2 import HttpRoute
 
 _HOUR, _DAY = 3600.0, 86400.0
 _FIRST_WAIT, _SHORTEST_WAIT, _MAX_RETRY_AFTER = 300.0, 5.0, 7 * _DAY
-# Attempts per life of a certificate, at least, while its renewal fails: one in three hours for a life of six days.
+# The minimum number of renewal attempts per certificate lifetime: one every three hours for a six-day certificate.
 _ATTEMPTS = 48
-# Seconds between requests for advice: unless the server says otherwise, and the bounds of that (RFC 9773, 4.3).
+# Seconds between renewal information requests: the default, and the bounds on the server's value (RFC 9773, 4.3).
 _USUAL_CHECK, _EARLIEST_CHECK, _LATEST_CHECK = 6 * _HOUR, 60.0, _DAY
 
 
 @dataclass(frozen=True)
 class Failure:
-    """Of a host: how often in a row, when last (wall seconds), and why."""
+    """A host's consecutive failures: their count, the wall time of the last one, and its reason."""
 
     count: int
     at: float
     why: str
-    # Seconds: what the server has asked for, and the life of the certificate that was to be renewed. 0 = none.
+    # The server's Retry-After, and the lifetime of the certificate being renewed, in seconds. 0 = none.
     retry_after: float = 0.0
     life: float = 0.0
 
@@ -39,21 +39,21 @@ class Failure:
         """When to try again."""
         longest = min(max(self.life / _ATTEMPTS, _SHORTEST_WAIT), _DAY) if self.life else _DAY
         if self.retry_after:
-            # A server that keeps asking for a second is still asked less and less often.
+            # Back off exponentially even if the server keeps sending a short Retry-After.
             return self.at + max(min(self.retry_after, _MAX_RETRY_AFTER), doubled(1.0, longest, self.count - 1))
         return self.at + doubled(_FIRST_WAIT, longest, self.count - 1)
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The host whose turn it is, if any; else when to look again, if ever."""
+    """The host that needs a certificate now, or else the time of the next check, if any."""
 
     host: str = ""
     wake_at: float | None = None
 
 
 def route_hosts(services: Iterable[Service]) -> set[str]:
-    """The hosts for which the front door ends TLS; the empty one stands for routes that take any host."""
+    """Return the hosts for which the reverse proxy terminates TLS. An empty host stands for catch-all routes."""
     services = list(services)
     has_proxy = any(service.spec.endpoint.ports and takes_labels(service.spec) for service in services)
     return {
@@ -62,24 +62,24 @@ def route_hosts(services: Iterable[Service]) -> set[str]:
         for route in service.spec.routes
         if route.protocol != HttpRoute.PROTOCOL_PASSTHROUGH
         and not route.auth_only
-        # Labels are left to a service that publishes the web's ports itself.
+        # Label routes are ignored if a proxy service publishes the HTTP ports itself.
         and not (has_proxy and route.HasField("router"))
     }
 
 
 def hosts_of(services: Iterable[Service], wildcards: bool = False) -> list[str]:
-    """Those that could have a certificate, in the order of their names: wildcards come before hosts that they cover."""
+    """Return the hosts that can have a certificate, sorted so that wildcards precede the hosts they cover."""
     return sorted(host for host in route_hosts(services) if host and (wildcards or not host.startswith("*")))
 
 
 def due_times(hosts: Iterable[str], certificates: Iterable[Facts], now: float) -> dict[str, float]:
-    """When each host needs another certificate. Of several for a host the one that is renewed last counts."""
+    """Return when each host needs a new certificate: the latest renewal time of the certificates that cover it."""
     index = ByHost(certificates)
     return {host: max((one.renew_at for one in index.covering(host)), default=now) for host in hosts}
 
 
 def plan(hosts: Iterable[str], certificates: Iterable[Facts], failures: Mapping[str, Failure], now: float) -> Plan:
-    """What is to be done at `now`."""
+    """Return the first host that is due at `now`, or else the next due time."""
     wake: list[float] = []
     for host, due in due_times(hosts, certificates, now).items():
         at = max(due, failures[host].again_at) if host in failures else due
@@ -90,7 +90,7 @@ def plan(hosts: Iterable[str], certificates: Iterable[Facts], failures: Mapping[
 
 
 def time_in_window(ari_id: str, start: float, end: float) -> float:
-    """A uniformly random time in the server's window (RFC 9773, 4.2); the same whoever asks, and however often."""
+    """Return a uniformly distributed time in the server's window (RFC 9773, 4.2). It is deterministic per certificate."""
     return start + (end - start) * int.from_bytes(hashlib.sha256(ari_id.encode()).digest()[:4]) / (1 << 32)
 
 
@@ -100,6 +100,6 @@ def next_check(now: float, retry_after: float) -> float:
 
 
 def is_hasty(replaced: Facts, obtained_at: float, now: float) -> bool:
-    """Whether a certificate was due almost as soon as it came. Repeating that would use up the server's limits."""
-    # By a clock that is far ahead, each one has expired when it comes.
+    """Whether a certificate was due for renewal right after issuance. Repeating that would exhaust the rate limits."""
+    # If the clock is far ahead, every certificate appears expired on arrival.
     return replaced.end <= obtained_at or 0 <= now - obtained_at < min(_HOUR, (replaced.end - obtained_at) / 10)

@@ -1,7 +1,7 @@
-"""What the certificate loop keeps in the store: its secrets, the retries of hosts, and what users are told.
+"""The certificate loop's stored state: its secrets, per-host retries, and the problems shown to users.
 
-The loop finds its secrets by their labels, never by name, and takes only names that are free. So no host and no user's
-secret can be mistaken for one of them.
+The loop finds its secrets by label, never by name, and uses only unused names. A user's secret is therefore never
+mistaken for one of the loop's, whatever the host is called.
 """
 
 import copy
@@ -20,9 +20,9 @@ from flota.specs.dashboard import as_service
 from flota.v1.objects_pb2 import CertificateRetry, Cluster, Secret, Service
 from flota.v1.reverse_proxy import ISSUER, PURPOSE
 
-# Of certificates: Settings.source, when it came (wall seconds), and the server's advice ("ARI_ID SECONDS").
+# Certificate labels: Settings.source, the wall time of issuance, and the advised renewal ("ARI_ID SECONDS").
 SOURCE, OBTAINED, ADVICE = f"{PURPOSE}.source", f"{PURPOSE}.obtained", f"{PURPOSE}.renew"
-# Of accounts: the id of the external account's key, and Settings.contact.
+# Account labels: the id of the external account's key, and Settings.contact.
 KEY_ID, CONTACT = f"{PURPOSE}.key-id", f"{PURPOSE}.contact"
 ACCOUNT_NAME = "acme.account"
 
@@ -36,7 +36,9 @@ class Stored:
 
     @classmethod
     def of(cls, secret: Secret, facts: Facts) -> "Stored":
-        """With the advice, unless that was for an earlier content: older releases renew and keep the labels."""
+        """Add the advised renewal time, if it is for this certificate. Older releases keep stale labels when they
+        renew.
+        """
         ari_id, _, at = secret.spec.annotations.labels.get(ADVICE, "").partition(" ")
         if ari_id and ari_id == facts.ari_id:
             with suppress(ValueError):
@@ -45,37 +47,37 @@ class Stored:
 
     @property
     def is_managed(self) -> bool:
-        """Whether the loop has made it."""
+        """Whether the certificate loop created this certificate."""
         return is_managed(self.secret)
 
     @property
     def host(self) -> str:
-        """The one that a managed certificate is for."""
+        """The host that a managed certificate was issued for."""
         host = self.secret.spec.annotations.name.removeprefix("acme.")
         return host if host in self.facts.names else self.facts.names[0]
 
     def label(self, key: str) -> str:
-        """Empty if there is none."""
+        """Return the value of a label on the secret, or an empty string."""
         return self.secret.spec.annotations.labels.get(key, "")
 
 
 def is_managed(secret: Secret) -> bool:
-    """Whether the loop has made it."""
+    """Whether the certificate loop created this secret."""
     return ISSUER in secret.spec.annotations.labels
 
 
 def secrets_for(store: Store, purpose: str) -> list[Secret]:
-    """Those with this value of the front door's label."""
+    """Return the secrets whose `flota.front-door` label has this value."""
     return store.secrets.by("purpose", purpose)
 
 
 def routing_services(store: Store) -> list[Service]:
-    """All that the hosts of routes depend on: services with routes or on the web's ports, and the dashboard."""
+    """Return the services that determine the routed hosts: those with routes or HTTP ports, and the dashboard."""
     return [*store.services.by("routed", True), *on_proxy_ports(store), as_service(store.cluster)]
 
 
 def certificate_name(host: str) -> str:
-    """For a new secret."""
+    """Return the name for a new secret that holds the host's certificate."""
     return f"acme.{host}" if f"acme.{host}" != ACCOUNT_NAME else f"acme.{host}_host"
 
 
@@ -91,7 +93,7 @@ class Secrets:
         return self.operations.store
 
     async def put(self, former: Secret | None, name: str, content: bytes, labels: Mapping[str, str]) -> None:
-        """Give `former` the content and labels; without one, make a secret of this name, or NAME_2 if that is taken."""
+        """Update the secret `former`, or if there is none, create one named `name` (NAME_2 if that is taken)."""
         labels = {**labels, ISSUER: "acme"}
 
         def change(tx: Transaction, op: Operation) -> None:
@@ -112,7 +114,7 @@ class Secrets:
         await self._commit(change)
 
     async def remove(self, secrets: Iterable[Secret]) -> None:
-        """Those that still exist, and that no service mounts."""
+        """Remove the given secrets, except those that a service mounts."""
         for secret in secrets:
             await self._commit(partial(managed_secrets.remove_if_unused, id=secret.id))
 
@@ -122,7 +124,7 @@ class Secrets:
 
 
 def failures_of(cluster: Cluster, digest: str) -> dict[str, Failure]:
-    """Those that happened with these settings."""
+    """Return the recorded failures that occurred under the settings with this digest."""
     return {
         host: Failure(one.count, one.failed_at.ToNanoseconds() / 1e9, one.reason, one.retry_after, one.life)
         for host, one in cluster.certificate_retries.items()
@@ -131,7 +133,7 @@ def failures_of(cluster: Cluster, digest: str) -> dict[str, Failure]:
 
 
 def set_failures(tx: Transaction, failures: Mapping[str, Failure], digest: str) -> None:
-    """Replace all."""
+    """Replace all recorded failures."""
     for stored in list(tx.clusters):
         changed = copy.deepcopy(stored)
         changed.certificate_retries.clear()
@@ -146,7 +148,7 @@ def set_failures(tx: Transaction, failures: Mapping[str, Failure], digest: str) 
 
 
 def show_root(tx: Transaction, root: bytes) -> None:
-    """`flota swarm ca --internal` reads the root from the cluster object, as the content of secrets is never shown."""
+    """Copy the root into the cluster object for `flota swarm ca --internal`, since secret data is never shown."""
     stored = next(iter(tx.clusters), None)
     if stored is not None and stored.internal_root != root:
         changed = copy.deepcopy(stored)
@@ -160,7 +162,7 @@ def misinformed(service: Service, problems: Mapping[str, str]) -> bool:
 
 
 def tell(tx: Transaction, service_id: str, problems: Mapping[str, str]) -> None:
-    """Write the problems of its hosts into the service."""
+    """Store the certificate problems of a service's hosts in the service."""
     if (stored := tx.services.get(service_id)) is not None:
         changed = copy.deepcopy(stored)
         changed.certificate_troubles.clear()

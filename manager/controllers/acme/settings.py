@@ -25,7 +25,7 @@ class Settings:
     dns_command: str
     dns_environment: tuple[tuple[str, str], ...] = field(repr=False)
     eab_secret: str
-    # Empty if there is no such secret.
+    # The key id is empty if the secret named by `eab_secret` does not exist.
     eab_key_id: str
     eab_key: str = field(repr=False)
     # Ids of the secrets that were read.
@@ -38,17 +38,17 @@ class Settings:
 
     @property
     def digest(self) -> str:
-        """Changes with any setting. Users can read it, so it depends on the secrets' ids and not on their contents."""
+        """A digest that changes with any setting. Users can read it, so it covers the secrets' ids and not their data."""
         return _digest(self.source, self.email, self.dns_command, self.eab_secret, *self.secrets)
 
     @property
     def contact(self) -> str:
-        """Changes when the server has to be told of another address."""
+        """A digest that changes when the account's e-mail address must be updated on the server."""
         return _digest(self.server, self.email)
 
 
 def settings_of(store: Store) -> Settings | None:
-    """None if no certificates are to be asked for."""
+    """Return the ACME settings, or None if ACME is not configured."""
     if store.cluster is None or not ((config := store.cluster.spec.acme).email or config.server):
         return None
     used = [one for one in store.secrets if one.spec.annotations.labels.get(PURPOSE) == DNS and config.dns_command]

@@ -1,4 +1,4 @@
-"""Floating addresses on the leader: which node holds which (leases.py decides, loop.py carries it out)."""
+"""Assigns floating addresses to nodes. leases.py decides, and loop.py applies the decisions on the leader."""
 
 from flota.manager.controllers.floating_addresses.loop import FloatingAddresses
 

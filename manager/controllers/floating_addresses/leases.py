@@ -1,15 +1,15 @@
-"""Leases of floating addresses: which node may hold which, and from when on. Pure; times are monotonic seconds.
+"""Leases of floating addresses: which node may hold each address, and from when. Pure. Times are monotonic seconds.
 
 Two nodes never hold the same address, even in a network partition:
 
-* A node holds an address for LEASE after it asked for a renewal that the leader then granted.
-* Before the leader gives it to another node it stops renewing the lease, and waits until the holder has released the
-  address, or LEASE + MARGIN have passed since the last renewal.
-* A new leader does not know when that was, but its voters know since when no earlier leader can have renewed a lease:
-  each renewal rests on a quorum that answered the leader (loop.py).
+* A node holds an address for LEASE seconds from sending a renewal request that the leader then granted.
+* Before the leader moves an address, it stops renewing the lease. It then waits until the holder has released the
+  address, or until LEASE + MARGIN seconds have passed since the last renewal.
+* A new leader does not know the time of the last renewal, but its voters bound it, because each renewal needs a quorum
+  that answered the leader (loop.py).
 
-An address stays on its node while that one is fit. It moves to the node with the fewest addresses, and for a fairer
-spread only if that makes a difference.
+An address stays on its node while that node is eligible. Otherwise it moves to the node with the fewest addresses. It
+moves for balance only if that evens out the distribution.
 """
 
 from collections import Counter
@@ -29,19 +29,19 @@ _SUCCESSORS = 2
 
 @dataclass(frozen=True)
 class Plan:
-    """What to write to the store, and when to look again (None: when something changes)."""
+    """The addresses to store, and the time of the next check (None = at the next change)."""
 
     addresses: list[FloatingAddress]
     wake_at: float | None
 
 
 class Grants:
-    """What one leader knows of the leases."""
+    """One leader's in-memory state of the leases."""
 
     def __init__(self, began: float) -> None:
-        """`began`: no other leader has renewed a lease since then."""
+        """`began` is a time after which no other leader has renewed a lease."""
         self._began = began
-        # When a node last heard that it may hold an address; when an address was given to it.
+        # The time at which each lease was last granted or renewed.
         self._confirmed: dict[Key, float] = {}
         self._withdrawn: set[Key] = set()
         self._released: set[Key] = set()
@@ -49,7 +49,7 @@ class Grants:
         self._unreachable: dict[str, float] = {}
 
     def confirm(self, one: FloatingAddress, now: float) -> bool:
-        """The node asks whether it may hold the address for another LEASE."""
+        """Renew the node's lease for another LEASE seconds. Return False if the lease was withdrawn."""
         key = _key(one)
         if key in self._withdrawn:
             return False
@@ -57,9 +57,9 @@ class Grants:
         return True
 
     def release(self, one: FloatingAddress, now: float) -> None:
-        """The node that had it does not hold it any longer, nor will it by this grant."""
+        """Record that the node has released the address. This grant can no longer be renewed."""
         if _key(one) not in self._withdrawn:
-            # The leader had not withdrawn it: the node is stopping.
+            # The leader had not withdrawn the lease, so the node must be stopping.
             self._unreachable[one.node_id] = now + _AVOIDED_SECONDS
         self._withdrawn.add(_key(one))
         self._released.add(_key(one))
@@ -73,9 +73,10 @@ class Grants:
         now: float,
         unsure: Collection[str] = (),
     ) -> Plan:
-        """What follows now. `nodes` that are fit, with their subnets; `grant`: the number of what is given anew.
+        """Compute the next assignments. `nodes` maps eligible nodes to their subnets, and `grant` numbers new leases.
 
-        `unsure`: nodes of which nothing was heard lately. They get no address, but keep what they renew.
+        `unsure` lists nodes that have not reported recently. They get no new address, but keep the leases that they
+        renew.
         """
         known = {one.address: one for one in stored}
         self._forget(known.values())
