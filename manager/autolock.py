@@ -54,7 +54,10 @@ class ManagerHere(ManagerHereServicer):
 
 
 class Autolock:
-    """Keeps this manager's keys up to date. There is one per manager process, and `run` lasts as long as the process."""
+    """Keeps this manager's keys up to date.
+
+    There is one per manager process, and `run` lasts as long as the process.
+    """
 
     def __init__(self, store: Store, raft: RaftNode, here: ManagerHere) -> None:
         self._store = store

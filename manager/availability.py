@@ -48,7 +48,9 @@ def set_spec(node: Node, spec: NodeSpec) -> None:
 
 
 def is_given_up(node: Node) -> bool:
-    """Whether an unreachable node counts as dead: it announced a shutdown, or was drained after becoming unreachable."""
+    """Whether an unreachable node counts as dead: it announced a shutdown, or was drained after becoming
+    unreachable.
+    """
     drained = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
     return node.description.shutting_down or (drained and not node.status.drained_before)
 

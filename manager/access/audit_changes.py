@@ -167,7 +167,10 @@ class _Differ:
     def _elements(
         self, path: str, field: FieldDescriptor, old: Sequence[Message], new: Sequence[Message]
     ) -> Iterator[tuple[str, str, str]]:
-        """Compare two lists. Common elements are skipped, so that one removal does not show all later ones as changed."""
+        """Compare two lists.
+
+        Common elements are skipped, so that one removal does not show all later ones as changed.
+        """
         pairs = list(zip_longest(_only_in(old, new), _only_in(new, old)))
         for gone, come in pairs:
             before, after = None if gone is None else old[gone], None if come is None else new[come]

@@ -76,7 +76,10 @@ def is_for_managers(annotations: Annotations) -> bool:
 
 
 def may_read_secret(caller: Caller, secret: Secret) -> bool:
-    """Whether the caller could read the secret by mounting it. Other callers may not see its hash or compare with it."""
+    """Whether the caller could read the secret by mounting it.
+
+    Other callers may not see its hash or compare with it.
+    """
     annotations = secret.spec.annotations
     if is_for_managers(annotations):
         return is_admin(caller) or (is_operator(caller) and is_shared_with(annotations.labels, caller.stacks))

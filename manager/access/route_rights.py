@@ -43,7 +43,10 @@ def check_routes(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Ser
 
 
 def _prefix(route: HttpRoute) -> str:
-    """Return the prefix of every matching path, with a slash appended to the path. PathPrefix(`/a`) also matches /ab."""
+    """Return the prefix of every matching path, with a slash appended to the path.
+
+    PathPrefix(`/a`) also matches /ab.
+    """
     path = normal_path(route.path)
     is_open_ended = any(
         one.kind == RouteCondition.KIND_PATH_PREFIX and not one.negated and one.value == route.path

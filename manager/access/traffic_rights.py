@@ -67,7 +67,10 @@ def _shown(port: PortConfig) -> str:
 def check_cluster_stays_reachable(
     tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None, manager_addresses: Iterable[str]
 ) -> None:
-    """Allow only admins to publish a vital port, and never on all addresses. Raises InvalidArgument, PermissionDenied."""
+    """Allow only admins to publish a vital port, and never on all addresses.
+
+    Raises InvalidArgument, PermissionDenied.
+    """
     vital = _vital_ports(tx, manager_addresses)
     for port in _new_ports(spec, before):
         key = port.protocol, port.published_port

@@ -112,7 +112,10 @@ def _check_usable(tx: Transaction, caller: Caller, name: _Name, shown: str) -> b
 
 
 def check_mounts(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """Check that each new volume of a stack's operator is the stack's own, shared or unused. Raises PermissionDenied."""
+    """Check that each new volume of a stack's operator is the stack's own, shared or unused.
+
+    Raises PermissionDenied.
+    """
     kept = _named_mounts(before)
     for mount in spec.task.container.mounts:
         old = kept.get(mount.source)

@@ -1,4 +1,7 @@
-"""Dashboard webhooks, stored as configs. Each has its creator's rights, and is removed with that user or its service."""
+"""Dashboard webhooks, stored as configs.
+
+Each has its creator's rights, and is removed with that user or its service.
+"""
 
 from flota.manager.access.permissions import check_stack, stack_of
 from flota.manager.store import Transaction

@@ -115,7 +115,9 @@ class KeptAddresses:
         ]
 
     def _missing(self, service: Service, has: dict[Place, list[str]]) -> dict[Place, list[str]]:
-        """Return the (slot, network) pairs that lack addresses, each with the fixed addresses that the spec requests."""
+        """Return the (slot, network) pairs that lack addresses, each with the fixed addresses that the
+        spec requests.
+        """
         keeping = list(_keeping(service))
         if not keeping:
             return {}

@@ -138,7 +138,10 @@ class Allocation:
         return self._has_endpoint(service) and self._kept.is_current(service)
 
     def _endpoint(self, service: Service) -> Endpoint:
-        """Allocate the endpoint that the spec requests, reusing existing addresses and ports. Raises Exhausted, Taken."""
+        """Allocate the endpoint that the spec requests, reusing existing addresses and ports.
+
+        Raises Exhausted, Taken.
+        """
         spec = service.spec.endpoint
         wanted, had = self._wanted(service), self._virtual_addresses(service)
         endpoint = Endpoint(spec=spec)

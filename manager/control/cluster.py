@@ -50,7 +50,10 @@ class ClusterCalls(ControlBase):
         return GetClusterResponse(cluster=shown_cluster(self._the_cluster()))
 
     async def UpdateCluster(self, request: UpdateClusterRequest, context: Any) -> UpdateClusterResponse:
-        """Update the spec, or rotate join tokens or the unlock key. Raises OutOfSequence, InvalidArgument, Unsupported."""
+        """Update the spec, or rotate join tokens or the unlock key.
+
+        Raises OutOfSequence, InvalidArgument, Unsupported.
+        """
         if request.HasField("spec"):
             check_cluster_spec(request.spec)
         elif not (
@@ -135,7 +138,10 @@ def _check_floating_addresses(tx: Transaction, addresses: Iterable[str]) -> None
 
 
 def set_unlock_key(cluster: Cluster, rotate: bool) -> None:
-    """Create, rotate or clear the unlock key to match the spec. Raises FailedPrecondition if there is none to rotate."""
+    """Create, rotate or clear the unlock key to match the spec.
+
+    Raises FailedPrecondition if there is none to rotate.
+    """
     if not cluster.spec.encryption.auto_lock_managers:
         if rotate:
             raise FailedPrecondition("there is no unlock key to rotate: autolock is off (swarm update --autolock)")

@@ -66,7 +66,10 @@ class Nodes(ControlBase):
         return ListNodesResponse(nodes=map(self._with_usage, shown) if request.with_usage else shown)
 
     async def UpdateNode(self, request: UpdateNodeRequest, context: Any) -> UpdateNodeResponse:
-        """Update a node's spec. Raises OutOfSequence, NotFound, InvalidArgument, FailedPrecondition (refused demotion)."""
+        """Update a node's spec.
+
+        Raises OutOfSequence, NotFound, InvalidArgument, FailedPrecondition (refused demotion).
+        """
         if not request.HasField("spec"):
             raise InvalidArgument("the request has no node spec")
         check_node_spec(request.spec)
@@ -89,7 +92,10 @@ class Nodes(ControlBase):
         return UpdateNodeResponse(node=self._shown_node(find(self._store.nodes, "node", id)))
 
     async def RemoveNode(self, request: RemoveNodeRequest, context: Any) -> RemoveNodeResponse:
-        """Remove a node and revoke its certificate. Raises NotFound, FailedPrecondition (still a manager, or still up)."""
+        """Remove a node and revoke its certificate.
+
+        Raises NotFound, FailedPrecondition (still a manager, or still up).
+        """
 
         def change(tx: Transaction) -> None:
             if request.node_id and any(node.replaced_node_id == request.node_id for node in tx.nodes):

@@ -112,7 +112,10 @@ def create_debug_task(tx: Transaction, op: Operation, request: CreateDebugTaskRe
 
 
 def _debug_spec(service: Service, target: Task, request: CreateDebugTaskRequest) -> ServiceSpec:
-    """Return a spec with the target's privileges and limits but another image. The node adds the user and namespaces."""
+    """Return a spec with the target's privileges and limits but another image.
+
+    The node adds the user and namespaces.
+    """
     own, spec = target.spec.container, ServiceSpec(annotations=service.spec.annotations)
     spec.task.container.CopyFrom(
         ContainerSpec(
@@ -172,7 +175,10 @@ def _expect_client(task: Task) -> None:
 
 
 def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
-    """Return the volumes that the task will write exclusively. Raises FailedPrecondition if another writer may exist."""
+    """Return the volumes that the task will write exclusively.
+
+    Raises FailedPrecondition if another writer may exist.
+    """
     name, tasks = service.spec.annotations.name, tx.tasks.by("service", service.id)
     for mount in lasting_volumes(task.spec.container.mounts):
         if ".Task.Slot" in mount.source:

@@ -31,7 +31,7 @@ _log = structlog.get_logger("following")
 _BY = "follow-image"
 # The default interval between polls, and the maximum backoff after errors, in seconds.
 EVERY, _MAX_BACKOFF = 300.0, 3600.0
-# The media type of an answer with the id of a node's image in place of a digest.
+# The media type of a response that has a node-local image id instead of a registry digest.
 _IMAGE_ID = "application/vnd.oci.image.config.v1+json"
 
 
@@ -51,14 +51,14 @@ class Action(Enum):
 
 
 def decide(service: Service, digest: str) -> Action:
-    """`digest` is the tag's; empty if it is not known. Pure."""
+    """Decide the action for a service. `digest` is the tag's current digest, or empty if unknown. Pure."""
     own, tried = service.spec.task.container.image.partition("@")[2], service.followed_image.tried
     status = service.update_status
     is_own_update = own == tried and service.followed_image.spec_version == service.spec_version
     is_failing = status.state == UpdateStatus.STATE_PAUSED and not update_status.awaits_user(service)
     if is_own_update and is_failing and service.HasField("previous_spec"):
         return Action.ROLL_BACK
-    # A newer digest supersedes a rollback that has failed, and an update by this loop that has stopped or is a canary.
+    # A newer digest supersedes a failed rollback, and this loop's own update if that has failed or is at a canary.
     has_stopped = update_status.has_failed(service)
     is_at_canary = service.gate.stage == Gate.STAGE_CANARY and not status.paused_by_user
     yields = (is_own_update and (has_stopped or is_at_canary)) or (has_stopped and status.state != status.STATE_PAUSED)
@@ -85,7 +85,7 @@ def _is_gated(service: Service) -> bool:
 
 
 def _rank(service: Service) -> tuple[bool, bool, str]:
-    """Release commands come first, then canaries."""
+    """Return a sort key that puts services with release commands first, then those with canaries."""
     return not has_release_task(service.spec), not _is_gated(service), service.spec.annotations.name
 
 
@@ -106,7 +106,7 @@ class FollowedImages(KeyedController[_Tag | str]):
         self._services: dict[str, _Tag] = {}
         # The tags that are being polled, with the number of consecutive polls that failed.
         self._errors: dict[_Tag, int] = {}
-        # The digests with which services wait for another service, by their ids.
+        # The pending digest of each service that waits for another service, by service id.
         self._waiting: dict[str, ResolveImageResponse] = {}
 
     def _all_keys(self) -> Iterator[_Tag | str]:

@@ -1,5 +1,6 @@
-"""Collects what nodes report of load, and acts on it: sets the replicas of services that autoscale (autoscaling.py),
-and stores the requests of canaries, by which the orchestrator judges them.
+"""Collects the nodes' load reports, autoscales services (autoscaling.py), and stores the request counts of canaries.
+
+The orchestrator evaluates canaries by those counts.
 """
 
 import asyncio
@@ -32,15 +33,15 @@ from flota.v1.types_pb2 import NodeState
 _log = structlog.get_logger("load")
 # Seconds between polls, and between a node's reports. Reports slow down so that the leader gets at most 50 a second.
 _POLL_INTERVAL, _INTERVAL, _INTERVAL_PER_NODE = 1.0, 2.0, 0.02
-# Intervals after which a report says nothing about now.
+# The number of report intervals after which a report is stale.
 _FRESH_FOR = 2.5
-# Seconds for which a canary's requests gather. Each write makes a user's update of the service meet a newer version.
+# Seconds for which a canary's request counts are batched. Each write can make a user's concurrent update conflict.
 _GATHER = 10.0
 
 
 @dataclass
 class _Measured:
-    """What is known of one service and not stored."""
+    """In-memory load measurements of one service."""
 
     # Node → when it reported, and its requests a second.
     rates: dict[str, tuple[float, float]] = field(default_factory=dict)
@@ -51,7 +52,7 @@ class _Measured:
 
 
 class LoadController(LoadServicer, WatchLoop):
-    """A loop of the leader, and the service that nodes report to."""
+    """The leader's load control loop, and the service that nodes report to."""
 
     name = "load"
     kinds = ("service",)
@@ -64,7 +65,7 @@ class LoadController(LoadServicer, WatchLoop):
         # Node → the services in its last report.
         self._reported: dict[str, set[str]] = {}
         self._next_poll = 0.0
-        # From when on every front door can have reported to this leader.
+        # The time by which every reverse proxy has had the chance to report to this leader.
         self._heard_by = 0.0
 
     async def ReportLoad(self, request: ReportLoadRequest, context: Any) -> ReportLoadResponse:
@@ -75,7 +76,7 @@ class LoadController(LoadServicer, WatchLoop):
         return ReportLoadResponse(interval=self._interval)
 
     def take(self, node_id: str, report: ReportLoadRequest) -> None:
-        """Note a node's report. It speaks only for its own tasks, and what is no number is left out."""
+        """Record a node's report. Samples for other nodes' tasks, and invalid numbers, are ignored."""
         now = self._clock.now()
         for task_id, cpus in report.cpus.items():
             task = self._store.tasks.get(task_id)
@@ -142,7 +143,7 @@ class LoadController(LoadServicer, WatchLoop):
                 await self._scale(service_id, known, is_partial)
             except (FlotaError, StoreError) as error:
                 _log.info("cannot store what follows from the load", service=service_id, reason=str(error))
-            # The event loop carries heartbeats, too.
+            # Yield, because this event loop also sends heartbeats.
             await asyncio.sleep(0)
         return 0.0
 
@@ -187,7 +188,7 @@ def _is_sound(counts: RequestCounts) -> bool:
 
 
 def _matters_now(service: Service, counts: Gate, now: float) -> bool:
-    """Whether these requests condemn the canary, or its step is about to be judged."""
+    """Whether these counts make the canary fail, or its step is about to be evaluated."""
     gate, config = Gate(canary=service.gate.canary, baseline=service.gate.baseline), service.spec.canary
     canaries.add(gate.canary, counts.canary)
     canaries.add(gate.baseline, counts.baseline)
@@ -197,7 +198,7 @@ def _matters_now(service: Service, counts: Gate, now: float) -> bool:
 
 
 def _may_hide_requests(node: Node) -> bool:
-    """Whether its front door may answer requests that the leader does not hear of."""
+    """Whether the node's reverse proxy may be serving requests that are not reported to the leader."""
     if node.status.state == NodeState.NODE_STATE_READY:
         return not features.supports(node, features.LOAD_REPORTS)
     return node.status.state != NodeState.NODE_STATE_DOWN

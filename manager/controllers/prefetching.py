@@ -1,6 +1,7 @@
-"""Has nodes fetch the images of updates, and stores their answers; orchestrator/update/prefetch.py says which nodes.
+"""Makes nodes prefetch the images of updates, and stores the results. orchestrator/update/prefetch.py picks the nodes.
 
-A new leader asks again whoever has not answered in the store: a node that has the images by then answers at once.
+A new leader repeats the request to every node without a stored result. A node that already has the images answers at
+once.
 """
 
 import asyncio
@@ -145,7 +146,7 @@ class Prefetcher(KeyedController[_Key]):
             try:
                 await self._nodes.ask(node_id, "/flota.v1.Agent/PrefetchImages", asked, PrefetchImagesResponse)
             except FlotaError as error:
-                # A node that does not answer has not failed: it returns, or goes down and is not waited for.
+                # Attempts on an unreachable node do not count. The node either returns, or goes down and is skipped.
                 attempts += is_node_ready(self._store.nodes.get(node_id))
                 if attempts == _ATTEMPTS or not isinstance(error, Unavailable | DeadlineExceeded):
                     return str(error)[:_MAX_ERROR_LENGTH] or type(error).__name__

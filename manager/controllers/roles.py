@@ -1,10 +1,10 @@
-"""Promotes and demotes nodes as their specs ask (SwarmKit's manager/role_manager.go).
+"""Promotes and demotes nodes to match their specs (SwarmKit's manager/role_manager.go).
 
-Promotion: the node's role becomes manager and its certificate is to be rotated; its daemon then renews it, starts a
-manager process and joins the Raft group by itself. Demotion goes the other way round: first out of the Raft group
-(never below what keeps a quorum), then the role. A leader that is to be demoted first transfers leadership. A node that
-is up leaves the group only when its worker knows the managers that stay: without its own manager the worker could reach
-none.
+Promotion sets the node's role to manager and marks its certificate for rotation. Its daemon then renews the
+certificate, starts a manager process and joins the Raft group. Demotion works in reverse: the node first leaves the
+Raft group, unless that would lose the quorum, and then its role changes. A leader transfers leadership before it is
+demoted. A node that is up leaves the group only after its worker has received the remaining managers' addresses, since
+it could otherwise reach no manager.
 """
 
 import asyncio
@@ -24,28 +24,28 @@ from flota.v1.types_pb2 import NodeRole, NodeState
 _log = structlog.get_logger("role")
 # SwarmKit's roleReconcileInterval.
 _RETRY = 5.0
-# Between two looks at whether a node has been told, and how long that is waited for.
+# The poll interval and timeout, in seconds, of the wait for a node to receive the list of managers.
 _POLL_INTERVAL = 0.05
 _TIMEOUT = 10.0
 
 
 class Membership(Protocol):
-    """What the role manager needs of Raft."""
+    """The Raft operations that the role manager needs."""
 
     async def remove_member(self, node_id: str) -> None:
-        """Take a node out of the group; returns when that is committed, also when it was no member.
+        """Remove a node from the Raft group, and return once that is committed. Does nothing for a non-member.
 
-        Raises an exception with the reason when the rest would have no quorum.
+        Raises an exception with the reason if the remaining members would have no quorum.
         """
         ...
 
     async def transfer_leadership(self) -> None:
-        """Hand leadership to the member that is furthest along."""
+        """Transfer leadership to the most up-to-date member."""
         ...
 
 
 class RoleManager:
-    """A loop of the leader."""
+    """The control loop for role changes. Runs on the leader."""
 
     name = "role manager"
 
@@ -56,9 +56,9 @@ class RoleManager:
         own_node_id: str,
         knows_managers: Callable[[str], bool] = lambda _: True,
     ) -> None:
-        """`knows_managers` says whether a node's worker was told of the managers there are now."""
+        """`knows_managers` returns whether a node's worker has received the current list of managers."""
         self._knows_managers = knows_managers
-        # Nodes that are to be demoted and do not know yet, and until when they are waited for.
+        # The deadline for each node whose demotion waits until it has the list of managers.
         self._awaited: dict[str, float] = {}
         self._store = store
         self._membership = membership
@@ -78,7 +78,7 @@ class RoleManager:
                     continue
 
     async def _reconcile(self) -> bool:
-        """Change what can be changed now; True when something is left to try again."""
+        """Apply the role changes that are possible now. Return True if any must be retried."""
         pending = False
         changing = self._store.nodes.by("changes_role", True)
         demoted = {node.id for node in changing}
@@ -103,7 +103,9 @@ class RoleManager:
         return pending
 
     def _must_await(self, node: Node) -> bool:
-        """Whether to wait until the node's worker knows the managers that stay; not for ever, nor for a dead node."""
+        """Whether to keep waiting for the node's worker to learn of the managers. The wait ends on timeout or if it is
+        down.
+        """
         now = asyncio.get_running_loop().time()
         until = self._awaited.setdefault(node.id, now + _TIMEOUT)
         waits = node.status.state != NodeState.NODE_STATE_DOWN and now < until and not self._knows_managers(node.id)

@@ -1,9 +1,9 @@
-"""Puts idle services to sleep: those with `sleep_after` for which no node's front door saw a request for so long.
+"""Puts services with `sleep_after` to sleep once no reverse proxy has seen a request for that long.
 
-Nodes say when the last request came, and when one waits (reverse_proxy/sleeping.py). It is remembered here only: a new
-leader
-counts from when it began. While it has not heard of a node, which may have had requests, it puts nothing to sleep.
-The orchestrator does the rest: a service that is asleep wants no tasks (`is_idle`).
+Nodes report the time of the last request, and whether a request is waiting (reverse_proxy/sleeping.py). These times are
+kept only in memory, so a new leader counts from its own start. No service is put to sleep while a node's state is
+unknown or disconnected, since that node may have had requests. The orchestrator then stops the tasks of a sleeping
+service (`is_idle`).
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,19 +27,19 @@ from flota.v1.types_pb2 import NodeState, TaskState
 
 _log = structlog.get_logger("sleeping")
 _UNHEARD = (NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DISCONNECTED)
-# Seconds until another look while a node is not heard of.
+# Seconds between checks while a node's state is unknown or disconnected.
 _AGAIN = 1.0
 
 
 class SleepingServices(SleepingServicesServicer, WatchLoop):
-    """A loop of the leader, and the service that nodes report to."""
+    """The leader's loop for sleeping services, and the service that nodes report to."""
 
     name = "sleeping services"
     kinds = ("service",)
 
     def __init__(self, store: Store, clock: Clock) -> None:
         WatchLoop.__init__(self, store, clock)
-        # Services that are awake and may fall asleep → the last request, or what else counts as one.
+        # The time of the last request or other activity, for each awake service that may sleep.
         self._awake: dict[str, float] = {}
         self._leads = False
         self._not_before = 0.0
@@ -92,7 +92,7 @@ class SleepingServices(SleepingServicesServicer, WatchLoop):
             self._awake[service.id] = self._clock.now()
 
     def _due(self, service_id: str, last: float) -> float:
-        """When it falls asleep, unless a request comes; nodes had the time to say so."""
+        """Return when the service falls asleep unless a request arrives, allowing for the nodes' reporting delay."""
         service = self._store.services.get(service_id)
         if service is None:
             return last
@@ -120,7 +120,7 @@ class SleepingServices(SleepingServicesServicer, WatchLoop):
             if self._due(service_id, began) <= now:
                 due.append(service_id)
                 began = now
-            # If it cannot sleep now either, the time begins anew.
+            # Restart the idle timer, in case the service cannot sleep now.
             self._awake[service_id] = began
         if not due:
             return 0.0
@@ -135,7 +135,10 @@ class SleepingServices(SleepingServicesServicer, WatchLoop):
 
 
 def _running_since(tables: ReadTables, service_id: str, now: float) -> float:
-    """When the last of its tasks began to run: people look at what they have just started. `now` while none runs."""
+    """Return when the service's newest running task started, or `now` if none runs.
+
+    A start counts as activity, because users tend to visit a service that they have just started.
+    """
     return max(
         (
             seconds(task.status.applied_at)

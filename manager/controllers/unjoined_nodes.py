@@ -1,9 +1,9 @@
-"""Removes nodes whose join never completed: a machine that lost power meanwhile knows nothing of it afterwards.
+"""Removes nodes whose join never completed, for example because the machine lost power during the join.
 
-A node describes itself when it opens its first session. One that did not within twice the time that a join may take is
-a leftover: its certificate is refused, and it is taken out of the Raft group if it was a learner there. A voter never
-is: its machine knows what it is before it becomes one (node/record.py), and takes up where it was whenever it comes
-back. Only an operator can give up on one (`flota node rm --force`).
+A node describes itself when it opens its first session. A node that has not done so within twice the join timeout is
+removed: its certificate is revoked, and it leaves the Raft group if it was a learner. A voter is never removed. Its
+machine records its identity before it becomes a voter (node/record.py), and resumes when it returns. Only an operator
+can remove a voter (`flota node rm --force`).
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 
 _log = structlog.get_logger("node")
-# Seconds. A join gives up after 30, and takes back what it did within another 10.
+# Seconds. A join times out after 30 seconds, and undoes its changes within another 10.
 UNJOINED_AFTER = 90.0
 _EVERY = 15.0
 
@@ -39,7 +39,7 @@ def unjoined(nodes: Iterable[Node], now: float) -> list[Node]:
 
 
 class UnjoinedNodeReaper:
-    """A loop of the leader."""
+    """The control loop that removes unjoined nodes. Runs on the leader."""
 
     name = "unjoined nodes"
 

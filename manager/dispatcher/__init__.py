@@ -1,10 +1,14 @@
 """The managers' service for workers: sessions and liveness, assignments, task status (proto/flota/v1/dispatcher.proto).
 
-`Dispatcher` (dispatcher.py) is the servicer; while this manager leads it has a `Term` (term.py), which owns everything
-else: `presence` decides which nodes are up, `node_writer` writes that into nodes, `assignments` keeps for every node
-what it needs to know (`peers`: what it is told of others), `outbox` makes messages of it, `status` commits what workers
-report. The store is written when something changed for the cluster, never for a heartbeat. Semantics: SwarmKit's
-manager/dispatcher.
+`Dispatcher` (dispatcher.py) is the servicer. While this manager leads, it has a `Term` (term.py), which owns the other
+components:
+
+* `presence` decides which nodes are up, and `node_writer` stores that in the nodes.
+* `assignments` tracks the objects that each node needs, and `peers` describes other nodes' tasks to it.
+* `outbox` turns those into messages.
+* `status` commits the task statuses that workers report.
+
+The store is written only for changes, never for a heartbeat. Semantics: SwarmKit's manager/dispatcher.
 """
 
 from flota.manager.dispatcher.dispatcher import Dispatcher

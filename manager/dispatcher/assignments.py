@@ -1,18 +1,18 @@
-"""What every node needs to know, kept up to date from the store's events. No I/O; the tables are only read.
+"""Tracks the objects that each node needs, updated from the store's events. No I/O. The tables are only read.
 
-A node needs its own tasks; the secrets, configs and networks that those of them need which have not ended; and, for
-each such network, every peer and service on it, wherever they are. While any service publishes a port in ingress mode,
-every node that is not DOWN needs the ingress network too, and is a peer on it itself (entry_nodes.py): published ports
-are answered everywhere. reverse_proxies.py says what their front doors need besides. Each of these things has a key:
+A node needs its own tasks, and the secrets, configs and networks of its non-terminal tasks. For each such network it
+needs every peer and service on the network. Published ports answer on all nodes, so while any service publishes a port
+in ingress mode, every node that is not DOWN also needs the ingress network and is a peer on it (entry_nodes.py).
+reverse_proxies.py adds the objects that reverse proxies need. Each object has a key:
 
     ("task", id)  ("secret", id)  ("config", id)  ("network", id)  ("service", network, id)  ("peer", network, task)
 
-(The key of a node as a peer has its id in the task's place.) wan_nodes.py says which nodes need ("wan_node", id).
+A node's peer key has the node id in place of the task id. wan_nodes.py decides which nodes need ("wan_node", id).
 
-An event is turned into `touch(nodes, keys)` for just the nodes whose need it concerns. The state behind a key is read
-when it is sent (`change`), not when it is touched: a slow worker costs a set of keys, and gets the newest state of
-each. Nodes are said to *hold* a key for as long as one of their tasks needs it (or they are part of the mesh); counting
-those makes the work of an event proportional to what it changes and to the nodes that hold it, and to nothing else.
+An event results in `touch(nodes, keys)` for only the affected nodes. An object's state is read when it is sent
+(`change`), not when it is touched. A slow worker therefore costs only a set of keys, and receives the newest state of
+each. A node *holds* a key while one of its tasks needs it, or while the node is part of the mesh. Holds are
+reference-counted, so the cost of an event depends only on what it changes and on the nodes that hold those keys.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -51,19 +51,18 @@ from flota.v1.types_pb2 import NodeState, TaskState
 
 
 class Urgency(Enum):
-    """How soon the worker should hear of a change."""
+    """How soon a change must be sent to the worker."""
 
-    # It decides what this node does.
+    # The change affects this node's own tasks.
     OWN = 0
-    # Likewise, but only after all nodes that send to the task were told that it stops, and confirmed that they no
-    # longer do.
+    # Like OWN, but sent only after all nodes that route to the task have confirmed that they stopped doing so.
     STOP = 3
-    # Likewise, but only after the nodes that enforce a policy on its networks have confirmed that they know the task:
-    # it may be a client, or have the address of a former one.
+    # Like OWN, but sent only after the nodes that enforce a policy on the task's networks have acknowledged the task.
+    # It may be their client, or have a former client's address.
     START = 4
-    # A peer is not to be used any longer.
+    # A peer must no longer receive traffic.
     WITHDRAWN = 1
-    # A peer was added, or one that was not in use is gone.
+    # A peer was added, or an unused peer was removed.
     SPREAD = 2
 
 
@@ -71,7 +70,7 @@ Touch = Callable[[Collection[str], Iterable[Key], Urgency], None]
 
 
 class _Placement(NamedTuple):
-    """Of a task that is on a node and has not ended: what it needs there, and what others see of it."""
+    """The keys that an assigned, non-terminal task needs on its node, and its state as seen by peers."""
 
     node_id: str
     needs: tuple[Key, ...]
@@ -83,28 +82,30 @@ _UPDATE, _REMOVE = AssignmentChange.ACTION_UPDATE, AssignmentChange.ACTION_REMOV
 
 
 class Assignments:
-    """See the module's docstring. `touch` is called for everything that nodes have to be told."""
+    """The objects that each node needs. `touch` is called for every change that must be sent to nodes."""
 
     def __init__(self, tables: ReadTables, touch: Touch) -> None:
-        """Empty until `begin` has been gone through."""
+        """The instance is empty until `begin` has been exhausted."""
         self._tables = tables
         self._touch = touch
         self._placements: dict[str, _Placement] = {}
-        # How many of them are about to begin or to end, or are not healthy.
+        # The number of placed tasks that are starting, stopping or unhealthy.
         self.unready = 0
         # Secrets, configs and networks → the nodes that need them, and for how many tasks.
         self._holders: dict[Key, dict[str, int]] = {}
-        # Network → task (service) → the change that tells of it, made once for all nodes.
+        # Network id → task or service id → its assignment change, built once for all nodes.
         self._peers: dict[str, dict[str, AssignmentChange]] = {}
         self._services: dict[str, dict[str, AssignmentChange]] = {}
         self._networks_of_service: dict[str, set[str]] = {}
-        # Network → its services with `allow_from`; and the nodes that would ignore the `allow` of a port.
+        # Network id → its services with `allow_from`. `_without_policy` has the nodes that would ignore a port's
+        # `allow`.
         self._restricted: dict[str, set[str]] = {}
         self._without_policy: set[str] = set()
         self._endpoints: dict[str, Endpoint] = {}
-        # Nodes that are DOWN: traffic avoids their tasks, whatever becomes of those.
+        # Nodes that are DOWN. Their tasks get no traffic, whatever the tasks' state.
         self._unreachable: set[str] = set()
-        # The ingress network's id ("" = there is none), services that publish ports on it, nodes that can answer them.
+        # The ingress network's id ("" = none), the services that publish ports on it, and the nodes that can serve
+        # them.
         self._ingress = ""
         self._publishing: set[str] = set()
         self._able: set[str] = set()
@@ -116,7 +117,10 @@ class Assignments:
         self._dashboard = as_service(None)
 
     def begin(self) -> Iterator[None]:
-        """Take over what there is, step by step. What happens between two steps is to be noted afterwards."""
+        """Load the store's current state, yielding after each step.
+
+        Pass changes made meanwhile to `note` afterwards.
+        """
         for cluster in self._tables.clusters:
             self._set_cluster(cluster)
         for secret in self._tables.secrets:
@@ -142,14 +146,14 @@ class Assignments:
             self._set_task(None, task)
             yield
 
-    # What is so now.
+    # Queries.
 
     def may_be_apart(self, node: Node) -> bool:
-        """Whether required tunnels may keep it from other nodes; in constant time."""
+        """Whether required tunnels may isolate the node from other nodes. Takes constant time."""
         return self._apart.would_concern(standing_of(node, self._wan.policy))
 
     def complete(self, node_id: str) -> Iterator[AssignmentChange]:
-        """Everything the node needs, in an order in which nothing comes before what it rests on."""
+        """Yield everything that the node needs, with dependencies first."""
         tasks = [task for task in self._tables.tasks.by("node", node_id) if _is_assigned(task)]
         placements = (self._placements.get(task.id) for task in tasks)
         needs = dict.fromkeys(key for placement in placements if placement is not None for key in placement.needs)
@@ -170,7 +174,9 @@ class Assignments:
             yield AssignmentChange(action=_UPDATE, task=for_node(as_sent(task), self._tables.nodes.get(node_id)))
 
     def senders(self, task_id: str) -> dict[str, list[Key]]:
-        """Node → the keys under which it knows the task as a peer: all nodes that may send to it, its own too."""
+        """Map each node that may send to the task, including its own node, to the peer keys under which it knows the
+        task.
+        """
         found: dict[str, list[Key]] = {}
         for need in self._placements[task_id].needs if task_id in self._placements else ():
             if need[0] == "network" and task_id in self._peers.get(need[1], ()):
@@ -194,11 +200,11 @@ class Assignments:
         return without_restricted_ports(change) if is_unable else change
 
     def change(self, node_id: str, key: Key) -> AssignmentChange:
-        """What the node is to be told of a key: how it is now, or that it needs it no longer."""
+        """Return the change to send to the node for a key: the current object, or a removal."""
         return next(self._update(node_id, key), None) or _removal(key)
 
     def _update(self, node_id: str, key: Key) -> Iterator[AssignmentChange]:
-        """One change, or none when there is no such thing or the node does not need it."""
+        """Yield the update for a key, or nothing if the object does not exist or the node does not need it."""
         kind, id = key[0], key[1]
         if kind == "task":
             task = self._tables.tasks.get(id)
@@ -220,10 +226,10 @@ class Assignments:
         elif kind == "config" and (config := self._tables.configs.get(id)) is not None:
             yield AssignmentChange(action=_UPDATE, config=config)
 
-    # What happens.
+    # Event handling.
 
     def note(self, events: Iterable[Event]) -> None:
-        """Take over one or more transactions' events, in their order."""
+        """Apply the events of one or more transactions, in order."""
         # Services whose routes name something that has changed.
         affected: set[str] = set()
         for event in events:
@@ -269,14 +275,14 @@ class Assignments:
             self._touch((task.node_id,), (("task", task.id),), self._urgency(task, was, now))
 
     def _urgency(self, task: Task, was: _Placement | None, now: _Placement | None) -> Urgency:
-        """How soon a task's own node hears of its desired state. A service that is gone has no clients to lose."""
+        """Return the urgency of a task's change for its own node. Tasks of a removed service stop without draining."""
         if was is None and now is not None and any(need[1] in self._restricted for need in now.needs):
             return Urgency.START
         stops = was is not None and was.ready and now is not None and not now.ready and task.networks
         return Urgency.STOP if stops and self._tables.services.get(task.service_id) is not None else Urgency.OWN
 
     def _place(self, task: Task, was: _Placement | None, now: _Placement | None) -> None:
-        """The task came to its node, ended there, or became ready or unready."""
+        """Update holds and peers after the task was assigned, terminated, or changed its readiness."""
         needed, needs = was.needs if was is not None else (), now.needs if now is not None else ()
         self.unready += (now is not None and not now.ready) - (was is not None and not was.ready)
         if now is not None:
@@ -407,7 +413,7 @@ class Assignments:
                 self._touch((node_id,), self._with_contents(("network", self._ingress)), Urgency.OWN)
 
     def _tell_again(self, node_id: str) -> None:
-        """The node hears of all its peers again, and others of its tasks."""
+        """Resend all peers to the node, and resend its tasks to the other nodes."""
         for network_id, peers in self._peers.items():
             if node_id in self._holders.get(("network", network_id), ()):
                 self._touch((node_id,), self._with_contents(("network", network_id)), Urgency.OWN)
@@ -417,7 +423,7 @@ class Assignments:
     # The mesh: nodes that answer published ports.
 
     def _set_network(self, network: Network, removed: bool) -> None:
-        """Only the ingress network is looked at, from when it has its subnet."""
+        """Track the ingress network once it has a subnet. Other networks are ignored."""
         if network.id == self._ingress and removed:
             self._dissolve_mesh()
             self._ingress = ""
@@ -429,7 +435,9 @@ class Assignments:
             self._set_service(service)
 
     def _set_publishing(self, service: Service, is_so: bool) -> None:
-        """The first service that publishes a port brings all nodes onto the network, the last takes them off."""
+        """Record whether the service publishes a port. The first such service forms the mesh, and the last dissolves
+        it.
+        """
         if is_so and service.id not in self._publishing:
             self._publishing.add(service.id)
             if len(self._publishing) == 1:
@@ -464,7 +472,7 @@ class Assignments:
             self._touch_peer(self._ingress, node_id, Urgency.SPREAD)
 
     def _set_cluster(self, cluster: Cluster) -> bool:
-        """Whether routes are to be resolved again."""
+        """Apply the cluster's settings. Return whether routes must be resolved again."""
         if self._wan.set_policy(cluster.spec.node_tunnels):
             for node in self._tables.nodes:
                 if node.id in self._endpoints:
@@ -476,7 +484,7 @@ class Assignments:
         return self._doors.catalog.set_cluster(cluster)
 
     def _set_door(self, node: Node) -> None:
-        """Whether the node answers routes may have changed."""
+        """Update whether the node runs a reverse proxy, and resend the routed services if that has changed."""
         changed = self._doors.set_node(node, node.id in self._able)
         if changed and node.id in self._holders.get(("network", self._ingress), ()):
             routed = [("service", self._ingress, service_id) for service_id in sorted(self._doors.routed)]
@@ -535,7 +543,7 @@ def _placement(task: Task) -> _Placement | None:
 
 
 def _differs(old: Task | None, new: Task | None) -> bool:
-    """Whether a worker has to hear of it: anything but what it reported itself and what the store keeps."""
+    """Whether a task's change must be sent to its worker. Status and store metadata are ignored."""
     assert old is not None
     assert new is not None
     return (
@@ -545,7 +553,7 @@ def _differs(old: Task | None, new: Task | None) -> bool:
         or old.networks != new.networks
         or old.spec != new.spec
         or old.measured != new.measured
-        # Any change repeats an open question: a newer status may have replaced the answer in the worker's queue.
+        # Any change resends an open confirmation request: a newer status may have replaced the worker's queued answer.
         or is_asked(old)
         or is_asked(new)
     )

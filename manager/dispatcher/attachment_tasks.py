@@ -1,7 +1,7 @@
-"""Tasks that attach standalone containers to networks: they run nothing, and are on the node that asks.
+"""Attachment tasks, which connect standalone containers to attachable networks. They run nothing.
 
-Like SwarmKit's network attachment tasks: the allocator gives it addresses, all nodes on the network hear of it as of
-any peer, and it ends when its node says so. Only on networks that are attachable.
+They work like SwarmKit's network attachment tasks. The task is on the requesting node, gets addresses from the
+allocator, and is a peer for all nodes on the network. It terminates when its node reports that.
 """
 
 import copy
@@ -18,7 +18,7 @@ from flota.v1.types_pb2 import TaskState
 
 
 def take_place(tx: Transaction, request: AttachNetworkRequest, node_id: str, now: float) -> Task:
-    """Make the task within a transaction. Raises NotFound, FailedPrecondition, InvalidArgument."""
+    """Create an attachment task in `tx`. Raises NotFound, FailedPrecondition, InvalidArgument."""
     asked = request.attachment
     network = tx.networks.get(asked.target) or tx.networks.by_name(asked.target)
     if network is None:
@@ -42,7 +42,7 @@ def take_place(tx: Transaction, request: AttachNetworkRequest, node_id: str, now
 
 
 def _check_address(tx: Transaction, network: Network, address: str) -> None:
-    """Refuse a requested address that is not free now: the allocator would never give it, and the caller would wait.
+    """Refuse a requested address that is not free. The allocator would never assign it, and the caller would hang.
 
     Raises InvalidArgument, FailedPrecondition.
     """

@@ -1,4 +1,4 @@
-"""The Dispatcher service on the leader: calls, passed to the state of the term (term.py)."""
+"""The Dispatcher service on the leader. It passes each RPC to the current term's state (term.py)."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
@@ -63,7 +63,7 @@ from flota.v1.types_pb2 import NodeState, Peer
 
 
 class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
-    """Register it with a gRPC server; run `run` while this manager leads: calls outside of that get Unavailable."""
+    """The gRPC servicer. RPCs fail with Unavailable unless `run` is running, which it must while this manager leads."""
 
     name = "dispatcher"
 
@@ -78,8 +78,10 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         credential_helpers: Mapping[str, str] | None = None,
         unreachable: Callable[[], Collection[str]] = tuple,
     ) -> None:
-        """`managers` are the addresses workers may connect to, `root_ca` PEM of the roots they shall trust,
-        `credential_helpers` see registry_auth.py, `unreachable` the nodes of managers that do not answer."""
+        """`managers` returns the addresses that workers may connect to, and `root_ca` the PEM roots they must trust.
+
+        `unreachable` returns the node ids of unreachable managers. For `credential_helpers`, see registry_auth.py.
+        """
         self._store = store
         self._clock = clock
         self._helpers = Helpers(credential_helpers or {})
@@ -98,16 +100,16 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
             await self._helpers.close()
 
     def managers_changed(self) -> None:
-        """The group of managers, which is no object of the store, has changed."""
+        """Handle a change of the Raft membership, which causes no store event."""
         if self._term is not None:
             self._term.check_managers()
 
     def knows_managers(self, node_id: str) -> bool:
-        """Whether the node's worker was told of the present managers; False while this is unknown."""
+        """Whether the node's worker has received the current list of managers. False if that is unknown."""
         return self._term is not None and self._term.knows_managers(node_id)
 
     def usage(self, node_id: str) -> NodeUsage | None:
-        """How full a node is, as far as this leader was told."""
+        """Return the node's last reported resource usage, if any."""
         return self._term.usage.get(node_id) if self._term is not None else None
 
     def clones(self, node_id: str) -> list[str]:
@@ -133,13 +135,16 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         return self._term
 
     async def _fresh(self) -> Term:
-        """The term, with an up-to-date store: a leader that was asleep would have nodes stop tasks that should run."""
+        """Return the term once the store is up to date. A stale leader would make nodes stop tasks that should run."""
         await self._store.catch_up()
         return self._now()
 
     async def Session(self, request: SessionRequest, context: Any) -> AsyncIterator[SessionMessage]:
-        """Raises Unavailable, NotFound (the node was removed), ResourceExhausted, FailedPrecondition (it is over),
-        AlreadyExists (the caller is a clone)."""
+        """Open a worker's session and stream its messages.
+
+        Raises Unavailable, NotFound (the node was removed), ResourceExhausted, FailedPrecondition (the session has
+        ended), AlreadyExists (the caller is a clone).
+        """
         caller = current_caller()
         with self._term.keeps_waiting(caller.node_id) if self._term is not None else nullcontext():
             term = await self._fresh()
@@ -156,7 +161,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         return ReportCloneResponse()
 
     def silent(self, node_id: str, seconds: float) -> None:
-        """A manager reports nodes whose connections are idle. Ignored unless this manager is the leader."""
+        """Record that a node's connection has been idle for `seconds`. Ignored unless this manager leads."""
         if self._term is not None:
             self._term.silent(node_id, seconds)
 
@@ -168,7 +173,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         return TellSilentNodesResponse()
 
     async def EndSession(self, request: EndSessionRequest, context: Any) -> EndSessionResponse:
-        """Raises Unavailable, FailedPrecondition (it is over)."""
+        """Raises Unavailable, FailedPrecondition (the session is over)."""
         self._now().end_session(current_caller().node_id, request.session_id)
         return EndSessionResponse()
 
@@ -189,7 +194,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         return heartbeat_response(period, self._clock.now())
 
     async def Reports(self, reports: AsyncIterator[WorkerReport], context: Any) -> AsyncIterator[ReportAnswer]:
-        """Each report is answered with what the call for it would raise."""
+        """Handle a stream of reports. Each answer carries the error that the equivalent unary RPC would raise."""
         node_id = current_caller().node_id
         stream = ReportStream(
             lambda request: self._heartbeat(node_id, request),
@@ -231,9 +236,10 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         return await self._helpers.credentials(image)
 
     async def GetImageHolders(self, request: GetImageHoldersRequest, context: Any) -> GetImageHoldersResponse:
-        """Raises Unavailable, Unsupported (an older release could run the swarm again, which knows no images by ids).
+        """Return the nodes that have an image. A worker may ask only about the images of its own tasks and builds.
 
-        So an attacker on a worker learns of the images of its own tasks and builds, and of no others.
+        That limits what a compromised worker can learn. Raises Unavailable, or Unsupported while a downgrade to a
+        release without image ids is still possible.
         """
         term, caller = self._now(), current_caller()
         cluster = self._store.cluster

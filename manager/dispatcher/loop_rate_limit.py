@@ -1,7 +1,7 @@
-"""Rate limit for the event loop: a few streams may run in each round of it, the others queue.
+"""A rate limit for the event loop: a few streams may run in each iteration, and the others queue.
 
-A change that concerns five hundred workers makes five hundred streams ready at once. Each needs little, but together
-they would block the loop, which also carries Raft's heartbeats, for a tenth of a second.
+A change that concerns five hundred workers makes five hundred streams ready at once. Each needs little time, but
+together they would block the loop, which also sends Raft's heartbeats, for a tenth of a second.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ from collections import deque
 
 
 class LoopShare:
-    """One for all streams of a process."""
+    """The limiter that all streams of a process share."""
 
     def __init__(self, turns: int = 16) -> None:
         self._turns = turns
@@ -18,7 +18,7 @@ class LoopShare:
         self._loop = asyncio.get_running_loop()
 
     async def turn(self) -> None:
-        """Returns when it is the caller's turn: at once, or a few rounds of the loop later."""
+        """Wait for the caller's turn, which comes at once or a few event loop iterations later."""
         if self._left == self._turns:
             self._loop.call_soon(self._next_round)
         if self._left > 0:

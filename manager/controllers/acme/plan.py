@@ -90,7 +90,10 @@ def plan(hosts: Iterable[str], certificates: Iterable[Facts], failures: Mapping[
 
 
 def time_in_window(ari_id: str, start: float, end: float) -> float:
-    """Return a uniformly distributed time in the server's window (RFC 9773, 4.2). It is deterministic per certificate."""
+    """Return a uniformly distributed time in the server's window (RFC 9773, 4.2).
+
+    It is deterministic per certificate.
+    """
     return start + (end - start) * int.from_bytes(hashlib.sha256(ari_id.encode()).digest()[:4]) / (1 << 32)
 
 

@@ -38,7 +38,10 @@ class Settings:
 
     @property
     def digest(self) -> str:
-        """A digest that changes with any setting. Users can read it, so it covers the secrets' ids and not their data."""
+        """A digest that changes with any setting.
+
+        Users can read it, so it covers the secrets' ids and not their data.
+        """
         return _digest(self.source, self.email, self.dns_command, self.eab_secret, *self.secrets)
 
     @property

@@ -117,9 +117,9 @@ class Grants:
         if not wanted or _key(one) in self._withdrawn:
             return False
         if not target:
-            # No other node could hold it.
+            # No other node is eligible for the address.
             return True
-        # One after the other: the next one may not be needed.
+        # Rebalance one address at a time, since a further move may turn out to be unnecessary.
         fairer = not self._withdrawn and target not in self._unreachable and load[one.node_id] - load[target] > 1
         return fit and now < self._free_at(one) and not fairer
 
@@ -130,7 +130,7 @@ class Grants:
         return self._confirmed.get(_key(one), self._began) + LEASE + MARGIN
 
     def _choose(self, nodes: Iterable[str], load: Mapping[str, int]) -> str:
-        """The best of them, or an empty text."""
+        """Return the id of the best node, or an empty string if there is none."""
         return min(nodes, key=lambda id: (self._unreachable.get(id, 0.0), load.get(id, 0), id), default="")
 
     def _forget(self, stored: Iterable[FloatingAddress]) -> None:
@@ -144,26 +144,27 @@ class Grants:
 def successors(
     addresses: Iterable[str], holders: Collection[str], nodes: Mapping[str, Iterable[str]], known: Sequence[str]
 ) -> list[str]:
-    """Two standby nodes for each address, beside those that hold any, which ask for it all the time.
+    """Choose two standby nodes per address, besides the current holders. Standby nodes poll for leases continuously.
 
-    So a holder that is lost with the leader is replaced before its session ends. Nodes that are `known` stay.
+    A holder that fails together with the leader is thus replaced before its session expires. Nodes in `known` are
+    preferred.
     """
     line = [id for id in dict.fromkeys((*known, *sorted(nodes))) if id in nodes and id not in holders]
     chosen: dict[str, None] = {}
     for address in addresses:
         fitting = [id for id in line if fits(address, nodes[id])]
-        # Those that were chosen for another address first.
+        # Prefer nodes that were already chosen for another address.
         chosen |= dict.fromkeys(sorted(fitting, key=lambda id: id not in chosen)[:_SUCCESSORS])
     return sorted(chosen)
 
 
 def fits(address: str, subnets: Iterable[str]) -> bool:
-    """Whether one of the subnets has the address. Invalid subnets match nothing: nodes report them unchecked."""
+    """Whether one of the subnets contains the address. Nodes report subnets unchecked, so invalid ones are ignored."""
     own = _parsed(address)
     return own is not None and any((there := _parsed(text)) and own.ip in there.network for text in subnets)
 
 
-# Thousands of nodes are in the same few subnets.
+# Cached, because thousands of nodes share the same few subnets.
 @lru_cache(maxsize=10_000)
 def _parsed(text: str) -> IPv4Interface | IPv6Interface | None:
     try:

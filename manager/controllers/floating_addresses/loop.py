@@ -1,7 +1,7 @@
-"""Gives floating addresses to nodes, and renews their leases, while this manager leads.
+"""Assigns floating addresses to nodes, and renews their leases, while this manager leads.
 
-leases.py decides. Its decisions hold in the whole cluster: a lease is renewed only after a quorum of managers has
-confirmed that this one still leads, and a loop that begins has the store refuse what an earlier loop proposes late.
+leases.py makes the decisions. They are safe cluster-wide for two reasons. A lease is renewed only after a quorum has
+confirmed that this manager still leads. And a starting loop makes the store reject late proposals of an earlier loop.
 """
 
 import asyncio
@@ -28,16 +28,16 @@ from flota.v1.types_pb2 import NodeAvailability, NodeState
 
 _log = structlog.get_logger("addresses")
 _RETRY = 0.2
-# After a look at all nodes: thousands may come at once.
+# The pause in seconds after each pass over all nodes. It batches changes, as thousands of nodes may join at once.
 _REST = 0.05
 
 
 class Leadership(Protocol):
-    """What Raft says of this manager."""
+    """This manager's Raft leadership state."""
 
     @property
     def led_term(self) -> int | None:
-        """The term in which it leads, while it does."""
+        """The current term if this manager leads, else None."""
         ...
 
     @property
@@ -47,7 +47,7 @@ class Leadership(Protocol):
 
 
 class FloatingAddresses(FloatingAddressesServicer):
-    """A loop of the leader, and the service that nodes ask."""
+    """The leader's floating address loop, and the service through which nodes renew their leases."""
 
     name = "floating addresses"
 
@@ -55,10 +55,10 @@ class FloatingAddresses(FloatingAddressesServicer):
         self._store = store
         self._leadership = leadership
         self._term: int | None = None
-        # When this manager granted something last, in whichever term.
+        # The time of this manager's last grant, in any term.
         self._granted_at = 0.0
         self._grants: Grants | None = None
-        # When nodes last asked: a sign of life, also from those that have no session with this leader yet.
+        # The time of each node's last renewal request. It shows liveness even before the node has a session here.
         self._heard: dict[str, float] = {}
         self._news = asyncio.Event()
 
@@ -77,7 +77,7 @@ class FloatingAddresses(FloatingAddressesServicer):
         grants, cluster, caller = self._grants, self._store.cluster, current_caller().node_id
         leadership = self._leadership()
         term = leadership.led_term if leadership is not None else None
-        # A later leader would not know of a renewal by this one, if this one has not noticed yet that it was replaced.
+        # A deposed leader must not renew a lease, because its successor would not know of the renewal.
         if grants is None or cluster is None or term is None or term != self._term:
             raise Unavailable("this manager does not look after floating addresses (yet): try again")
         own = [one for one in cluster.floating_addresses if one.node_id == caller]
@@ -115,7 +115,7 @@ class FloatingAddresses(FloatingAddressesServicer):
                         async with asyncio.timeout_at(wake_at):
                             await self._news.wait()
             except (FlotaError, StoreError) as error:
-                # It is unknown whether this was committed: later grants have to rest on a new state.
+                # The commit's outcome is unknown, so later grants must start from fresh state.
                 self._grants = None
                 _log.info("floating addresses are not looked after", reason=str(error))
                 await asyncio.sleep(_RETRY)
@@ -136,10 +136,10 @@ class FloatingAddresses(FloatingAddressesServicer):
         }
         unsure = {node.id for node in staying} - nodes.keys()
         stored = list(cluster.floating_addresses)
-        # No earlier grant has this number: each comes with another version of the cluster.
+        # The grant number is unique, because each grant changes the cluster's version.
         grant = cluster.meta.version.index
         plan = grants.plan(cluster.spec.floating_addresses, stored, nodes, grant, now, unsure)
-        # Nodes that were not heard from since the leader changed keep their place.
+        # Nodes that have not reported since the leader changed remain standby nodes.
         in_line = {
             node.id: node.description.subnets for node in staying if node.status.state != NodeState.NODE_STATE_DOWN
         }
@@ -154,7 +154,10 @@ class FloatingAddresses(FloatingAddressesServicer):
 
 
 def _with_doors(nodes: list[Node], cluster: Cluster) -> list[Node]:
-    """Those whose front door answers. If none of them can hold an address, others may: for its published ports."""
+    """Return the nodes with a working reverse proxy.
+
+    If none of them can hold an address, include other nodes that can, so that published ports still answer on it.
+    """
     constraints = cluster.spec.front_door_constraints
     doors = {node.id: node for node in nodes if not node.description.door_trouble and node_fits(constraints, node)}
     up = [node for node in doors.values() if node.status.state != NodeState.NODE_STATE_DOWN]
@@ -170,7 +173,7 @@ def _stays(node: Node) -> bool:
 
 
 def _begin_term(tx: Transaction) -> None:
-    """Have transactions fail that were proposed earlier and are not decided yet."""
+    """Update the cluster object, so that still undecided transactions of an earlier loop fail."""
     stored = next(iter(tx.clusters), None)
     if stored is not None and stored.floating_addresses:
         changed = copy.deepcopy(stored)

@@ -37,10 +37,10 @@ _SEARCH_PAUSE, _SEARCH_LIMIT = 5.0, 600.0
 def choose(
     nodes: Iterable[NodeInfo], leader: NodeInfo, stack: str, running: Mapping[str, int], architecture: str = ""
 ) -> NodeInfo | None:
-    """The best of `nodes` for a build of `stack`; None if none has room. `running` counts builds by node id. Pure.
+    """Return the best of `nodes` for a build of `stack`, or None if none has capacity. Pure.
 
-    A leader that takes no tasks, or is reserved, is the last resort. Among equal nodes a stack keeps its node, which
-    has its cache. `architecture` is the leader's unless it is given.
+    `running` counts builds by node id. A leader that takes no tasks, or is reserved, is the last resort. Among equal
+    nodes, a stack stays on the node that has its build cache. `architecture` defaults to the leader's.
     """
     wanted = architecture or architecture_of(leader.node)
 
@@ -57,7 +57,7 @@ def choose(
         share = min(info.memory // (running.get(info.id, 0) + 1), _AMPLE_MEMORY)
         is_manager = info.node.role == NodeRole.NODE_ROLE_MANAGER
         affinity = hashlib.sha256(f"{stack} {info.id}".encode()).digest()
-        # By powers of two, so that a small difference does not move a stack away from its cache.
+        # Compare memory by powers of two, so that a small difference does not move a stack away from its cache.
         return takes_any_task(info), share.bit_length(), info is not leader, not is_manager, affinity
 
     return max(filter(can_build, nodes), key=rank, default=None)
@@ -71,7 +71,7 @@ def limits_on(info: NodeInfo) -> ResourceRequirements:
 
 
 class Builders:
-    """The nodes as places for builds. `own_id` is the id of this manager's node."""
+    """Runs builds on the cluster's nodes. `own_id` is the id of this manager's node."""
 
     def __init__(self, store: Store, calls: NodeCalls, holders: Callable[[], ImageHolders | None], own_id: str) -> None:
         self._store, self._calls, self._holders, self._own_id = store, calls, holders, own_id
@@ -81,9 +81,9 @@ class Builders:
     async def serving(
         self, stack: str, base_images: Iterable[str], socket: Path, on_wait: Callable[[], None]
     ) -> AsyncIterator[str]:
-        """During the block, builds at `socket` for the leader's architecture run on one node. Gives its name.
+        """Serve builds at `socket` during the block, and yield the name of the node that runs native builds.
 
-        The node may fetch `base_images` from other nodes meanwhile. `on_wait` is called if no node has room yet.
+        The node may fetch `base_images` from other nodes meanwhile. `on_wait` is called if no node has capacity yet.
         Raises GitError, OSError.
         """
         info = await self._find(stack, on_wait)
@@ -103,9 +103,9 @@ class Builders:
     async def build(
         self, requests: AsyncIterator[BuildImageRequest], usual: NodeInfo | None = None
     ) -> AsyncGenerator[BuildImageMessage, None]:
-        """Run one build on a node with the architecture of its platform, which is `usual` if that has it.
+        """Run one build on a node with the architecture of the build's platform, preferring the node `usual`.
 
-        Raises InvalidArgument, ResourceExhausted (no node can build), and what NodeCalls does.
+        Raises InvalidArgument, ResourceExhausted (no node can build), and the errors of NodeCalls.
         """
         parts = aiter(requests)
         first = await anext(parts, None)
@@ -114,7 +114,7 @@ class Builders:
         options, architecture = first.options, architecture_in(first.options.platform)
         info = usual
         if info is None or architecture not in ("", architecture_of(info.node)):
-            # Whatever else is being built: the builds of a stack use each other's images and steps.
+            # Ignore running builds, so that a stack's builds go to the same node and share images and cached steps.
             info = await self._choose(options.series.partition("/")[0], {}, architecture)
         if info is None:
             raise ResourceExhausted(
@@ -153,19 +153,19 @@ class Builders:
 
 
 class _Relay(local_pb2_grpc.AgentServicer):
-    """The calls that a build makes, answered by a node. The other calls of the service are unimplemented."""
+    """Relays a build's Agent calls to a node. The service's other calls are unimplemented."""
 
     def __init__(self, builders: Builders, calls: NodeCalls, usual: NodeInfo) -> None:
         self._builders, self._calls, self._usual = builders, calls, usual
 
     async def Status(self, request: AgentStatusRequest, context: Any) -> AgentStatusResponse:
-        """Raises what NodeCalls does."""
+        """Raises the errors of NodeCalls."""
         return await self._calls.ask(self._usual.id, "/flota.v1.Agent/Status", request, AgentStatusResponse)
 
     async def BuildImage(
         self, requests: AsyncIterator[BuildImageRequest], context: Any
     ) -> AsyncIterator[BuildImageMessage]:
-        """Raises what `Builders.build` does."""
+        """Raises the errors of `Builders.build`."""
         async with aclosing(self._builders.build(requests, self._usual)) as messages:
             async for message in messages:
                 yield message

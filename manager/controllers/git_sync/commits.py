@@ -1,4 +1,4 @@
-"""What a commit is compared with, and how reading it changes a followed stack's status. Pure."""
+"""Computes the baseline that a commit is compared with, and a followed stack's status after reading a commit. Pure."""
 
 import copy
 import hashlib
@@ -17,7 +17,7 @@ from flota.v1.stack_pb2 import StoredRevision
 def content_of(read: ReadCommitResponse) -> str:
     """A digest that is equal for two commits that describe the same stack with the same built images."""
     content = copy.deepcopy(read.stack)
-    # Warnings have line numbers, which a comment changes.
+    # Exclude warnings: they contain line numbers, which even a new comment changes.
     content.ClearField("warnings")
     for spec in content.services:
         spec.task.container.registry_auth = ""
@@ -26,9 +26,9 @@ def content_of(read: ReadCommitResponse) -> str:
 
 
 def keeps_plain_variables(cluster: Cluster | None, nodes: Iterable[Node], own_secrets: Iterable[Secret]) -> bool:
-    """Whether the values of encrypted files have to stay in variables, so that the stack still runs on older nodes.
+    """Whether values from encrypted files must stay in plain variables, so that the stack runs on older nodes.
 
-    An older node that joins later never makes a stack reveal values that it has hidden.
+    Once a stack has moved its values into secrets, an older node that joins later does not change that.
     """
     if any(FROM_VARIABLE in secret.spec.annotations.labels for secret in own_secrets):
         return False
@@ -37,7 +37,7 @@ def keeps_plain_variables(cluster: Cluster | None, nodes: Iterable[Node], own_se
 
 
 def after_reading(status: FollowStatus, read: ReadCommitResponse) -> FollowStatus:
-    """The status with the commit's warnings. From now on, only the variables that are unset in it may stay unset."""
+    """Return the status with the commit's warnings. Later commits may leave only the same variables unset."""
     changed = copy.deepcopy(status)
     changed.checks_variables = True
     changed.ClearField("unset_variables")
@@ -47,7 +47,7 @@ def after_reading(status: FollowStatus, read: ReadCommitResponse) -> FollowStatu
 
 
 def with_same_content(status: FollowStatus, commit: str) -> FollowStatus:
-    """A commit that changes nothing of the stack shares the outcome of the one before it."""
+    """Return the status for a commit that leaves the stack unchanged. It shares the previous commit's outcome."""
     changed = copy.deepcopy(status)
     if status.run.commit and not status.run.rebuilds:
         changed.run.commit = commit
@@ -61,9 +61,9 @@ def with_same_content(status: FollowStatus, commit: str) -> FollowStatus:
 def baseline(
     stack: FollowedStack, past: Sequence[StoredRevision], services: Iterable[Service], *, restores: bool = False
 ) -> Baseline:
-    """What to compare the files with. `past` has the newest revision first. Slow.
+    """Return the baseline to compare the Compose files with. `past` has the newest revision first. Slow.
 
-    Until a commit has completed, that is the last revision that was deployed by hand.
+    Until a commit has been deployed completely, the baseline is the last manually deployed revision.
     """
     status = stack.status
     unfinished = {name: set(fields.paths) for name, fields in status.unfinished.items()}

@@ -1,4 +1,4 @@
-"""What a followed stack needs next, and how its status changes with what came of that. Pure."""
+"""Decides the next step for a followed stack, and computes its status from each step's result. Pure."""
 
 import copy
 import hashlib
@@ -29,16 +29,16 @@ class Step(Enum):
 
     WAIT = auto()
     POLL = auto()
-    # Undoing its drift was decided, and has no run yet.
+    # A rollback of drift was decided, but its run does not exist yet.
     ROLL_BACK = auto()
-    # Its release is held or rolls back, or no longer does.
+    # The release has entered or left the held or rolling-back state.
     REPORT = auto()
-    # Its run is over, or was never accepted.
+    # The run has finished, or was never accepted.
     CONCLUDE = auto()
 
 
 def decide(status: FollowStatus, run: StackRun | None, is_due: bool) -> Step:
-    """`run` is that of the status, if it exists."""
+    """Return the next step. `run` is the stack run that `status` refers to, if it exists."""
     if status.run.id:
         if run is None:
             return Step.ROLL_BACK if status.run.goes_back else Step.CONCLUDE
@@ -70,9 +70,9 @@ def pause(spec: FollowSpec, errors: int) -> float:
 
 
 def build_grace(ended_builds: int) -> float:
-    """Seconds for which no newer commit ends a build, given how many builds in a row were ended by one.
+    """Return the seconds during which a newer commit does not cancel a build, given the consecutive cancellations.
 
-    Without it, a branch whose commits come faster than they are built would never be deployed.
+    Without this grace period, a branch whose commits arrive faster than they are built would never be deployed.
     """
     return 0.0 if ended_builds < _ENDED_AT_ONCE else doubled(60.0, 3600.0, ended_builds - _ENDED_AT_ONCE)
 
@@ -95,7 +95,7 @@ def may_rebuild(status: FollowStatus, head: str) -> bool:
 
 
 def failed(status: FollowStatus, commit: str, why: str, build_output: Iterable[str] = ()) -> FollowStatus:
-    """The commit is not tried again."""
+    """Return the status after a commit has failed. The commit is not retried."""
     changed = copy.deepcopy(status)
     changed.ClearField("run")
     changed.failed_commit, changed.failure, changed.error = commit, why[:_MAX_TEXT], ""
@@ -128,7 +128,7 @@ def completed(status: FollowStatus, revision: int) -> FollowStatus:
 
 
 def concluded(status: FollowStatus, run: StackRun | None, revision: int, now: float) -> FollowStatus:
-    """The status after its run, which made `revision`."""
+    """Return the status after its run has finished. `revision` is the revision that the run recorded."""
     own, changed = status.run, copy.deepcopy(status)
     changed.ClearField("run")
     if own.rebuilds and (run is None or run.failure):
@@ -136,7 +136,7 @@ def concluded(status: FollowStatus, run: StackRun | None, revision: int, now: fl
         if run is not None:
             changed.failure = f"{status.failure}; deploying a rebuilt image failed: {run.failure}"[:_MAX_TEXT]
     elif run is None:
-        # A leader failed between the decision and the run: the commit is read again.
+        # The leader failed between deciding on the deploy and submitting the run, so read the commit again.
         changed.asked, changed.content = status.asked + 1, ""
         changed.outdated = True
     elif own.goes_back:
@@ -162,7 +162,7 @@ def versions(services: Iterable[Service]) -> str:
 
 
 def drift_of(plan: Plan, paused: Collection[str] = ()) -> list[str]:
-    """What differs from a revision, given the plan that would restore it and the services whose update is paused."""
+    """Describe the drift from a revision, given the plan that would restore it and the services with paused updates."""
     lines = []
     for step in plan.changes:
         if step.action != "change":
@@ -184,7 +184,9 @@ def released_spec(image: str, services: Iterable[Service]) -> ServiceSpec | None
 
 
 def keeps_digest(image: str, stored: ServiceSpec) -> bool:
-    """Whether a service has a digest of the tag that the file names: no commit and no hand has changed the name."""
+    """Whether the service is pinned to a digest of `image`, and neither a commit nor a user has changed
+    the image name.
+    """
     name, _, digest = stored.task.container.image.partition("@")
     try:
         is_same = ImageReference.parse(name).tagged() == ImageReference.parse(image).tagged()

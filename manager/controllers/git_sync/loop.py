@@ -41,7 +41,7 @@ class FollowedStacks(KeyedController[str], Collector):
     ) -> None:
         super().__init__(operations.store, operations.clock)
         self._operations, self.repositories = operations, repositories
-        # Which runs a client is waiting for.
+        # Tracks the runs that clients are waiting for.
         self._watchers = watchers
         self._is_lost = is_lost
         self._syncers: dict[str, StackSyncer] = {}

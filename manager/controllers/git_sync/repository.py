@@ -1,7 +1,7 @@
-"""Asks a followed stack's repository, in child processes: for its branch's commit, and for the stack in that.
+"""Queries a followed stack's repository in child processes, for its branch's head and for the stack in that commit.
 
 Polls, fetches and builds have separate queues, so a commit that builds nothing never waits for a build. A commit that
-needs a build is read twice: the first child finds that out and exits, so that a waiting commit holds no process.
+needs a build is read twice. The first child detects the need and exits, so that a waiting commit holds no process.
 """
 
 import asyncio
@@ -24,26 +24,29 @@ from flota.v1.following_pb2 import FollowSpec, FollowStatus, ReadCommitRequest, 
 Preparation = FollowStatus.Preparation
 # Timeouts in seconds, for a poll and for a child that reads a commit.
 _POLL_TIMEOUT, _READ_LIMIT = 30.0, 3000.0
-# Seconds after which a build gives its turn to the next one, and goes on as a long build.
+# Seconds after which a build frees its slot in `_new_builds`, and continues as a long-running build.
 _TURN = 300.0
 
 
 def queue_of(caller: Caller, stack: str) -> str:
-    """Who takes turns with whom. The stacks of an operator share one place; each stack of an admin has its own."""
+    """Return the key for fair queuing.
+
+    An operator's stacks share one queue, while each stack of an admin has its own.
+    """
     return f"stack {stack}" if is_admin(caller) else f"user {caller.user}"
 
 
 class Repositories:
-    """`on_disk` and `in_memory` are folders of its own."""
+    """Polls and reads Git repositories. `on_disk` and `in_memory` are dedicated scratch directories."""
 
     def __init__(self, on_disk: Path, in_memory: Path, builders: Builders) -> None:
         self._on_disk, self._in_memory, self._builders = on_disk, in_memory, builders
         self._polls, self._fetches = FairLimiter(16, per_owner=8), FairLimiter(3, per_owner=2)
-        # All builds, and those that are in their first `_TURN` seconds.
+        # Limiters for all builds, and for builds in their first `_TURN` seconds.
         self._builds, self._new_builds = FairLimiter(8, per_owner=3), FairLimiter(3, per_owner=2)
 
     async def clear(self) -> None:
-        """Remove what a manager that was killed has left."""
+        """Remove scratch files left behind by a killed manager."""
         for folder in (self._on_disk, self._in_memory):
             await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
 
@@ -135,7 +138,7 @@ async def _folder_in(parent: Path) -> AsyncIterator[Path]:
 
 
 def _remove_if_empty(folder: Path) -> bool:
-    """As it is after most looks, which then need no thread."""
+    """Remove the folder if it is empty. It is after most polls, which then need no thread."""
     try:
         folder.rmdir()
     except OSError:

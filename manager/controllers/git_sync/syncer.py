@@ -73,7 +73,7 @@ class StackSyncer:
         # The commit that is being read, and the stack for which that began.
         self.preparation: Preparation | None = None
         self._reading_for: FollowedStack | None = None
-        # Builds in a row that newer commits have ended, and an event for the task that watches for such commits.
+        # The number of consecutive builds cancelled by newer commits, and an event that wakes their watcher.
         self._ended_builds, self._recheck = 0, asyncio.Event()
         # The lost images for which this leader has deployed a rebuild. If that has failed, it is not repeated.
         self._rebuilt: set[str] = set()
@@ -118,7 +118,7 @@ class StackSyncer:
                 await self._write(stack, lambda status: decisions.reported(status, run))
             case Step.CONCLUDE:
                 await self._conclude(stack)
-                # Find the changes by hand that the run has left, and the commits that came meanwhile.
+                # Poll at once, to find drift that the run has left, and commits that arrived meanwhile.
                 self.poll_within(0)
             case Step.WAIT:
                 return self._due - self._clock.now() if decisions.polls(stack.status, run) else None
@@ -181,7 +181,7 @@ class StackSyncer:
         built: dict[str, str],
         commit: str = "",
     ) -> ReadCommitResponse:
-        """Read `commit`, or else the newest. Raises GitError for a failure that says nothing about the commit."""
+        """Read `commit`, or else the newest commit. Raises GitError for a failure that is not the commit's fault."""
         tx, spec, status = self._store.trial(), stack.spec, stack.status
         request = ReadCommitRequest(name=stack.name, spec=spec, git_credentials=credentials, built=built, commit=commit)
         request.age_identities = secret_data(tx, op, spec.age_secret)
@@ -233,9 +233,10 @@ class StackSyncer:
         self._recheck.set()
 
     async def _until_newer_commit(self, stack: FollowedStack, op: Operation, credentials: bytes, known: str) -> None:
-        """Poll during a build, and return when the branch has another commit than `known`, or else the one being built.
+        """Poll during a build, and return once the branch's head differs from `known` (default: the commit being
+        built).
 
-        A poll is then due.
+        A regular poll is then due.
         """
         while self.preparation is None or self.preparation.stage != Preparation.STAGE_BUILDING:
             await self._until_recheck(None)
@@ -265,7 +266,7 @@ class StackSyncer:
         await until_any_set(self._recheck, limit=limit and max(limit, 0.001))
 
     async def _adopt(self, stack: FollowedStack, op: Operation, credentials: bytes, built: dict[str, str]) -> None:
-        """Read the commit that an earlier release has deployed, to learn which variables it runs without."""
+        """Read the commit that an earlier flota release deployed, to record which variables it leaves unset."""
         read = await self._read(stack, op, credentials, stack.status.commit, built)
         if read.commit != stack.status.commit:
             self.poll_within(0)
@@ -295,7 +296,7 @@ class StackSyncer:
             if status.suspended:
                 raise _Superseded
             changed = _with_run(commits.after_reading(status, read) if compares else status, run, outdated=False)
-            # If a force push returns to the failed commit, that has to supersede this one.
+            # Clear the failure, so that a force push back to the failed commit supersedes this commit.
             changed.failed_commit = changed.failure = ""
             # A `stack sync` that came while the commit was read still has to be served.
             changed.content, changed.applies_all = content, status.applies_all and not stack.status.applies_all
@@ -335,11 +336,11 @@ class StackSyncer:
         )
 
     async def _baseline(self, stack: FollowedStack, *, restores: bool = False) -> Baseline | None:
-        """What the files are compared with now; None if the whole file is applied."""
+        """Return the baseline to compare the Compose files with, or None if the whole file is applied."""
         if not self._compares:
             return None
         current = copy.deepcopy(self._stored(stack))
-        # These are cleared when the run is decided.
+        # Use the earlier values, because storing the run has cleared these fields.
         current.status.applies_all, current.status.outdated = stack.status.applies_all, stack.status.outdated
         past, services = history.revisions(self._store, stack.name), self._store.services.by("stack", stack.name)
         return await asyncio.to_thread(commits.baseline, current, past, list(services), restores=restores)
@@ -352,7 +353,7 @@ class StackSyncer:
             if stored is not None and decisions.keeps_digest(spec.task.container.image, stored.spec):
                 spec.task.container.image = stored.spec.task.container.image
             elif (released := decisions.released_spec(spec.task.container.image, services)) is not None:
-                # The tag may lead to a newer digest, whose release command has failed or has not run.
+                # The tag may now point to a newer digest, whose release command has failed or has not run.
                 spec.task.container.image = released.task.container.image
                 if not spec.task.placement.platforms:
                     spec.task.placement.platforms.extend(released.task.placement.platforms)
@@ -384,7 +385,7 @@ class StackSyncer:
             try:
                 return await submission.deploy(given, source)
             except OutOfSequence:
-                # Somebody else is deploying.
+                # Another deploy of the stack is in progress.
                 await asyncio.sleep(_RETRY)
                 self._stored(stack)
 
@@ -410,7 +411,10 @@ class StackSyncer:
         await self._write(stack, lambda status: decisions.concluded(status, run, number, self._clock.now()))
 
     async def _check_drift(self, stack: FollowedStack, op: Operation) -> None:
-        """A plan is made only when a service has changed since the last one."""
+        """Detect drift from the running commit.
+
+        A plan is computed only if a service has changed since the last check.
+        """
         status, versions = stack.status, decisions.versions(self._store.services.by("stack", stack.name))
         if versions == status.drift_checked or any(
             not run.finished for run in self._store.stack_runs.by("stack", stack.name)

@@ -1,4 +1,4 @@
-"""Converts the list of problems (manager/problems/) into the conditions that notifiers are told of. Pure."""
+"""Converts the list of problems (manager/problems/) into the conditions that are sent to notifiers. Pure."""
 
 from dataclasses import dataclass
 
@@ -9,19 +9,22 @@ from flota.v1.problems_pb2 import Problem
 
 @dataclass(frozen=True)
 class Condition:
-    """One problem, as far as a notifier is concerned."""
+    """One problem, reduced to the fields that notifiers need."""
 
     # One line that names the subject. It is repeated after "Resolved:".
     text: str = ""
-    # If this changes, the subject has failed anew and is reported again.
+    # Identifies one occurrence of the problem. A new value causes a new report.
     episode: str = ""
     severity: "Problem.Severity.ValueType" = Problem.SEVERITY_WARNING
-    # An alert that has been reported stays open, and nothing new is reported.
+    # If set, an already reported alert stays open, and nothing new is reported.
     unknown: bool = False
 
 
 def conditions_of(listed: ProblemList) -> dict[str, Condition]:
-    """By TOPIC/SUBJECT. A problem that is pending, acknowledged or muted is `unknown`, and advice is left out."""
+    """Return the conditions by TOPIC/SUBJECT, without advice.
+
+    Pending, acknowledged and muted problems are `unknown`.
+    """
     found = dict.fromkeys(listed.undecided, Condition(unknown=True))
     for one in listed.problems:
         if not is_advice(one):

@@ -1,7 +1,7 @@
-"""Decides what a notifier is told. Pure.
+"""Decides which notices a notifier receives. Pure.
 
-A condition becomes an alert. The alert puts one notice into the outbox at once, and another when the condition has
-been absent for a while. Alerts are stored, so a new leader neither repeats nor forgets one.
+A condition becomes an alert. The alert puts one notice into the outbox at once, and another when the condition has been
+absent for a while. Alerts are stored, so a new leader neither repeats nor forgets one.
 """
 
 import copy
@@ -19,14 +19,14 @@ from flota.v1.problems_pb2 import Problem
 
 # Seconds for which a condition must be absent to be resolved, so that a flapping condition is one alert.
 OVER_AFTER = 30.0
-# Alerts of one topic. The first limit keeps a notifier small in the store, the second limits the number of pages.
+# Limits on alerts per topic. The first keeps a notifier small in the store, and the second applies to pagers.
 MAX_ALERTS, MAX_INCIDENTS = 100, 10
 
 
 def decide(
     stored: Notifier, conditions: Mapping[str, Condition], now: float, deploys: Iterable[Deploy] = ()
 ) -> tuple[Notifier, float]:
-    """The notifier with its alerts and outbox brought up to date, and when time alone will change them."""
+    """Return the notifier with updated alerts and outbox, and the time at which to decide again."""
     notifier = copy.deepcopy(stored)
     wanted = _selected(stored, conditions)
     wake_at = math.inf
@@ -52,7 +52,7 @@ def _selected(notifier: Notifier, conditions: Mapping[str, Condition]) -> dict[s
     counts = Counter(key.partition("/")[0] for key in notifier.alerts)
     for key, condition in conditions.items():
         topic = key.partition("/")[0]
-        # A notifier is not told of its own failure: the message could arrive only when that is over.
+        # Skip a notifier's own failure: the message could arrive only after the failure is over.
         if key in selected or condition.unknown or not is_subscribed(notifier, topic) or notifier.id in _subjects(key):
             continue
         counts[topic] += 1
@@ -69,7 +69,7 @@ def _subjects(key: str) -> list[str]:
 
 
 def _present(notifier: Notifier, key: str, condition: Condition, now: float) -> None:
-    """Report a new alert. A pager is also told when a warning becomes critical."""
+    """Report a new alert. A pager is also notified when a warning becomes critical."""
     if key not in notifier.alerts or notifier.alerts[key].episode != condition.episode:
         notifier.alerts[key].CopyFrom(Alert(since=timestamp(now), episode=condition.episode))
     alert = notifier.alerts[key]

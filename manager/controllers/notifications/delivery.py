@@ -15,11 +15,11 @@ Deliver = Callable[[str, Message], Awaitable[str]]
 
 
 class NoAnswer(Exception):
-    """The sender has not said whether it has succeeded."""
+    """The sender process did not report a result."""
 
 
 async def deliver(url: str, message: Message) -> str:
-    """Why the message was not delivered; empty = it was."""
+    """Deliver a message. Return the reason for a failure, or an empty string on success."""
     try:
         return await _ask(_PING if message == HEARTBEAT_MESSAGE else _SENDER, {"url": url, **asdict(message)})
     except NoAnswer as error:
@@ -27,7 +27,7 @@ async def deliver(url: str, message: Message) -> str:
 
 
 async def url_error(url: str) -> str:
-    """What is wrong with the URL; empty = nothing. Nothing is sent. Raises NoAnswer."""
+    """Validate the URL without sending anything. Return the error or an empty string. Raises NoAnswer."""
     return await _ask(_SENDER, {"url": url})
 
 

@@ -54,7 +54,7 @@ def post(notifier: Notifier, notice: Notice, now: float) -> None:
     added.MergeFrom(notice)
     added.text = one_line(notice.text)
     if len(notifier.outbox) > MAX_NOTICES:
-        # The oldest notice of the busiest topic goes, so that a flood does not push out the report of its cause.
+        # Drop the oldest notice of the busiest topic, so that a flood does not push out the report of its cause.
         ((busiest, _),) = Counter(map(_topic, notifier.outbox)).most_common(1)
         _remove(notifier, {next(one.number for one in notifier.outbox if _topic(one) == busiest)})
         notifier.dropped += 1
@@ -83,7 +83,7 @@ def send_at(notifier: Notifier, now: float) -> float:
     )
     if not is_pager(notifier):
         return max(seconds(notifier.outbox[0].at) + GATHER, _limited_until(notifier), retry_at)
-    # A new event does not wait for the backoff of an earlier one, which the service may refuse for good.
+    # A new event skips the backoff of an earlier event, which the service may refuse permanently.
     due = _event_at(notifier, _next_event(notifier))
     return due if due > seconds(notifier.failed_at) else max(due, retry_at)
 
@@ -104,18 +104,21 @@ def _limited_until(notifier: Notifier) -> float:
 
 
 def _event_at(notifier: Notifier, notice: Notice) -> float:
-    """The rate limit never delays a page. It delays resolve events, so that a flapping problem stays one incident."""
+    """Return when a pager event is due.
+
+    The rate limit delays only resolve events, so that a flapping problem stays one incident.
+    """
     at = seconds(notice.at)
     return at + PERIOD if notice.over and at < _limited_until(notifier) else at
 
 
 def _next_event(notifier: Notifier) -> Notice:
-    """Critical problems come first, then warnings, then resolve events."""
+    """Return the next pager event. Critical problems come first, then warnings, then resolve events."""
     return min(notifier.outbox, key=lambda notice: (notice.over, notice.warning, _event_at(notifier, notice)))
 
 
 def _incident(cluster_id: str, key: str) -> str:
-    """The key is the same under every leader, and differs between swarms that share a pager."""
+    """Return a deduplication key that is the same under every leader, and differs between swarms."""
     return "flota-" + hashlib.sha256(f"{cluster_id} {key}".encode()).hexdigest()[:32]
 
 
@@ -153,7 +156,7 @@ def _digest(notifier: Notifier) -> Message:
 
 
 def _most_important(notices: Sequence[Notice]) -> list[Notice]:
-    """The latest notices of up to _MAX_LINES alerts. Open alerts come first, and the topics take turns.
+    """Return the latest notices of up to _MAX_LINES alerts: open alerts first, and round-robin by topic.
 
     A lost node is therefore named even if hundreds of services fail with it.
     """

@@ -6,7 +6,7 @@ import sys
 
 import requests
 
-# Seconds for the connection and for the response; and for the whole process, in case the manager has died.
+# Timeouts in seconds: for connecting and for the response, and for the whole process in case the manager has died.
 _REQUEST_TIMEOUT, _PROCESS_TIMEOUT = 10, 90
 
 

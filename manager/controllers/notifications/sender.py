@@ -1,7 +1,7 @@
 """The child process that checks a URL, or sends one message to it, with Apprise.
 
-It reads one JSON object from standard input, so that the URL is in no list of processes, and answers with one. Apprise
-blocks, and takes tens of megabytes: neither belongs into the manager.
+It reads one JSON object from standard input, which keeps the URL out of process listings, and writes one as its result.
+Apprise runs outside the manager because it blocks and takes tens of megabytes.
 """
 
 import json
@@ -15,12 +15,12 @@ import apprise
 
 from flota.manager.controllers.notifications.incidents import send_event
 
-# Seconds; the manager gives up earlier.
+# The process's time limit in seconds. The manager's timeout is shorter.
 _MAX_LIFE = 90
 
 
 class _Reasons(logging.Handler):
-    """Apprise says only in its log why it has failed."""
+    """Captures Apprise's last warning, because Apprise reports failure reasons only in its log."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -31,7 +31,7 @@ class _Reasons(logging.Handler):
 
 
 def without_secrets(text: str, url: str) -> str:
-    """Any part of a URL after its scheme may be a token."""
+    """Redact every part of the URL after its scheme from `text`, since any part may be a token."""
     rest = url.partition("://")[2] or url
     parts = {part for form in (rest, unquote(rest)) for part in re.split(r"[/:@?&=#,\s]+", form) if len(part) > 3}
     for part in sorted(parts, key=len, reverse=True):
@@ -61,7 +61,7 @@ def answer(job: dict[str, str]) -> str:
 
 
 def main() -> None:
-    # It ends by itself if the manager has died meanwhile.
+    # Exit eventually even if the manager has died.
     signal.alarm(_MAX_LIFE)
     job = json.load(sys.stdin)
     print(json.dumps({"error": without_secrets(answer(job), job["url"])[:1000]}))

@@ -1,4 +1,4 @@
-"""Whether the swarm can do without a node, whether its tasks have left, and whether it is back. Pure."""
+"""Reboot checks: whether the swarm can spare a node, whether its tasks have left, and whether it is back. Pure."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -35,18 +35,18 @@ _BACKUP_CALLS = ("/flota.v1.NodeBackups/", "/flota.v1.NodeRestoreTests/")
 
 @dataclass(frozen=True)
 class Facts:
-    """What the leader knows only in memory."""
+    """The inputs of the checks that exist only in the leader's memory."""
 
     members: Sequence[MemberStatus] = ()
-    # The methods of the leader's calls that a node is answering, by the node's id.
+    # Returns the RPC methods that a node is currently serving for the leader, given the node's id.
     open_calls: Callable[[str], Iterable[str]] = lambda _: ()
 
 
 @dataclass(frozen=True)
 class Quorum:
-    """The managers without one of them."""
+    """The state of the Raft quorum if one manager is taken out."""
 
-    # The other voters that take part, all voters, and how many a decision needs.
+    # `left` counts the other voters that are reachable and caught up. `voters` counts all voters.
     left: int
     voters: int
 
@@ -66,7 +66,7 @@ class Quorum:
 
 
 def quorum_without(node: Node, tables: ReadTables, facts: Facts) -> Quorum | None:
-    """None if the node is no manager."""
+    """Return the quorum without the node, or None if the node is not a manager."""
     if not any(member.node_id == node.id for member in facts.members):
         return None
     voters = [member for member in facts.members if member.voter]
@@ -98,7 +98,7 @@ def refusal(node: Node, tables: ReadTables, facts: Facts) -> str:
 
 
 def waits(node: Node, tables: ReadTables, facts: Facts) -> Iterator[str]:
-    """What keeps the node from being rebooted at the moment, apart from room for its tasks."""
+    """Yield the temporary reasons that delay the node's reboot, other than a lack of capacity for its tasks."""
     if not is_node_ready(node):
         yield "it is not ready"
     if node.role != node.spec.desired_role:
@@ -116,7 +116,7 @@ def waits(node: Node, tables: ReadTables, facts: Facts) -> Iterator[str]:
 
 
 def _is_needed_by(other: Node, node: Node) -> bool:
-    """A package may restart the daemon, and with it a manager that the quorum needs."""
+    """Whether a package installation on `other` delays the reboot of `node`. It may restart a needed manager."""
     return other.id == node.id or other.role == node.role == NodeRole.NODE_ROLE_MANAGER
 
 
@@ -170,7 +170,7 @@ def yet_to_leave(node: Node, tables: ReadTables) -> list[Task]:
 
 
 def ready_tasks(service: Service, tables: ReadTables) -> list[Task]:
-    """One task of each slot that serves, on a node that answers."""
+    """Return one ready, serving task per slot, counting only tasks on ready nodes."""
     tasks = (task for task in tasks_of(tables, service.id, REPLICAS) if serves(task))
     ready = (task for task in tasks if not task.status.unready and is_node_ready(tables.nodes.get(task.node_id)))
     return list({task.slot or task.node_id: task for task in ready}.values())
@@ -214,7 +214,7 @@ def missing_tasks(node: Node, tables: ReadTables) -> str:
 
 
 def not_back(node: Node, tables: ReadTables, facts: Facts) -> str:
-    """What is still missing of a node that has booted; empty if it is back."""
+    """Return why a node that has booted does not yet count as back, or an empty string if it does."""
     if not is_node_ready(node) or node.description.shutting_down:
         return "it has booted, but is not ready"
     if node.role == NodeRole.NODE_ROLE_MANAGER:

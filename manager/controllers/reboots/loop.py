@@ -29,9 +29,9 @@ _log = structlog.get_logger("reboots")
 _QUEUE = "queue"
 # Seconds between two checks of the current node. Tasks change too often to be watched, and Raft has no events.
 _POLL_INTERVAL = 1.0
-# The same where each check runs the scheduler, or nothing is likely to change.
+# The longer interval for checks that run the scheduler, or when a change is unlikely.
 _SLOW_POLL_INTERVAL = 5.0
-# Seconds until the wall clock is read again: it may be set meanwhile.
+# The longest wait in seconds before the wall clock is read again, since it may be stepped.
 _MAX_WINDOW_DELAY = 60.0
 # Seconds to wait for the node's reboot command. A repeated call goes on waiting for the same run.
 _CALL_TIMEOUT = 5.0
@@ -44,7 +44,7 @@ class RebootCall(Protocol):
 
 
 class Leadership(Protocol):
-    """What the controller needs of Raft."""
+    """The Raft operations that the controller needs."""
 
     async def transfer_leadership(self) -> None: ...
 
@@ -58,7 +58,7 @@ async def call_node(calls: NodeCalls, node_id: str, request: RebootRequest) -> N
 
 
 class Reboots(KeyedController[str]):
-    """It has a single key, so no two nodes are ever decided at the same time."""
+    """The reboot controller. It has a single key, so it never handles two nodes at the same time."""
 
     name = "reboots"
     kinds = ("node", "cluster")
@@ -99,7 +99,9 @@ class Reboots(KeyedController[str]):
         return None if opens is None else min(opens - now, _MAX_WINDOW_DELAY)
 
     def _tend_queue(self, tx: Transaction) -> None:
-        """Make one change to the entries whose turn it is not. Its event causes the next call."""
+        """Make one change to the queue other than advancing the current node. The change's event triggers the next
+        call.
+        """
         now, current, waiting = self._clock.now(), queue.current(tx), queue.waiting(tx)
         if cleared := [node for node in tx.nodes if node.reboot.flag_survived and not node.description.reboot_required]:
             entry = copy.deepcopy(cleared[0].reboot)
@@ -107,13 +109,13 @@ class Reboots(KeyedController[str]):
             queue.write(tx, cleared[0], entry)
         elif current is not None:
             if current.reboot.phase == NodeReboot.PHASE_FAILED:
-                # Otherwise they would reboot at whatever hour the failed node returns.
+                # Skip the waiting nodes. Otherwise they would reboot at whatever hour the failed node returns.
                 why = f"the reboot of {node_name(current)} has failed"
                 for node in queue.first_batch(waiting):
                     queue.write(tx, node, queue.in_phase(node.reboot, NodeReboot.PHASE_SKIPPED, now, why))
         elif waiting:
             queue.write(tx, waiting[0], queue.in_phase(waiting[0].reboot, NodeReboot.PHASE_CHECKING, now))
-            # A transaction that was given up may still be committed, and begin another node's turn.
+            # An abandoned transaction may still commit and start another node's reboot.
             for node in waiting[1:]:
                 tx.require(node)
         elif due := queue.due_in_window(tx, now):

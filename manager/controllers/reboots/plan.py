@@ -1,7 +1,7 @@
-"""What a reboot or a drain of one node would do now. Changes nothing.
+"""Predicts the effects of rebooting or draining one node now. Changes nothing.
 
-The node is marked in a transaction that is never committed. The orchestrator's own rules then say which tasks move,
-and a scheduler of its own places their successors.
+The node is marked in a transaction that is never committed. The orchestrator's rules then determine which tasks move,
+and a separate scheduler instance places their replacements.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ _MAX_REASONS = 3
 
 
 async def plan_reboot(store: Store, clock: Clock, node: Node, facts: Facts, *, unattended: bool) -> MaintenancePlan:
-    """With `unattended`, downtime of a service that does not allow it is a refusal."""
+    """Plan a reboot. With `unattended`, it is refused if it causes downtime for a service that does not allow that."""
     plan = MaintenancePlan(
         refusal=checks.refusal(node, store, facts),
         waits=checks.waits(node, store, facts),
@@ -50,7 +50,7 @@ async def plan_reboot(store: Store, clock: Clock, node: Node, facts: Facts, *, u
 
 
 async def plan_drain(store: Store, clock: Clock, node: Node, facts: Facts) -> MaintenancePlan:
-    """A drain is never refused, and waits for nothing before it begins."""
+    """Plan a drain. A drain is never refused or delayed."""
     drained = copy.deepcopy(node)
     drained.spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
     quorum = str(checks.quorum_without(node, store, facts) or "")
@@ -58,7 +58,7 @@ async def plan_drain(store: Store, clock: Clock, node: Node, facts: Facts) -> Ma
 
 
 def _harm(plan: MaintenancePlan, node: Node, tables: ReadTables, unattended: bool) -> Iterator[str]:
-    """Why the tasks that stay forbid the reboot."""
+    """Yield the reasons why tasks that stay on the node forbid the reboot."""
     for task in plan.tasks:
         service = tables.services.get(task.service_id)
         if service is None or is_job(service) or task.outcome not in (_AWAY, _STOPS):
@@ -84,7 +84,7 @@ class _Forecast:
         self._node, self._is_drain = marked, is_drain
         self._tables = store.trial()
         self._tables.update(marked)
-        # Ties between nodes are broken alike each time.
+        # A fixed seed breaks ties between nodes the same way each time.
         self._world = World(self._tables, clock.now(), Random(marked.id))
         self._scheduler = Scheduler(store, clock, self._world.rng, self._tables)
 
@@ -131,7 +131,7 @@ class _Forecast:
     async def _place(self, moving: dict[str, tuple[Service, Task]], planned: dict[str, PlannedTask]) -> None:
         successors: dict[str, Task] = {}
         for service, task in moving.values():
-            # A task that is being moved already has its successor.
+            # A task that is being moved already has a replacement task.
             others = (one for one in self._world.in_slot(service.id, task.slot) if one.replaces == task.id)
             placed = next((one for one in others if one.moves and one.node_id and is_wanted(one)), None)
             if placed is not None and placed.node_id != self._node.id:
@@ -150,7 +150,7 @@ class _Forecast:
             planned[successors[new_id].replaces].MergeFrom(PlannedTask(outcome=_NO_ROOM, reason=why))
 
     def _move_volumes(self, group: Group, snapshot: NodeSnapshot) -> PlannedTask:
-        """As volumes/moves/loop.py chooses a target, but without asking the nodes for their free space."""
+        """Choose a target node as volumes/moves/loop.py does, but without asking the nodes for their free space."""
         reasons = []
         for node in targets.in_order(group, snapshot, self._tables):
             if why := targets.misfit(group, node, snapshot, self._tables):

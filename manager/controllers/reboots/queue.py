@@ -12,7 +12,7 @@ from flota.specs.reboots import DEFAULT_WINDOW, has_booted, is_expected_back, is
 from flota.v1.objects_pb2 import Node
 from flota.v1.reboots_pb2 import NodeReboot, RebootWindow
 
-# Of the nodes in one transaction.
+# The size limit for the nodes that one transaction writes.
 _MAX_BYTES = 1_000_000
 
 
@@ -64,13 +64,13 @@ def enqueue(tx: Transaction, nodes: Iterable[tuple[int, Node]], request: NodeReb
     for position, node in nodes:
         if is_pending(node):
             continue
-        # A node that is tried again keeps the turn: its failed reboot may still happen.
+        # A retried node skips the queue, because its failed reboot may still happen.
         is_retry = node.reboot.phase == NodeReboot.PHASE_FAILED
         entry = in_phase(request, NodeReboot.PHASE_CHECKING if is_retry else NodeReboot.PHASE_QUEUED, now)
         entry.position, entry.boot_id = position, node.description.boot_id
         entry.flag_survived, entry.is_retry = node.reboot.flag_survived, is_retry
         if is_retry and not has_booted(node):
-            # Tasks that have left it may still have no successors.
+            # Tasks that have left the node may still have no replacements.
             entry.ready_before.update(node.reboot.ready_before)
         if opened is not None:
             entry.window.seconds = opened

@@ -1,12 +1,12 @@
-"""The state machine of the node whose turn it is. Pure: from the store, the time and the leader's facts.
+"""The state machine of the node at the head of the reboot queue. Pure: it reads the store, the time and `Facts`.
 
     QUEUED ─► CHECKING ─► MOVING ─► REBOOTING ─► RETURNING ─► DONE
                  │           └──────────┴─► FAILED ◄─┘          ▲
                  ▼                            └─────────────────┘  the node returns after all
               SKIPPED
 
-Only CHECKING, in which nothing has been touched, gives up the turn when its time is over. Every later phase fails
-instead, and a failed node keeps the turn, also in the CHECKING of a retry. A node that has booted for any other reason
+A timeout in CHECKING, when nothing has been changed yet, skips the node. A timeout in a later phase, or in the CHECKING
+of a retry, fails the reboot. A failed node stays at the head of the queue. A node that has booted for any other reason
 goes on to RETURNING.
 """
 
@@ -25,22 +25,22 @@ from flota.specs.syntax.units import format_duration, nanoseconds_of
 from flota.v1.objects_pb2 import Node
 from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot
 
-# Seconds for which a node must stay back: a machine that soon crashes also starts well.
+# Seconds for which a rebooted node must stay up, since a machine may start well and then crash.
 SETTLE = 5.0
 
 
 class Action(Enum):
-    """What the controller does once the entry is stored."""
+    """The controller's action after it has stored the entry."""
 
     NOTHING = auto()
-    # The node is the leader. Another manager has to watch it reboot.
+    # The node is the leader, and another manager must supervise its reboot.
     TRANSFER_LEADERSHIP = auto()
     REBOOT = auto()
 
 
 @dataclass(frozen=True)
 class Step:
-    """The node's entry as it is to be stored, and what to do then."""
+    """The node's new reboot entry, and the action to take once it is stored."""
 
     entry: NodeReboot
     action: Action = Action.NOTHING
@@ -63,7 +63,7 @@ def needs_plan(node: Node, tables: ReadTables) -> bool:
     if has_booted(node):
         return False
     if node.reboot.phase == NodeReboot.PHASE_MOVING:
-        # A task that was to move is tied to the node if its other nodes have been lost since the check.
+        # A task that was to move is stuck on the node if its other eligible nodes were lost since the check.
         return node.reboot.unattended and not checks.yet_to_leave(node, tables)
     return node.reboot.phase == NodeReboot.PHASE_CHECKING
 
@@ -131,7 +131,7 @@ def _move(node: Node, at: Situation, plan: MaintenancePlan | None) -> Step:
 def _reboot(node: Node, at: Situation) -> Step:
     if not is_node_ready(node) or node.description.shutting_down:
         return Step(_wait(node.reboot, at, "it has not come back"))
-    # The last leader may have died between this phase's start and its call, and with it a vote.
+    # Check again: the previous leader may have died before it sent the reboot request, which costs a voter.
     if why := next(checks.waits(node, at.tables, at.facts), ""):
         return Step(_wait(node.reboot, at, why))
     if _leads(node, at):
@@ -172,10 +172,10 @@ def _after_boot(node: Node, at: Situation) -> NodeReboot:
 def _wait(
     entry: NodeReboot, at: Situation, why: str, otherwise: "NodeReboot.Phase.ValueType" = NodeReboot.PHASE_FAILED
 ) -> NodeReboot:
-    """The entry with the reason for its wait, or in the phase `otherwise` if its time is over."""
+    """Return the entry with the reason for waiting, or in the phase `otherwise` if it has timed out."""
     timeout = nanoseconds_of(entry.timeout)
     deadline = max(seconds(entry.since), at.tables.waits_restart_at) + timeout / 1e9
-    # A new leader first has to hear from the nodes.
+    # A new leader first gives the nodes time to reconnect.
     if at.now >= max(deadline, at.leads_since + LEADER_FOUND_WITHIN):
         return queue.in_phase(entry, otherwise, at.now, f"after {format_duration(timeout)}, {why}")
     waiting = copy.deepcopy(entry)

@@ -1,7 +1,7 @@
-"""Which runs of a scheduled job begin and end now. Pure.
+"""Decides which runs of a scheduled job start and end now. Pure.
 
-An instant is used up (`planned_until`) in the same write that starts, queues or records its run, so no two leaders can
-both start it, and none can lose it.
+A scheduled time is consumed (`planned_until`) in the same write that starts, queues or records its run. Two leaders
+therefore cannot both start a run, and no run is lost.
 """
 
 import copy
@@ -21,21 +21,24 @@ from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.v1.objects_pb2 import ScheduleStatus, Service
 from flota.v1.schedules_pb2 import JobRun, Schedule
 
-# Seconds. A clock that goes back by more was wrong before, and the schedule follows it, as in Debian's cron.
+# A larger backward step of the clock, in seconds, is a correction, and resets the schedule as in Debian's cron.
 _CLOCK_CORRECTION = 3 * 3600
 
 
 @dataclass(frozen=True)
 class Decision:
-    # The service with its new status; None = as it is.
+    # The service with its new status, or None if it is unchanged.
     changed: Service | None = None
     # When to decide again even if nothing happens (wall seconds).
     wake_at: float = math.inf
 
 
 def decide(stored: Service, tables: ReadTables, now: float, found_by: float = 0.0, refusal: str = "") -> Decision:
-    """`found_by`: from when on every worker can have reported to this leader. Until then a run that looks active may be
-    over, so nothing is skipped, replaced or timed out. `refusal`: why the schedule's owner may not start a run.
+    """Update a scheduled job's status for the time `now`.
+
+    `found_by` is the time by which every worker has had the chance to report to this leader. Until then, a run that
+    looks active may have finished, so nothing is skipped, replaced or timed out. `refusal` is the reason why the
+    schedule's owner may not start a run.
     """
     if not is_scheduled(stored) and not _can_be_taken_over(stored, tables):
         return Decision()
@@ -59,7 +62,7 @@ def decide(stored: Service, tables: ReadTables, now: float, found_by: float = 0.
 
 
 def _known_from(status: ScheduleStatus, found_by: float) -> float:
-    """From when on the store is up to date about the active run."""
+    """Return the time from which the stored state of the active run can be trusted."""
     is_inherited = status.HasField("active") and seconds(status.active.started_at) < found_by - LEADER_FOUND_WITHIN
     return found_by if is_inherited else 0.0
 
@@ -69,7 +72,7 @@ def _due_at(status: ScheduleStatus, found_by: float) -> float:
 
 
 def _can_be_taken_over(service: Service, tables: ReadTables) -> bool:
-    """Whether it has valid labels of swarm-cronjob from before feature level 4."""
+    """Whether the service has valid swarm-cronjob labels that predate feature level 4."""
     if not asks_for_runs(service.spec) or not runs.is_supported(tables):
         return False
     try:
@@ -80,7 +83,7 @@ def _can_be_taken_over(service: Service, tables: ReadTables) -> bool:
 
 
 def _watch_active(service: Service, tables: ReadTables, now: float, found_by: float) -> float:
-    """End the active run if it is over; else return when to look at it again."""
+    """End the active run if it is over. Otherwise return when to check it again."""
     status = service.schedule_status
     if service.spec.stopped:
         runs.end_run(status, JobRun.STATE_CANCELLED, now, "the service was stopped")
@@ -109,7 +112,10 @@ def _follow_zone_and_clock(service: Service, tables: ReadTables, now: float) -> 
 
 
 def _take_scheduled_time(service: Service, now: float, refusal: str, stepped_to: float) -> None:
-    """Only the newest instant that is due gets a run. `stepped_to`: the clock's reading after its last step."""
+    """Handle the scheduled times that are due. Only the newest gets a run.
+
+    `stepped_to` is the clock's reading after its last step.
+    """
     status, cron, schedule = service.schedule_status, runs.cron_of(service), schedule_of(service)
     first, after = status.next_at.seconds, seconds(status.planned_until)
     planned = cron.newest_between(after, now) if cron is not None else None
@@ -124,7 +130,7 @@ def _take_scheduled_time(service: Service, now: float, refusal: str, stepped_to:
     elif first < planned:
         runs.pass_over(status, JobRun.STATE_MISSED, first, f"{cause}; of several runs only the newest is due")
     if planned < stepped_to and any(run.planned_at.seconds == planned and run.iteration for run in all_runs(status)):
-        # The clock was far behind for a moment, and its correction has passed this instant a second time.
+        # The clock was briefly far behind, and its correction has passed this scheduled time a second time.
         return
     catch_up = nanoseconds_of(schedule.catch_up) or CATCH_UP_SECONDS * NANO
     if now - planned > catch_up / NANO:

@@ -1,4 +1,4 @@
-"""The leader's loop for scheduled jobs. It sleeps until the next instant of any job, or news of an active run."""
+"""The leader's loop for scheduled jobs. It sleeps until the next scheduled time, or until an active run changes."""
 
 import heapq
 import math
@@ -26,14 +26,14 @@ from flota.v1.task_states import is_terminal
 from flota.v1.users_pb2 import Owner
 
 _log = structlog.get_logger("schedules")
-# Services in one round, and their bytes in one transaction: many jobs are due at the same instant.
+# Limits on services per iteration and on bytes per transaction, since many jobs are due at the same time.
 _AT_ONCE, _BYTES_AT_ONCE = 50, 500_000
-# Seconds of rest for each task that was looked at, so that a run of thousands cannot keep this loop busy.
+# Seconds to pause for each checked task, so that a run of thousands cannot keep this loop busy.
 _PAUSE_PER_TASK = 0.000_02
 
 
 class Schedules(WatchLoop):
-    """A loop of the leader."""
+    """The control loop for scheduled jobs. Runs on the leader."""
 
     name = "schedules"
     kinds = ("service", "task", "node", "cluster")
@@ -41,7 +41,7 @@ class Schedules(WatchLoop):
     def __init__(self, operations: Operations) -> None:
         super().__init__(operations.store, operations.clock)
         self._operations = operations
-        # Dicts keep their order, so that a simulation does the same each time; the values mean nothing.
+        # Dicts serve as ordered sets here, which keeps simulations deterministic.
         self._dirty: dict[str, None] = {}
         self._active: dict[str, None] = {}
         self._alarms: list[tuple[float, str]] = []
@@ -133,7 +133,7 @@ class Schedules(WatchLoop):
 
 
 def _write(tx: Transaction, op: Operation, owner: Owner, service_ids: Iterable[str], found_by: float) -> None:
-    """Decide again on what the transaction sees, with the owner's rights."""
+    """Repeat the decision inside the transaction, with the owner's rights."""
     for service in filter(None, map(tx.services.get, service_ids)):
         stored = service.schedule_status.owner
         if (stored.user, stored.serial) == (owner.user, owner.serial):

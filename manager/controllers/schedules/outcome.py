@@ -28,12 +28,15 @@ class Outcome:
     state: "JobRun.State.ValueType" = JobRun.STATE_RUNNING
     message: str = ""
     exit_code: int = 0
-    # While it is running: when to look again even if no task or node changes.
+    # For a running job, the time of the next check even if no task or node changes.
     examine: float = math.inf
 
 
 def outcome_of(service: Service, tables: ReadTables, now: float) -> Outcome:
-    """A run is over when none of its tasks may still work, and the orchestrator would make no further one."""
+    """Return the active run's outcome.
+
+    It is over when no task may still be working, and no new task would be created.
+    """
     status = service.schedule_status
     own = tasks_of(tables, service.id, ORCHESTRATED)
     tasks = [task for task in own if task.job_iteration == service.job_status.iteration]

@@ -1,14 +1,14 @@
-"""Tells a node that has moved from a second machine with a copy of its disk. Pure; times are parameters.
+"""Distinguishes a node that has moved from a clone, a second machine with a copy of its disk. Pure.
 
-A machine that asks for a node's session, and is not the one that had it last, is a claimant. It waits until the last
-machine is known to be gone, and is a clone if that one goes on sending heartbeats. A clone stops for good
-(node/clone.py), so the verdict needs proof. Two heartbeats after the claim are proof: a worker has one heartbeat under
-way at a time, so the second was sent after the claim had arrived, however long messages were queued.
+A machine that requests a node's session, but is not the last machine to have had it, is a claimant. It waits until the
+last machine is known to be gone, and is a clone if that machine keeps sending heartbeats. A clone stops permanently
+(node/clone.py), so the verdict needs proof. Two heartbeats after the claim are proof: a worker has one heartbeat in
+flight at a time, so the second was sent after the claim arrived, however long messages were queued.
 
-A clone that comes while the original is off or cut off gets the node. If the original returns within a day, it takes
-the node back, and the clone is a claimant again. Later the volumes that matter are more likely those of the machine
-that has been the node since. Which machines had a node is in the store, so it does not depend on the leader.
-No former machine takes the node from one that a user has confirmed with `swarm join`.
+A clone that connects while the original is off or partitioned gets the node. If the original returns within a day, it
+takes the node back, and the clone becomes a claimant again. After a day, the clone more likely has the volumes that
+matter. A node's former machines are stored, so the rule survives a leader change. A former machine never takes the node
+from a machine that a user has confirmed with `swarm join`.
 """
 
 from dataclasses import dataclass, field
@@ -22,10 +22,10 @@ from flota.v1.objects_pb2 import FormerMachine, Node, NodeDescription
 from flota.v1.types_pb2 import NodeState
 
 _PROOF = 2
-# Seconds that a machine without a session has to return before another one gets the node; and if it has announced a
-# restart of its daemon, counted from the announcement.
+# Seconds that a machine without a session has to return before another machine gets the node. RESTART_WITHIN applies if
+# it announced a daemon restart, and counts from the announcement.
 RETURN_WITHIN, RESTART_WITHIN = 5.0, 30.0
-# Seconds for which a claim or a clone is remembered after it was last heard of. Clones report every three.
+# Seconds for which a claim or a clone is remembered after its last report. Clones report every three seconds.
 _REMEMBERED = 12.0
 _MAX_PER_NODE = 16
 # Seconds in which a machine that has lost its node to a clone takes it back.
@@ -33,7 +33,10 @@ BACK_WITHIN = 24 * 3600.0
 
 
 class Machine(NamedTuple):
-    """What tells machines with one disk apart. The address that managers see does not: routers change it."""
+    """The attributes that distinguish machines with the same disk.
+
+    The source address is not used, as NAT changes it.
+    """
 
     boot_id: str
     address: str
@@ -41,11 +44,11 @@ class Machine(NamedTuple):
 
     @classmethod
     def of(cls, told: NodeDescription | FormerMachine) -> "Machine":
-        """The machine that has described itself."""
+        """Return the identity of the machine in a description."""
         return cls(told.boot_id[:64], told.data_path_address[:64], told.hardware_id[:64])
 
     def differs_from(self, other: "Machine") -> bool:
-        """Whether it is another boot, or at another address."""
+        """Whether `other` has a different boot id or address."""
         return _differ(self.boot_id, other.boot_id) or _differ(self.address, other.address)
 
 
@@ -63,7 +66,7 @@ def note_machine(node: Node, told: NodeDescription, wall: float) -> None:
         del formers[places[0] :]
     elif len(formers) < _MAX_PER_NODE:
         formers.append(lost)
-    # Each machine dates its confirmation by its own clock, so a new one is one that has not been seen.
+    # Each machine timestamps its confirmation with its own clock, so compare by identity and not by age.
     seen = dict.fromkeys(filter(None, [*node.former_confirmations, node.description.confirmed_at]))
     node.former_confirmations[:] = list(seen)[-_MAX_PER_NODE:]
     if told.confirmed_at and told.confirmed_at not in seen:
@@ -77,7 +80,7 @@ def _formers(node: Node, wall: float) -> list[FormerMachine]:
 
 
 def _places_of(claimant: Machine, holder: Machine, formers: list[FormerMachine]) -> list[int]:
-    """Where the claimant is among those that had the node before the holder."""
+    """Return the indexes in `formers` that match the claimant."""
     return [place for place, one in enumerate(formers) if _is_same(Machine.of(one), claimant, holder)]
 
 
@@ -86,7 +89,7 @@ def _is_same(earlier: Machine, claimant: Machine, holder: Machine) -> bool:
         return False
     if earlier.boot_id == claimant.boot_id and not _differ(earlier.address, claimant.address):
         return True
-    # Machines are mostly switched off to be cloned. Then their hardware tells the original, or else its address.
+    # Machines are usually shut down for cloning. The original is then recognized by its hardware id or its address.
     if earlier.hardware_id == claimant.hardware_id and _differ(holder.hardware_id, claimant.hardware_id):
         return True
     is_at_home = earlier.address == claimant.address and _differ(holder.address, claimant.address)
@@ -97,7 +100,7 @@ def _is_same(earlier: Machine, claimant: Machine, holder: Machine) -> bool:
 class _Claim:
     since: float
     last: float
-    # The session that it competes with, and how many heartbeats that had sent when the claim came.
+    # The competing session, and its heartbeat count when the claim arrived.
     rival: Session | None
     heartbeats: int
 
@@ -105,7 +108,7 @@ class _Claim:
 @dataclass(slots=True)
 class _Contest:
     claims: dict[Machine, _Claim] = field(default_factory=dict)
-    # Address → when it was last heard of.
+    # The time of each clone's last report, by address.
     clones: dict[str, float] = field(default_factory=dict)
 
 
@@ -118,10 +121,10 @@ class Clones:
     def check(
         self, node: Node, claimant: Machine, seen: str, live: Session | None, overdue: bool, now: float, wall: float
     ) -> None:
-        """Returns if the claimant, seen at the address `seen`, may have the node's session.
+        """Raise unless the claimant, connecting from the address `seen`, may have the node's session.
 
-        `live` is the session whose stream is open, `overdue` whether that has fallen silent.
-        Raises AlreadyExists (it is a clone), Unavailable (that is not known yet).
+        `live` is the session whose stream is open, and `overdue` is whether that session has missed a heartbeat. Raises
+        AlreadyExists (the claimant is a clone), Unavailable (not yet decided).
         """
         last = Machine(*live.machine) if live is not None else Machine.of(node.description)
         if not claimant.differs_from(last):
@@ -135,7 +138,7 @@ class Clones:
         name, there = node_name(node), last.address or node.status.address
         if live is not None and live.heartbeats >= claim.heartbeats + _PROOF:
             self.report(node.id, seen, now)
-            # Its next claim needs proof again: the original may have been switched off for it.
+            # The claimant's next claim needs new proof, as the original may be shut down in its favour.
             self._contest(node.id, now).claims.pop(claimant, None)
             raise AlreadyExists(f"node {name} is running at {there}, and this machine has a copy of its disk")
         is_elsewhere = rebooted and (moved or _differ(node.status.address, seen))
@@ -154,11 +157,11 @@ class Clones:
         self._hand_over(node.id, now)
 
     def _hand_over(self, node_id: str, now: float) -> None:
-        """Claims against the last machine say nothing about the next one."""
+        """Drop all claims, since they were made against the previous machine."""
         self._contest(node_id, now).claims.clear()
 
     def report(self, node_id: str, address: str, now: float) -> None:
-        """A clone of the node runs at this address."""
+        """Record that a clone of the node runs at this address."""
         clones = self._contest(node_id, now).clones
         if address in clones or len(clones) < _MAX_PER_NODE:
             clones[address] = now
@@ -168,7 +171,7 @@ class Clones:
         return sorted(self._contest(node_id, now).clones) if node_id in self._contests else []
 
     def forget(self, node_id: str) -> None:
-        """The node was removed."""
+        """Drop the claims and clones of a removed node."""
         self._contests.pop(node_id, None)
 
     def _claim(self, node_id: str, claimant: Machine, live: Session | None, now: float) -> _Claim:
@@ -189,5 +192,5 @@ class Clones:
 
 
 def _differ(one: str, other: str) -> bool:
-    """Older workers tell no boot id."""
+    """Whether both values are set and differ. Older workers report no boot id."""
     return bool(one and other) and one != other

@@ -1,11 +1,11 @@
-"""Nodes with one hostname: a machine that has joined again takes the place of the node that it was.
+"""Handles nodes with the same hostname: a machine that has rejoined replaces its former node.
 
-Labels decide which tasks and secrets a node gets, and every machine chooses its own hostname. So a new node inherits
-them only if the managers also see it at the former node's address. In all other cases the joiner and `doctor` name the
-namesakes, and an operator decides (`flota node replace`).
+Labels decide which tasks and secrets a node gets, and every machine chooses its own hostname. A new node therefore
+inherits labels only if the managers also see it at the former node's address. Otherwise `swarm join` and `doctor`
+report the duplicate hostname, and an operator decides (`flota node replace`).
 
-The former node is removed as by `flota node rm`: the homes of its volumes go to the new one only if that has the
-volumes (volumes/home_tracker.py).
+The former node is removed as by `flota node rm`. The homes of its volumes move to the new node only if that node has
+the volumes (volumes/home_tracker.py).
 """
 
 import asyncio
@@ -25,13 +25,13 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeRole, NodeState, Peer
 
 _log = structlog.get_logger("dispatcher")
-# Seconds after its join in which a node may take another's place, and is told of its namesakes.
+# Seconds after joining during which a node may replace another, and is notified of duplicate hostnames.
 _NEW = 600.0
 _MAX_TOLD = 5
 
 
 def is_new(node: Node, now: float) -> bool:
-    """Whether it has just joined. A date far in the future is from a clock that has been corrected since."""
+    """Whether the node has just joined. A creation time far in the future comes from a since corrected clock."""
     return abs(now - seconds(node.meta.created_at)) < _NEW
 
 
@@ -41,7 +41,7 @@ def namesakes(node: Node, tables: ReadTables) -> list[Node]:
 
 
 def was(node: Node, former: Node, now: float) -> bool:
-    """Whether `node` is the machine of its namesake `former`, which is gone and is no manager."""
+    """Whether `node` is the same machine as `former`, a worker with the same hostname that is down."""
     joined, status = seconds(node.meta.created_at), former.status
     return (
         is_new(node, now)
@@ -63,7 +63,7 @@ def _is_one_machine(address: str) -> bool:
 
 
 def _succession(hostname: str, tables: ReadTables, now: float) -> tuple[Node, Node] | None:
-    """A node of this hostname, and the last node that it was."""
+    """Return the newest node with this hostname and the former node of the same machine, if there is such a pair."""
     same = sorted(tables.nodes.by("hostname", hostname), key=lambda one: creation_order(one.meta), reverse=True)
     if len(same) < 2 or same[0].replaced_node_id:
         return None
@@ -71,7 +71,7 @@ def _succession(hostname: str, tables: ReadTables, now: float) -> tuple[Node, No
 
 
 def take_place(tx: Transaction, hostname: str, now: float) -> None:
-    """Replace a node of this hostname by the one that its machine is now, if there is such a pair."""
+    """If a machine with this hostname has rejoined, replace its former node with its new one."""
     pair, cluster = _succession(hostname, tx, now), next(iter(tx.clusters), None)
     if pair is None or cluster is None:
         return
@@ -87,7 +87,7 @@ def take_place(tx: Transaction, hostname: str, now: float) -> None:
 
 
 class Namesakes:
-    """`run` it while this manager leads."""
+    """Replaces the former nodes of rejoined machines. Call `run` while this manager leads."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
@@ -96,7 +96,7 @@ class Namesakes:
         self._wake = asyncio.Event()
 
     async def welcome(self, node_id: str) -> list[Peer]:
-        """Give a new node its former place, if it has one; returns the namesakes that remain."""
+        """Let a new node replace its former node, if any. Return the remaining nodes with the same hostname."""
         node = self._store.nodes.get(node_id)
         if node is None or not is_new(node, self._now()):
             return []
@@ -105,7 +105,7 @@ class Namesakes:
         return [Peer(node_id=other.id, address=other.status.address) for other in others]
 
     def went_down(self, node: Node) -> None:
-        """Its machine may have joined again before that was noticed."""
+        """Recheck the hostname of a node that went down, since its machine may already have rejoined."""
         self._due.add(node.description.hostname)
         self._wake.set()
 
@@ -119,7 +119,7 @@ class Namesakes:
                     await asyncio.sleep(RETRY_DELAY)
 
     async def _settle(self, hostname: str) -> bool:
-        """False when it has to be tried again."""
+        """Replace a former node with this hostname, if any. Return False if that must be retried."""
         try:
             if _succession(hostname, self._store, self._now()) is not None:
                 await self._store.update(lambda tx: take_place(tx, hostname, self._now()))

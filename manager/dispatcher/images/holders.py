@@ -1,7 +1,7 @@
-"""Which nodes have which images, as their heartbeats told this leader. Pure; nothing of it is stored.
+"""An index of the images on each node, built from the nodes' heartbeats. Pure, and kept only in memory.
 
-A thousand nodes may ask for one image at the same time, so there is an index, and each of them is sent to a few random
-holders: nodes that have it by then serve the others.
+A thousand nodes may ask for one image at the same time. Each is sent to a few random holders, so that nodes which
+already have the image serve the others.
 """
 
 from collections import Counter
@@ -15,9 +15,9 @@ from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import GetImageHoldersResponse, HeldImage, HeldImages
 from flota.v1.platforms import normal_architecture
 
-# Nodes that one is told to ask.
+# The maximum number of holders in one response.
 MAX_HOLDERS = 5
-# Images of one node.
+# The maximum number of images recorded per node.
 MAX_IMAGES = 2_000
 # Characters of a layer's digest.
 _DIGEST = 71
@@ -26,7 +26,7 @@ Holder = GetImageHoldersResponse.Holder
 
 
 class ImageHolders:
-    """`address` gives a node's host, empty for one that cannot be asked now; `processor` what its images are for."""
+    """The image index. `address` returns a node's host (empty if unreachable), and `processor` its CPU architecture."""
 
     def __init__(
         self, rng: Random, address: Callable[[str], str], processor: Callable[[str], str] = lambda node_id: ""
@@ -38,23 +38,24 @@ class ImageHolders:
         # Image → nodes; name or digest → image → nodes.
         self._by_id: dict[str, set[str]] = {}
         self._by_name: dict[str, dict[str, set[str]]] = {}
-        # The same for names that came from a registry, which alone says what they mean as long as it answers.
+        # Like `_by_name`, for names pulled from a registry. The registry is authoritative for them while it is
+        # reachable.
         self._by_pulled_name: dict[str, dict[str, set[str]]] = {}
         self._images: dict[str, HeldImage] = {}
         # Image → name → the latest time at which a node gave it that name, in nanoseconds since 1970.
         self._named_at: dict[str, dict[str, int]] = {}
-        # Image → nodes that have it from another node.
+        # Image → nodes that copied it from another node.
         self._copies: dict[str, set[str]] = {}
         # Node → the image that it is asked to keep a copy of (images/replicator.py).
         self.keeping: dict[str, str] = {}
-        # Nodes, each with an image that its running builds from git read.
+        # Counts the (node, base image) pairs of running builds from Git.
         self._bases = Counter[tuple[str, str]]()
         # Number of reports so far.
         self.changes = 0
         self._claims = LayerClaims()
 
     def put(self, node_id: str, held: HeldImages) -> None:
-        """All that a node has, in the place of what it had."""
+        """Replace the node's list of images."""
         del held.images[MAX_IMAGES:]
         self._forget(node_id)
         self._told[node_id] = held
@@ -72,7 +73,7 @@ class ImageHolders:
 
     @contextmanager
     def building_on(self, node_id: str, references: Iterable[str]) -> Iterator[None]:
-        """During the block, the node builds on these images."""
+        """Record that the node builds on these base images for the duration of the block."""
         bases = Counter((node_id, reference) for reference in references)
         self._bases += bases
         try:
@@ -95,7 +96,7 @@ class ImageHolders:
             several = len({(one.platform.os, one.platform.architecture) for one in named}) > 1
             own = normal_architecture(self._processor(asking))
             named = [one for one in named if normal_architecture(one.platform.architecture) == own] or named
-            # A name means what it means where it was given.
+            # Prefer images that a node tagged itself to copies from other nodes.
             nodes = self._by_name[reference]
             named = [one for one in named if nodes[one.id] - self._copies.get(one.id, set())] or named
             image_id = max(named, key=lambda one: (self._named(one.id, reference), one.id)).id
@@ -124,9 +125,10 @@ class ImageHolders:
         return True
 
     def find_pulled(self, tag: str, asking: str, uses: Callable[[str], bool]) -> GetImageHoldersResponse:
-        """The image that nodes have pulled by a name with its tag, for the platform of the node that asks.
+        """Find the image that nodes have pulled by this tag, for the platform of the asking node.
 
-        No digest proves it, so only nodes count whose tasks use that name, and they must all have the same image.
+        No digest verifies the result, so only nodes whose tasks use the tag count, and they must all have the same
+        image.
         """
         own = normal_architecture(self._processor(asking))
         found = [
@@ -137,7 +139,9 @@ class ImageHolders:
         return self.find(found[0].id, asking) if len(found) == 1 else GetImageHoldersResponse()
 
     def claim(self, name: ImageReference, image_id: str, digest: str, asking: str) -> list[Holder]:
-        """The nodes to ask for a layer: the parent among its claims, two that have the image, then other claims."""
+        """Claim a layer, and return its sources: the parent in the claim tree, two image holders, then earlier
+        claimants.
+        """
         earlier = self._claims.claim(name.host, digest[:_DIGEST], asking)
         is_meant = self.means(name.digest or str(name), image_id)
         having = self._holders(self._by_id.get(image_id, set()) - {asking}) if is_meant else []
@@ -150,7 +154,10 @@ class ImageHolders:
         return reference == image_id or any(image_id in index.get(reference, ()) for index in indexes)
 
     def only_copies(self, counts: Callable[[str], bool]) -> dict[str, str]:
-        """The images that exactly one of the nodes that count has, each with that node."""
+        """Map each image that exists on exactly one node to that node.
+
+        Only nodes accepted by `counts` are considered.
+        """
         found = {}
         for image_id, nodes in self._by_id.items():
             if len(some := list(islice(filter(counts, nodes), 2))) == 1:
@@ -158,19 +165,19 @@ class ImageHolders:
         return found
 
     def called(self, tag: str) -> set[str]:
-        """The images that a full name with its tag stands for on the nodes that have it: one for each platform."""
+        """Return the ids of the images that a full name with tag resolves to on the nodes, one per platform."""
         return {self.find(tag, next(iter(nodes))).id for nodes in self._by_name.get(tag, {}).values()}
 
     def has_reported(self, node_id: str) -> bool:
-        """Whether the node has told this leader its images."""
+        """Whether the node has reported its images to this leader."""
         return node_id in self._told
 
     def serves(self, node_id: str) -> bool:
-        """Whether a node could give its images to others."""
+        """Whether the node may be able to serve images to other nodes."""
         return node_id not in self._told or bool(self._told[node_id].port)
 
     def _holders(self, nodes: Iterable[str]) -> list[Holder]:
-        # In an order that is the same for the same chance.
+        # Sort first, so that the shuffle is deterministic for a given seed.
         candidates = sorted(nodes)
         self._rng.shuffle(candidates)
         return list(islice(self._reachable(candidates), MAX_HOLDERS))

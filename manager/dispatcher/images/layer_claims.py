@@ -1,13 +1,14 @@
-"""Where each node gets a registry's layer from, so that the registry serves it about once. Pure; nothing is stored.
+"""Chooses each node's source for a layer, so that the registry serves it about once. Pure, and kept only in memory.
 
-Nodes that claim a layer form a binary tree in the order of their claims: the first asks the registry, and every other
-one its parent, which passes the layer on while it arrives. A node is only ever sent to earlier ones, so no two wait for
-each other. Claims are never withdrawn: a node that has given up or removed the layer says so when it is asked.
+Nodes that claim a layer form a binary tree in the order of their claims. The first node pulls from the registry. Every
+other node pulls from its parent, which forwards the layer as it arrives. A node is only sent to earlier claimants, so
+two nodes never wait for each other. Claims are never withdrawn: a node that no longer has the layer reports that when
+asked.
 """
 
 from collections.abc import Iterator
 
-# Claims of all layers together; the layers that were claimed longest ago are forgotten.
+# The limit on claims across all layers. The least recently claimed layers are evicted.
 MAX_CLAIMS = 100_000
 
 

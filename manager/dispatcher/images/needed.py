@@ -1,4 +1,4 @@
-"""The images that services use or can be rolled back to, alone or with their stack: nodes keep those."""
+"""Lists the images that nodes must keep: those that services use, or that a service or stack can be rolled back to."""
 
 import asyncio
 import re
@@ -13,7 +13,7 @@ from flota.v1.image_references import ImageReference
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_records import RECORD
 
-# An image's id, or the beginning of one.
+# An image id or a prefix of one.
 _ID = re.compile(r"(?:sha256:)?([0-9a-f]{1,64})")
 
 
@@ -25,11 +25,11 @@ class Use(NamedTuple):
 
 
 class NeededImages:
-    """Answers from the store."""
+    """Finds the needed images in the store."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        # The images of each packed revision of a stack that the last answer has read.
+        # A cache of the images in each packed stack revision, from the last call.
         self._unpacked: dict[bytes, frozenset[Use]] = {}
 
     async def uses(self) -> set[Use]:
@@ -43,7 +43,7 @@ class NeededImages:
         return await asyncio.to_thread(self._uses, specs, packed)
 
     async def among(self, references: Sequence[str]) -> list[str]:
-        """Those of the ids, digests and full names that are needed."""
+        """Return the ids, digests and full names in `references` that are needed."""
         return await asyncio.to_thread(_among, references, await self.uses())
 
     def _uses(self, specs: list[ServiceSpec], packed: list[bytes]) -> set[Use]:

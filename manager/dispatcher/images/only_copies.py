@@ -1,4 +1,4 @@
-"""Writes into services which of their images only one node has, for people and notifications."""
+"""Records in each service which of its images exist on only one node, for users and notifications."""
 
 import asyncio
 import copy
@@ -11,17 +11,17 @@ from flota.specs.services.task_images import images_of
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import NodeState
 
-# Seconds for which a change must hold before it is stored: most pass by themselves, a new leader has not heard all
-# nodes yet, and a write makes the version stale that a user's next change of the service names.
+# Seconds for which a change must persist before it is stored. Most changes are transient, a new leader lacks reports
+# from some nodes, and each write can make a user's concurrent update of the service conflict.
 _HOLDS_FOR = 30.0
 
 
 class OnlyCopies:
-    """Of one leader."""
+    """Updates `Service.only_copies`. Each leader has its own instance."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        # Services that show something else than what is so, and since when.
+        # The time since which each service's stored value has been out of date.
         self._differing: dict[str, float] = {}
 
     async def store(self, found: Mapping[str, str]) -> None:
@@ -39,12 +39,12 @@ class OnlyCopies:
                     changed.only_copies.update(due)
                     groups.append(Group(service.id, update=[changed]))
         self._differing = differing
-        # What fails is tried again in the next round.
+        # Failed writes are retried in the next iteration.
         await commit(self._store, groups)
 
 
 def _of(service: Service, found: Mapping[str, str], away: set[str]) -> dict[str, str]:
-    # The problem is not over when the node that has the image is gone, too.
+    # Keep the entry if the only node with the image is not ready, since the problem is not solved then.
     known = {image: node for image, node in service.only_copies.items() if node in away} | dict(found)
     images = {*images_of(service.spec.task), *images_of(service.previous_spec.task)}
     return {image: known[image] for image in images if image in known}

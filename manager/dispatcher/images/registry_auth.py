@@ -1,9 +1,9 @@
-"""Renews registry credentials that expire, with credential helpers on the managers (moby#36126).
+"""Renews expiring registry credentials with credential helpers on the managers (moby#36126).
 
-The credentials that a user gave with --with-registry-auth may have expired; tokens of cloud registries last for hours.
-A manager that was told `--credential-helper HOST=NAME` asks docker-credential-NAME (the protocol of Docker's helpers)
-when a node has to pull from HOST, and remembers the answer for a moment. The helper has to be on every manager: the
-leader asks. Credentials are never stored, and go to nodes only for images of their own tasks.
+Credentials from --with-registry-auth may have expired, as tokens of cloud registries last only hours. A manager started
+with `--credential-helper HOST=NAME` runs docker-credential-NAME (Docker's helper protocol) when a node must pull from
+HOST, and caches the result briefly. Any manager can lead, so each needs the helper. Credentials are never stored, and a
+node receives them only for the images of its own tasks.
 """
 
 import asyncio
@@ -18,10 +18,10 @@ from flota.rpc.errors import Unavailable
 from flota.v1.image_references import ImageReference
 
 _log = structlog.get_logger("dispatcher")
-# Seconds for a helper, and for which its answer is used again: many nodes pull at once.
+# The helper's timeout, and the cache lifetime of its result, in seconds. Many nodes pull at once.
 _LIMIT = 30.0
 _FRESH = 60.0
-# How helpers say that the secret is a token.
+# The username by which a helper marks the secret as an identity token.
 _TOKEN = "<token>"
 
 
@@ -50,7 +50,7 @@ class Helpers:
         return await asyncio.shield(answer)
 
     async def close(self) -> None:
-        """End the helpers that still run."""
+        """Cancel the helpers that are still running."""
         tasks = [task for _, task in self._answers.values()]
         for task in tasks:
             task.cancel()

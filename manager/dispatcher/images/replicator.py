@@ -1,8 +1,8 @@
-"""Keeps a second copy of each image that services need and no registry has, so that the loss of a node loses none.
+"""Keeps a second copy of each needed image that no registry has, so that the image survives the loss of a node.
 
-The copy goes to a manager, or else to a worker that the constraints of a service with that image allow: other workers
-must not learn what is in it. Nodes keep needed images by themselves (images/needed.py). If no node can
-take the copy, the service says so (only_copies.py).
+The copy goes to a manager, or else to a worker that satisfies the constraints of a service with that image. Other
+workers must not see the image's content. Nodes retain needed images on their own (images/needed.py). If no node can
+take the copy, that is recorded in the service (only_copies.py).
 """
 
 import asyncio
@@ -26,11 +26,11 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeRole, NodeState
 
 _log = structlog.get_logger("dispatcher")
-# Seconds between rounds.
+# Seconds between iterations.
 _PERIOD = 2.0
 # Seconds that a new leader gives nodes to report their images, and a node to report a copy that it has made.
 _REPORTED_AFTER = 5.0
-# Seconds until a node whose copy failed is asked for that image again, and that one copy may take.
+# In seconds: the delay before a failed copy is retried on the same node, and the timeout of one copy.
 _RETRY_AFTER = 60.0
 _COPY_LIMIT = 3600.0
 _AT_ONCE = 4
@@ -41,7 +41,7 @@ Keep = Callable[[str, KeepImageRequest], Awaitable[object]]
 
 @dataclass
 class _Wanted:
-    """An image that needs a second copy: what the copy is called, and the specs' constraints and names for it."""
+    """An image that needs a second copy: the reference to copy it as, and the constraints and names from its specs."""
 
     reference: str
     constraints: set[tuple[str, ...]] = field(default_factory=set)
@@ -49,7 +49,7 @@ class _Wanted:
 
 
 class ImageReplicator:
-    """A loop of the leader. `holders` is None until the dispatcher leads."""
+    """The leader's image replication loop. `holders` returns None until the dispatcher is running."""
 
     name = "image replicator"
 
@@ -58,7 +58,7 @@ class ImageReplicator:
         self._holders = holders
         self._keep = keep
         self._needed = NeededImages(store)
-        # What the last `_wanted` was computed from, and its result.
+        # The inputs and result of the last `_wanted` call.
         self._known: tuple[object, dict[str, _Wanted]] = None, {}
         # Images that are being copied, and node and image → when that node may be asked again.
         self._copying: set[str] = set()
@@ -101,7 +101,7 @@ class ImageReplicator:
         )
 
     async def _wanted(self, holders: ImageHolders, alone: Mapping[str, str]) -> dict[str, _Wanted]:
-        # Most such images are needed by nobody, and stay for long: the specs are read only after a change.
+        # Most single-copy images are unneeded and long-lived, so read the specs only after a change.
         state = dict(alone), [service.meta.version.index for service in self._store.services], holders.changes
         if state != self._known[0]:
             self._known = state, _among(await self._needed.uses(), holders, alone)
@@ -142,7 +142,7 @@ class ImageReplicator:
         except (FlotaError, TimeoutError) as error:
             _log.warning("cannot copy an image to a second node", reason=str(error) or "timed out", **where)
         finally:
-            # Also after a copy that the node does not report: it is not asked again and again.
+            # Back off after a success too, so that a node which fails to report its copy is not asked repeatedly.
             self._failed[node.id, image_id] = asyncio.get_running_loop().time() + _RETRY_AFTER
             self._copying.discard(image_id)
 
@@ -156,7 +156,7 @@ def _is_ready(node: Node) -> bool:
 
 
 def _among(uses: Iterable[Use], holders: ImageHolders, alone: Mapping[str, str]) -> dict[str, _Wanted]:
-    """Those of the images `alone` that a spec calls by their id, or by a tag that no registry gave them."""
+    """Return the images in `alone` that a spec references by id, or by a tag that did not come from a registry."""
     wanted: dict[str, _Wanted] = {}
     for use in sorted(uses):
         with suppress(ValueError):
@@ -166,6 +166,7 @@ def _among(uses: Iterable[Use], holders: ImageHolders, alone: Mapping[str, str])
                     one = wanted.setdefault(image_id, _Wanted(use.image))
                     one.constraints.add(use.constraints)
                     one.names.add(use.image)
-                    # The copy is found by its id anyway, by a tag only if it gets that.
+                    # Prefer a tag as the reference: a copy is always found by id, but by tag only if it is given the
+                    # tag.
                     one.reference = one.reference if name.digest else use.image
     return wanted

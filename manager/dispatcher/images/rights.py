@@ -1,4 +1,6 @@
-"""Which images a node may get from other nodes: those of its tasks, and those that an update or a move brings."""
+"""Lists the images that a node may fetch from other nodes: those of its tasks, their updates, and incoming volume
+moves.
+"""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -30,7 +32,7 @@ def _specs(node_id: str, tables: ReadTables) -> Iterator[TaskSpec]:
         if service is not None and node is not None and may_run_on(service.spec.task, node):
             yield service.spec.task
     for home in tables.volume_homes.by("target", node_id):
-        # They come with their volume; those of an update have no node yet.
+        # These tasks move with their volume. Tasks created by an update have no node yet.
         services = {task.service_id for task in mounting(home.name, tables.tasks.by("node", home.node_id))}
         services.update(service.id for service in map(tables.services.by_name, home.writers) if service)
         services.update(service.id for service in tables.services.by("volume", home.name))

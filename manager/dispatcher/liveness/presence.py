@@ -1,24 +1,23 @@
 """Failure detector: sessions, heartbeats, and the node states that follow from them. Pure; times are parameters.
 
-    UNKNOWN        not heard of since this leader took over (or ever); DOWN after a longer grace
+    UNKNOWN        has not connected to this leader yet; becomes DOWN after a longer grace period
     READY          has a session and sends heartbeats
-    DISCONNECTED   its session's stream broke; it has to be back within the time of three heartbeats, or within
+    DISCONNECTED   its session's stream broke; it must return within three heartbeat periods, or within
                    minutes if it announced a restart
-    DOWN           its heartbeats have run out, or it ended its session
+    DOWN           its heartbeats have timed out, or it ended its session
 
-Traffic avoids a node that is DOWN. Its tasks get replacement tasks later (`loss`) if this leader is new or suspects
-itself (suspicion.py). Only changes of state are reported (`changed`); a heartbeat moves a deadline in memory and
-nothing else.
+A node that is DOWN gets no traffic. Replacing its tasks is delayed (`loss`) if this leader is new or may itself be
+partitioned (suspicion.py). Only state changes are reported (`changed`). A heartbeat just moves a deadline in memory.
 
 Replacing the tasks of a lost node slows managers down, and to a slow manager nodes look lost. To break this feedback
-loop, no node is DOWN because a manager is slow:
+loop, a slow manager must not cause nodes to be marked DOWN:
 
-* When the heartbeats that arrive are late, all nodes get more time (as failure detectors do that estimate the next
-  arrival: Chen, Toueg, Aguilera, "On the quality of service of failure detectors", 2002).
-* A node whose call to open a session waits for consensus cannot send heartbeats yet. It is not DOWN meanwhile.
-* When many nodes are missing and some of them are just coming back (another leader, a manager that failed), the others
-  may be waiting in the same queue, and get more time. Few missing nodes get the time in which we could accept them all.
-* Of many nodes that are lost at once, some are DOWN at once and the others in the seconds that follow.
+* When heartbeats arrive late, all nodes get more time, as in failure detectors that estimate the next arrival (Chen,
+  Toueg, Aguilera, "On the quality of service of failure detectors", 2002).
+* A node whose request for a session waits for consensus cannot send heartbeats yet, and is not marked DOWN meanwhile.
+* When many nodes are missing and some are reconnecting (after a leader change or a manager failure), the others may be
+  queued, and get more time. A few missing nodes get the time that it would take to accept them all.
+* When many nodes are lost at once, they are marked DOWN over several seconds.
 """
 
 import heapq
@@ -38,30 +37,30 @@ from flota.v1.types_pb2 import NodeState
 
 State: TypeAlias = "NodeState.ValueType"
 
-# Heartbeats that may be missed; for a node that this leader never heard of, twice as many.
+# The number of heartbeats that a node may miss. It is doubled for a node that has not connected to this leader.
 GRACE = 3
 UNKNOWN_GRACE = 2 * GRACE
 # Seconds for which a node that announced a restart is waited for.
 RESTART_WITHIN = 300.0
-# Seconds in which an operator tells the nodes where the managers are, when all of these have new addresses.
+# Seconds that an operator has to give the nodes the managers' addresses, after all of those have changed.
 TOLD_WITHIN = 300.0
 # Seconds between two counts of the unreachable nodes.
 _COUNT_EVERY = 0.25
-# Seconds between any two nodes' heartbeats, at least: 250 a second are an eighth of a core, and enough.
+# The minimum spacing in seconds between heartbeats across all nodes. 250 a second cost an eighth of a core.
 SPACING = 0.004
-# Seconds that a heartbeat, or what a manager tells of a node, may take until it is here.
+# The allowed transit time in seconds for a heartbeat, or for another manager's report about a node.
 _ON_ITS_WAY = 0.5
-# Weight of the newest heartbeat in how late they are.
+# The weight of the newest sample in the moving average of heartbeat lateness.
 _NEWEST = 1 / 16
-# Seconds by which they may be late and still count: one node that is slow on purpose is no reason to wait for others.
+# The cap in seconds on one lateness sample, so that one deliberately slow node cannot extend all deadlines.
 _LATEST = 20.0
-# So many missing nodes, and this part of all, are many; as many may be DOWN within a second.
+# "Many" missing nodes means at least MANY and at least MANY_PART of all. It also caps DOWN transitions per second.
 MANY, MANY_PART = 10, 1 / 20
-# Seconds for which nodes are waited for, at most, because others are coming back.
+# The maximum extra wait in seconds for a missing node while other nodes are reconnecting.
 MAX_RETURN = 60.0
-# Part of the period by which a node's next heartbeat is asked for earlier or later than the others'.
+# The random variation of a node's heartbeat period, as a fraction of the period.
 JITTER = 0.1
-# A node may open so many sessions within so many seconds.
+# The rate limit: a node may open SESSIONS_PER_WINDOW sessions within WINDOW seconds.
 SESSIONS_PER_WINDOW = 10
 WINDOW = 8.0
 
@@ -70,7 +69,7 @@ _MISSING = (NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DISCONNECTED)
 
 
 class Loss(NamedTuple):
-    """Of a node that is DOWN because it is silent."""
+    """Details about a node that is DOWN because it is unreachable."""
 
     silent_since: float
     # Earliest time for replacing the node's tasks; -inf leaves the decision to each service's settings.
@@ -83,16 +82,16 @@ class Loss(NamedTuple):
 class _Node:
     state: State
     deadline: float
-    # When the heap looks at it next.
+    # The time of the node's next entry in the alarm heap.
     alarm: float
-    # When it was heard of last, and when its next heartbeat should be here.
+    # The time of the node's last contact, and the time at which its next heartbeat is due.
     heard: float = -math.inf
     due: float = math.inf
     session: Session | None = None
     opened: deque[float] | None = None
-    # Until it is heard of: when this leader began, or could hear again.
+    # When this leader began to wait for the node: at its election, or after a stall. Reset once the node connects.
     expected: float = -math.inf
-    # Since when its connection is known to be silent or broken; heartbeats of a big cluster are too rare to say.
+    # Since when the connection is known to be idle or broken. In a big cluster, heartbeats are too rare to tell.
     quiet: float = -math.inf
     restarts: bool = False
     loss: Loss | None = None
@@ -112,44 +111,45 @@ class Presence:
         own_node_id: str = "",
         unreachable: Callable[[], Collection[str]] = tuple,
     ) -> None:
-        """`unreachable` gives the nodes of managers that do not answer this one."""
+        """`unreachable` returns the node ids of the managers that this manager cannot reach."""
         self._own_node_id, self._unreachable = own_node_id, unreachable
         self.asked_period = 1.0
         self._rng = rng
         self._changed = changed
         self._nodes: dict[str, _Node] = {}
         self._alarms: list[tuple[float, str]] = []
-        # By node: its calls to open a session that wait for consensus.
+        # The number of each node's session requests that are waiting for consensus.
         self._waiting: Counter[str] = Counter()
-        # Seconds in which we accept a call now.
+        # The current time in seconds that this manager takes to accept a call.
         self.accepting = 0.0
-        # Nodes that are UNKNOWN or DISCONNECTED, when one of them came last, and whether they were many.
+        # The number of UNKNOWN or DISCONNECTED nodes, when one last reconnected, and whether a mass return is under
+        # way.
         self.missing = 0
         self._came = -math.inf
         self._returning = False
-        # Seconds by which heartbeats are late.
+        # The moving average of heartbeat lateness, in seconds.
         self._late = 0.0
-        # When nodes were found to be DOWN, within the last second.
+        # The times of the DOWN transitions within the last second.
         self._lost: deque[float] = deque()
         self._managers_due = math.inf
         self._suspicion = Suspicion()
         self._told_by = -math.inf
-        # Nodes that have a turn, whether a node has returned since they were looked at, and the last count.
+        # Nodes that became unreachable together with most others, and the state of the periodic checks on them.
         self._doubted: dict[str, _Node] = {}
         self._doubted_returned, self._checked_doubted_at = False, -math.inf
         self._counted, self._most_are_unreachable = -math.inf, False
 
     @property
     def period(self) -> float:
-        """Seconds between heartbeats of one node: as asked for, and longer in a big cluster."""
+        """Seconds between one node's heartbeats: the configured period, or longer in a big cluster."""
         return max(self.asked_period, SPACING * len(self._nodes))
 
     def expect(self, node_id: str, now: float) -> bool:
-        """A node that is not known to be down has time to open a session. False for one that we know of already."""
+        """Give a node that is not known to be down time to open a session. Return False if it is already tracked."""
         if node_id in self._nodes:
             return False
         if not self._nodes:
-            # The election has taken the first of the three heartbeats.
+            # The election has already used up the first of the three heartbeat periods.
             self._managers_due = now + (GRACE - 1) * self.asked_period
         self.missing += 1
         node = _Node(NodeState.NODE_STATE_UNKNOWN, 0.0, 0.0, expected=now)
@@ -157,13 +157,13 @@ class Presence:
         return True
 
     def expect_restart(self, node_id: str, seconds: float, now: float) -> None:
-        """The node announced a restart to an earlier leader, and has so many seconds left."""
+        """Track a node that announced a restart to an earlier leader, and has `seconds` left to return."""
         if node_id not in self._nodes:
             node = _Node(NodeState.NODE_STATE_DISCONNECTED, 0.0, 0.0, expected=now, restarts=True)
             self._put(node_id, node, now + max(min(seconds, RESTART_WITHIN), UNKNOWN_GRACE * self.period))
 
     def announce_restart(self, session: Session, now: float) -> None:
-        """The node's worker stops in order; that ends its session."""
+        """End the session of a worker that is stopping gracefully, and wait for its restart."""
         node = self._nodes[session.node_id]
         self.missing -= _is_missing(node)
         node.state, node.session, node.restarts, node.heard = NodeState.NODE_STATE_DISCONNECTED, None, True, now
@@ -178,12 +178,12 @@ class Presence:
                 self._changed(node_id, node.state, _NOT_TOLD)
 
     def loss(self, node_id: str) -> Loss | None:
-        """None unless the node is DOWN because it is silent."""
+        """Return the node's `Loss`, or None unless it is DOWN because it is unreachable."""
         node = self._nodes.get(node_id)
         return node.loss if node is not None else None
 
     def forget(self, node_id: str) -> Session | None:
-        """The node was removed from the cluster; gives back the session it still had."""
+        """Stop tracking a removed node, and return its session, if any."""
         node = self._nodes.pop(node_id, None)
         if node is not None:
             self.missing -= _is_missing(node)
@@ -206,12 +206,12 @@ class Presence:
         return node.session if node is not None else None
 
     def is_overdue(self, node_id: str, now: float) -> bool:
-        """Whether a heartbeat of the node is missing, or its connection is silent."""
+        """Whether the node has missed a heartbeat, or its connection is idle."""
         node = self._nodes.get(node_id)
         return node is not None and _is_overdue(node, now)
 
     def session(self, node_id: str, session_id: str) -> Session:
-        """The node's session, if it is that one. Raises FailedPrecondition."""
+        """Return the node's session if its id is `session_id`. Raises FailedPrecondition."""
         node = self._nodes.get(node_id)
         if node is None or node.session is None or node.session.id != session_id:
             raise FailedPrecondition(f"session {session_id!r} of node {node_id} is over: open a new one")
@@ -222,9 +222,9 @@ class Presence:
         return [node.session for node in self._nodes.values() if node.session is not None]
 
     def open(self, node_id: str, session_id: str, now: float) -> tuple[Session, Session | None]:
-        """The node opens a session, or resumes the one it names; gives back the session, and the one it replaces.
+        """Open a session, or resume the one with `session_id`. Return the new session and the one that it replaces.
 
-        Raises ResourceExhausted when it does so too often.
+        Raises ResourceExhausted if the node opens sessions too often.
         """
         node = self._nodes.get(node_id) or _Node(NodeState.NODE_STATE_DOWN, 0.0, 0.0)
         opened = node.opened = node.opened if node.opened is not None else deque()
@@ -251,11 +251,14 @@ class Presence:
         return node.session, replaced
 
     def begin_wait(self, node_id: str) -> None:
-        """The node's call to open a session waits for consensus, until `end_wait`."""
+        """Record that the node's session request is waiting for consensus, until `end_wait` is called."""
         self._waiting[node_id] += 1
 
     def end_wait(self, node_id: str, began: float, now: float) -> None:
-        """After a long wait the node has the time of three heartbeats again, to send one or to repeat its call."""
+        """End the wait.
+
+        After a long wait, the node gets three more heartbeat periods to send one or to retry its call.
+        """
         self._waiting[node_id] -= 1
         if not self._waiting[node_id]:
             del self._waiting[node_id]
@@ -265,7 +268,10 @@ class Presence:
             self._put(node_id, node, max(node.deadline, now + GRACE * self.asked_period))
 
     def heartbeat(self, node_id: str, session_id: str, now: float) -> float:
-        """Seconds until its next one is due. Raises FailedPrecondition for a session that is over or has no stream."""
+        """Record a heartbeat, and return the seconds until the next is due.
+
+        Raises FailedPrecondition if the session has ended or has no stream.
+        """
         session = self.session(node_id, session_id)
         node = self._nodes[node_id]
         if node.state != NodeState.NODE_STATE_READY:
@@ -279,7 +285,10 @@ class Presence:
         return period
 
     def detach(self, session: Session, now: float) -> None:
-        """The session's stream broke: whatever the period of a big cluster is, it has to be back soon."""
+        """Record that the session's stream broke.
+
+        The node must return soon, even if a big cluster has a long period.
+        """
         node = self._nodes.get(session.node_id)
         if node is not None and node.session is session and node.state == NodeState.NODE_STATE_READY:
             node.quiet = now - self.asked_period
@@ -287,9 +296,10 @@ class Presence:
             self._move(session.node_id, node, NodeState.NODE_STATE_DISCONNECTED, "its connection broke")
 
     def silent(self, node_id: str, seconds: float, now: float) -> None:
-        """Mark the node DOWN because a manager has received nothing from it for `seconds`.
+        """Record that a manager has received nothing from the node for `seconds`. If that is too long, the node
+        expires.
 
-        The report is ignored if the node has been heard through another connection since.
+        The report is ignored if the node has since made contact through another connection.
         """
         node = self._nodes.get(node_id)
         if node is None or node.session is None or node.heard > now - seconds + _ON_ITS_WAY:
@@ -299,11 +309,11 @@ class Presence:
             self._put(node_id, node, min(node.deadline, now))
 
     def end_session(self, session: Session) -> None:
-        """The node ends its session for good."""
+        """Mark a node DOWN because it has ended its session permanently."""
         self._down(session.node_id, self._nodes[session.node_id], "it ended its session")
 
     def expire(self, now: float) -> list[Session]:
-        """Nodes whose time is over are DOWN; gives back the sessions they still had."""
+        """Mark the nodes whose deadline has passed as DOWN, and return their sessions."""
         ended = []
         if now >= self._managers_due:
             self._hurry_managers(now)
@@ -326,9 +336,9 @@ class Presence:
         return ended
 
     def postpone(self, seconds: float, now: float) -> None:
-        """This process was suspended for so long, and heard no node: that time does not count against any of them.
+        """Extend all deadlines after this process was suspended for `seconds`.
 
-        After a longer pause nodes that are due soon get another period, too: their heartbeats may have been lost.
+        After a long pause, nodes that are due soon get another period, because their heartbeats may have been lost.
         """
         earliest = now + self.period if seconds > self.period / 2 else now
         for node in self._nodes.values():
@@ -339,11 +349,13 @@ class Presence:
             node.deadline = max(node.deadline + unheard, earliest)
             node.due += unheard
             if seconds > GRACE * self.period:
-                # Their workers have given up on this manager, and take a while to find it again.
+                # The workers have given up on this manager, and need time to find it again.
                 node.expected = now
 
     def _hurry_managers(self, now: float) -> None:
-        """Managers that answer neither this one nor through their worker are DOWN: the former leader, above all."""
+        """Expire the managers that are reachable neither through Raft nor through their worker, such as
+        the old leader.
+        """
         self._managers_due = math.inf
         for node_id in self._unreachable():
             node = self._nodes.get(node_id)
@@ -351,7 +363,7 @@ class Presence:
                 self._put(node_id, node, min(node.deadline, now))
 
     def _lose(self, node_id: str, node: _Node, now: float) -> None:
-        """The node is DOWN because it is silent."""
+        """Mark an unreachable node DOWN, and decide when its tasks may be replaced."""
         reason = "it did not return after its daemon stopped" if node.restarts else "its heartbeats failed to come"
         is_new = node.expected > -math.inf
         replace_after = -math.inf
@@ -374,7 +386,7 @@ class Presence:
         self._down(node_id, node, reason)
 
     def _are_most_unreachable(self, now: float) -> bool:
-        """Also counts nodes that are about to be DOWN, so that the first one is judged like the last."""
+        """Whether most nodes are unreachable. Overdue nodes count too, so that the first is judged like the last."""
         if now >= self._counted + _COUNT_EVERY:
             unreachable = answering = 0
             for node_id, node in self._nodes.items():
@@ -390,9 +402,9 @@ class Presence:
         return self._most_are_unreachable
 
     def _expect_doubted(self, now: float) -> None:
-        """A worker has reconnected without a restart, so nodes that became unreachable with it may follow shortly.
+        """Handle a worker that reconnected without a restart. Nodes that became unreachable with it may follow shortly.
 
-        Mark those nodes UNKNOWN, as a new leader does, before the returned worker is told to avoid their tasks. Each
+        Mark those nodes UNKNOWN, as a new leader does, before the returned worker stops routing to their tasks. Each
         node gets this second chance once.
         """
         for node_id, node in self._doubted.items():
@@ -402,7 +414,7 @@ class Presence:
                 self._move(node_id, node, NodeState.NODE_STATE_UNKNOWN, "not heard of since other nodes answer again")
 
     def _end_suspicion(self, now: float) -> None:
-        """If most nodes answer again, the others need not wait for their turn."""
+        """Stop staggering task replacement if most nodes are reachable again."""
         self._doubted_returned, self._checked_doubted_at = False, now
         if is_most(len(self._doubted), self.ready - (self.state(self._own_node_id) == NodeState.NODE_STATE_READY)):
             return
@@ -416,12 +428,12 @@ class Presence:
                 self._changed(node_id, node.state, "its heartbeats failed to come")
 
     def _until(self, node: _Node, now: float) -> float:
-        """When the node is DOWN unless it is heard of; may be over."""
+        """Return the node's effective deadline, which may be in the past."""
         until = node.deadline
         if node.state == NodeState.NODE_STATE_READY:
             until += GRACE * self._late
         else:
-            # All that are missing may be waiting for their turn.
+            # All missing nodes may be queued to be accepted.
             until += self.accepting * self.missing
             if self._is_mass_return(now):
                 until = max(until, min(self._came + GRACE * self.asked_period, until + MAX_RETURN))
@@ -430,7 +442,7 @@ class Presence:
         return max(until, self._lost[0] + 1) if len(self._lost) >= self._many() else until
 
     def _is_mass_return(self, now: float) -> bool:
-        """Whether many nodes were missing, and there are still some of them that come."""
+        """Whether many nodes were missing, and some of them are still reconnecting."""
         if self.missing >= self._many():
             self._returning = True
         elif now > self._came + GRACE * self.asked_period:
@@ -458,7 +470,7 @@ class Presence:
             self._changed(node_id, state, reason)
 
     def _put(self, node_id: str, node: _Node, deadline: float) -> None:
-        """A heartbeat is one assignment: an alarm that rings too early is set anew, one that would be late as well."""
+        """Set the node's deadline. A later deadline needs no heap update, because an early alarm is rescheduled."""
         self._nodes[node_id] = node
         node.deadline = deadline
         if not node.alarm or node.state == NodeState.NODE_STATE_DOWN or deadline < node.alarm:

@@ -19,7 +19,7 @@ def is_most(unreachable: int, answering: int) -> bool:
 
 
 class Suspicion:
-    """The order in which nodes are given up while the leader suspects itself."""
+    """Staggers task replacement across unreachable nodes while the leader may itself be partitioned."""
 
     def __init__(self) -> None:
         self._next = 0.0
@@ -31,5 +31,5 @@ class Suspicion:
         return turn
 
     def end(self) -> None:
-        """Most nodes answer again."""
+        """Reset the schedule, because most nodes are reachable again."""
         self._next = 0.0

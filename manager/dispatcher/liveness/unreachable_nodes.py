@@ -1,8 +1,8 @@
 """Each manager watches the connections of its workers, and reports unreachable ones to the leader.
 
-In a big cluster heartbeats are rare, as the leader has to read each. A machine that lost power is found long before its
-heartbeats time out: its connection is silent, which the kernel knows (base/idle_times.py). The leader decides what that
-means for the node (dispatcher/liveness/presence.py).
+In a big cluster heartbeats are rare, as the leader has to process each. The kernel's idle time of a connection
+(base/idle_times.py) reveals a machine that lost power long before its heartbeats time out. The leader decides the
+node's state (dispatcher/liveness/presence.py).
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from flota.v1.dispatcher_pb2 import TellSilentNodesRequest
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 
 _log = structlog.get_logger("manager")
-# Both ends of a connection say something every 1.5 s.
+# The idle time in seconds from which a connection is reported. Both ends send something every 1.5 s.
 WORTH_TELLING = 2.0
 # A gap of this many seconds between polls means that this process was stalled, and has unread data in its sockets.
 _STOOD_STILL = 2.0
@@ -31,7 +31,7 @@ class UnreachableNodes:
     def __init__(
         self, leader: Callable[[], Awaitable[grpc.aio.Channel | None]], here: Callable[[str, float], None]
     ) -> None:
-        """`leader` gives a channel to it, None when this manager leads: then `here` is told of each node."""
+        """`leader` returns a channel to the leader, or None if this manager leads. Reports then go to `here`."""
         self._leader, self._here = leader, here
         self._idle_times = IdleTimes()
         self._unreachable: dict[str, float] = {}
@@ -39,7 +39,7 @@ class UnreachableNodes:
         self._polled = self._awake = time.monotonic()
 
     def poll(self, node_id: str, end_of_connection: str) -> None:
-        """Look at the node's connection."""
+        """Check the idle time of the node's connection."""
         now = time.monotonic()
         if now - self._polled > _STOOD_STILL:
             self._awake = now
@@ -58,7 +58,7 @@ class UnreachableNodes:
             try:
                 await self._tell(unreachable)
             except FlotaError as error:
-                # Nodes that are still silent are reported again.
+                # Nodes that stay idle are reported again after the next poll.
                 _log.info("the leader was not told of silent nodes", nodes=len(unreachable), reason=str(error))
 
     async def _tell(self, unreachable: dict[str, float]) -> None:
