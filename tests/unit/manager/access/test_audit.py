@@ -1,4 +1,4 @@
-"""Who changed what: names rather than ids, the newest calls, and no more than that."""
+"""The audit log: records name their subject, keep their order, and are limited in number."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 from tests.unit.manager.control.cluster import Cluster
 
 
-async def test_calls_are_written_with_names_and_ends() -> None:
+async def test_a_record_has_the_caller_the_subjects_name_and_a_truncated_error() -> None:
     cluster = Cluster()
     node_id = await cluster.begin("m1")
     log = Audit(cluster.store, cluster.clock)
@@ -45,7 +45,7 @@ async def test_a_promotion_names_its_volume_and_its_dry_run_is_not_recorded() ->
 
 
 @pytest.mark.parametrize("clock_step", [1, -600])
-async def test_the_oldest_go(monkeypatch: pytest.MonkeyPatch, clock_step: int) -> None:
+async def test_the_oldest_pages_are_dropped(monkeypatch: pytest.MonkeyPatch, clock_step: int) -> None:
     monkeypatch.setattr(audit, "PAGE", 3)
     monkeypatch.setattr(audit, "PAGES", 2)
     cluster = Cluster()

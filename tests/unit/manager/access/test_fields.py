@@ -29,7 +29,7 @@ def test_each_field_is_in_exactly_one_class():
     assert not wrong, "give each of these either (hold) or (access): proto/flota/v1/auth.proto explains both"
 
 
-def test_each_log_option_that_names_a_place_is_classified():
+def test_each_log_option_that_names_a_file_or_address_is_classified():
     options = set().union(*log_drivers._OPTIONS.values())
     places = {one for one in options if re.search("(cert|key|file|address|url|path|socket|dir)$", one)}
     assert places - {"max-file", "cache-max-file", "no-file", "keep-file"} == LOG_FILES | LOG_ADDRESSES

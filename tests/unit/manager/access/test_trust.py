@@ -1,4 +1,4 @@
-"""What a node is, the cluster says: its certificates of before do not count."""
+"""The store decides a node's role. Certificates issued for an earlier role do not override it."""
 
 import datetime
 
@@ -34,7 +34,7 @@ class Swarm:
         self.who = CertificateAuthenticator(trust, lambda: datetime.datetime.now(datetime.UTC) + self.ahead)
 
     async def certificate(self, caller: Caller) -> tuple[str, bytes]:
-        """A node's id and its new certificate."""
+        """Issue a certificate for `caller`. Return the node's id and the certificate chain."""
         set_caller(caller)
         request, _ = create_request()
         answer = await self.ca.IssueNodeCertificate(IssueNodeCertificateRequest(csr=request), None)
@@ -59,22 +59,22 @@ async def swarm() -> Swarm:
     return swarm
 
 
-async def test_a_manager_is_one_as_long_as_the_cluster_says_so(swarm: Swarm) -> None:
+async def test_a_manager_certificate_grants_only_worker_rights_after_demotion(swarm: Swarm) -> None:
     node_id, shown = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=MANAGER))
     assert swarm.who(shown).kind == Kind.CALLER_MANAGER
     await swarm.set_role(node_id, WORKER)
     demoted = swarm.who(shown)
     assert (demoted.kind, demoted.was_manager) == (Kind.CALLER_WORKER, True)
-    # What it got before does not count after it has renewed, either.
+    # The old manager certificate also grants only worker rights after a renewal.
     _, of_a_worker = await swarm.certificate(Caller(Kind.CALLER_WORKER, node_id))
     assert swarm.who(shown).kind == swarm.who(of_a_worker).kind == Kind.CALLER_WORKER
     await swarm.set_role(node_id, MANAGER)
-    # A worker's certificate gives no more than it says.
+    # A worker certificate grants only worker rights, even after a promotion.
     assert swarm.who(of_a_worker).kind == Kind.CALLER_WORKER
 
 
-async def test_a_manager_that_is_behind_believes_certificates_that_are_newer_than_its_store(swarm: Swarm) -> None:
-    """It was away; the node was promoted meanwhile, and leads now."""
+async def test_a_lagging_manager_trusts_certificates_that_are_newer_than_its_store(swarm: Swarm) -> None:
+    """Scenario: the node was promoted and became the leader while this manager was offline."""
     node_id, _ = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=WORKER))
     now = datetime.datetime.now(datetime.UTC)
     trust = ClusterTrust(swarm.store, swarm.root.certificate)
@@ -82,8 +82,8 @@ async def test_a_manager_that_is_behind_believes_certificates_that_are_newer_tha
     assert trust.role_now(node_id, MANAGER, now - datetime.timedelta(days=1)) == WORKER
 
 
-async def test_each_certificate_of_a_node_begins_after_its_last_one(swarm: Swarm) -> None:
-    """The manager that signed the last one had a clock that was half an hour ahead."""
+async def test_a_nodes_new_certificate_starts_later_than_its_previous_one(swarm: Swarm) -> None:
+    """The manager that signed the previous certificate had a clock that was half an hour ahead."""
     request, _ = create_request()
     signer = Signer.of(swarm.root)
     half_an_hour_ago = datetime.datetime.now(datetime.UTC) - datetime.timedelta(minutes=30)
@@ -111,7 +111,7 @@ async def test_on_an_open_connection_only_known_nodes_outlive_their_certificate(
         swarm.who(shown)
 
 
-async def test_what_was_begun_goes_on_when_another_root_takes_over(swarm: Swarm) -> None:
+async def test_a_running_call_survives_a_root_rotation_but_not_a_demotion(swarm: Swarm) -> None:
     node_id, shown = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=MANAGER))
     begun = swarm.who(shown)
     cluster = Cluster()
@@ -121,12 +121,12 @@ async def test_what_was_begun_goes_on_when_another_root_takes_over(swarm: Swarm)
     with pytest.raises(Unauthenticated, match="not of this cluster"):
         swarm.who(shown)
     assert swarm.who.now(begun) == begun
-    # But not when the node is demoted.
+    # A demotion does apply to a call in progress.
     await swarm.set_role(node_id, WORKER)
     assert swarm.who.now(begun).kind == Kind.CALLER_WORKER
 
 
-async def test_a_request_is_as_long_as_it_needs_to_be(swarm: Swarm) -> None:
+async def test_an_oversized_certificate_request_is_refused(swarm: Swarm) -> None:
     request, _ = create_request()
     with pytest.raises(InvalidArgument, match=f"{LARGEST_REQUEST} are allowed"):
         Signer.of(swarm.root).sign(b"x" * LARGEST_REQUEST + request, "n1", WORKER, "c1")

@@ -1,4 +1,4 @@
-"""People in the cluster: a certificate for each, no two of one name, and nothing of them left when they go."""
+"""Users: each has a unique name and one valid certificate, which removal revokes."""
 
 import pytest
 from cryptography import x509
@@ -15,7 +15,7 @@ from tests.unit.manager.control.cluster import Cluster
 OPERATOR, ADMIN = UserRole.USER_ROLE_OPERATOR, UserRole.USER_ROLE_ADMIN
 
 
-async def test_a_user_is_known_by_the_newest_certificate_until_removed() -> None:
+async def test_only_a_users_newest_certificate_is_accepted() -> None:
     cluster = Cluster()
     await cluster.begin()
     users = Users(cluster.store)
@@ -42,7 +42,7 @@ async def test_a_user_is_known_by_the_newest_certificate_until_removed() -> None
 
 
 @pytest.mark.parametrize("name", ["", "two words", "a/b", "x" * 64, "ann\n"])
-async def test_a_name_is_one_word(name: str) -> None:
+async def test_invalid_user_names_and_roles_are_refused(name: str) -> None:
     cluster = Cluster()
     await cluster.begin()
     with pytest.raises(InvalidArgument, match="invalid name"):

@@ -1,4 +1,4 @@
-"""Networks of the swarm keep clear of the nodes' own."""
+"""Swarm subnets avoid the subnets of the nodes' local bridges."""
 
 from ipaddress import ip_network
 
@@ -10,7 +10,7 @@ from flota.specs.networks.subnets import Pools
 from flota.v1.objects_pb2 import Network
 
 
-def test_the_last_subnet_of_a_pool_stays_with_a_bridge_that_cannot_move() -> None:
+def test_a_bridges_subnet_is_not_allocated_even_if_the_pool_is_exhausted() -> None:
     networks, pool = Networks(), ip_network("10.200.0.0/23")
     networks.choose_from(Pools((pool,)), (), [ip_network("10.200.1.0/24"), ip_network("10.0.0.0/8")])
     assert networks.allocate(Network(id="first")).ipam[0].subnet == "10.200.0.0/24"

@@ -1,4 +1,4 @@
-"""A network whose subnets flota chose gets more of them; one with subnets that a person chose does not."""
+"""A full network gets more subnets, unless the user specified its subnets."""
 
 import asyncio
 from collections.abc import Callable
@@ -16,7 +16,7 @@ NEW, PENDING = TaskState.TASK_STATE_NEW, TaskState.TASK_STATE_PENDING
 
 
 def web(replicas: int, target: str = "app") -> Callable[[Transaction], None]:
-    """A service with a virtual address, and its new tasks."""
+    """Return a transaction that creates a service with a virtual IP, and its new tasks."""
 
     def create(tx: Transaction) -> None:
         service = Service(id="web")
@@ -35,7 +35,10 @@ def web(replicas: int, target: str = "app") -> Callable[[Transaction], None]:
 def outcome(
     replicas: int, app: Network, pool: str = "10.20.0.0/16", length: int = 29, services: int = 0, level: int = 3
 ) -> tuple[Store, list[Task]]:
-    """The store when the allocator is idle, and the tasks of its service. `services`: others, without tasks."""
+    """Run the allocator until it is idle. Return the store and the tasks of the service `web`.
+
+    `services` is the number of additional services, which have no tasks.
+    """
 
     async def story() -> tuple[Store, list[Task]]:
         store = Store()
@@ -63,18 +66,18 @@ def outcome(
     return run(story())
 
 
-def test_a_full_network_gets_as_much_again() -> None:
+def test_a_full_network_doubles_in_size() -> None:
     store, tasks = outcome(100, network("app"))
     assert {task.status.state for task in tasks} == {PENDING}
     addresses = {address for task in tasks for address in task.networks[0].addresses}
     assert len(addresses) == 100
     [app] = store.networks
-    # The gateway and the service's address are there, too.
+    # The gateway and the service's virtual IP also take addresses.
     assert [config.subnet.partition("/")[2] for config in app.ipam] == ["29", "29", "28", "27", "26"]
     assert all(config.gateway for config in app.ipam)
 
 
-def test_it_grows_for_services_too() -> None:
+def test_a_network_also_grows_for_virtual_ips() -> None:
     store, tasks = outcome(3, network("app"), services=40)
     virtual = {service.endpoint.virtual_ips[0].address for service in store.services}
     assert len(virtual) == 41
@@ -82,7 +85,7 @@ def test_it_grows_for_services_too() -> None:
     assert not virtual & {task.networks[0].addresses[0] for task in tasks}
 
 
-def test_it_does_not_grow_while_there_may_be_workers_of_the_first_release() -> None:
+def test_a_network_does_not_grow_below_feature_level_3() -> None:
     store, tasks = outcome(10, network("app"), level=2)
     assert len(store.networks.get("app").ipam) == 1
     assert [task.status.state for task in tasks].count(NEW) == 6
@@ -91,7 +94,7 @@ def test_it_does_not_grow_while_there_may_be_workers_of_the_first_release() -> N
 @pytest.mark.parametrize(
     "asked", [IpamConfig(subnet="10.9.0.0/29"), IpamConfig(subnet="10.9.0.0/24", range="10.9.0.0/29")]
 )
-def test_subnets_that_were_asked_for_stay_the_only_ones(asked: IpamConfig) -> None:
+def test_a_network_with_user_specified_subnets_does_not_grow(asked: IpamConfig) -> None:
     app = network("app")
     app.spec.ipam.append(asked)
     store, tasks = outcome(10, app)
@@ -101,7 +104,7 @@ def test_subnets_that_were_asked_for_stay_the_only_ones(asked: IpamConfig) -> No
     assert all("no free address in" in task.status.error for task in waiting)
 
 
-def test_when_the_pool_is_empty_tasks_say_so() -> None:
+def test_tasks_report_an_exhausted_pool() -> None:
     store, tasks = outcome(20, network("app"), pool="10.20.0.0/28")
     assert [config.subnet for config in store.networks.get("app").ipam] == ["10.20.0.0/29", "10.20.0.8/29"]
     [reason] = {task.status.error for task in tasks if task.status.state == NEW}

@@ -1,4 +1,4 @@
-"""VXLAN identifiers: away from those that Docker gives, and old clusters keep theirs."""
+"""VXLAN ids: new ones avoid Docker's range, and existing networks keep theirs."""
 
 from flota.manager.allocator.networks import Networks
 from flota.v1.objects_pb2 import Network
@@ -8,7 +8,7 @@ from flota.v1.types_pb2 import IpamConfig
 DOCKERS = range(4096, 1 << 20)
 
 
-def test_new_networks_beside_dockers() -> None:
+def test_new_vxlan_ids_are_unique_and_outside_dockers_range() -> None:
     networks = Networks()
     old = Network(id="old", vni=4097, ipam=[IpamConfig(subnet="10.0.1.0/24", gateway="10.0.1.1")])
     networks.restore(old)

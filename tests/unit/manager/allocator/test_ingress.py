@@ -1,4 +1,4 @@
-"""Who gets an address on the ingress network: whoever is reached through it."""
+"""A task gets an address on the ingress network only if its published ports need one."""
 
 import pytest
 
@@ -33,7 +33,7 @@ def a_task(*targets: str, ports: tuple["PortConfig.PublishMode.ValueType", ...] 
         (a_task(ports=(HOST,)), ["ingress"]),
     ],
 )
-async def test_a_task_is_on_the_ingress_network_when_it_is_reached_through_it(task: Task, networks: list[str]) -> None:
+async def test_a_task_joins_the_ingress_network_only_if_its_ports_need_it(task: Task, networks: list[str]) -> None:
     made = await allocation(network("app"), network("inner", internal=True), network("ingress", ingress=True))
     pending = made.allocate_task(task, None, NOW)
     assert [one.network_id for one in pending.networks] == networks
@@ -41,7 +41,7 @@ async def test_a_task_is_on_the_ingress_network_when_it_is_reached_through_it(ta
     assert pending.status.state == TaskState.TASK_STATE_PENDING
 
 
-async def test_its_address_comes_back_when_it_has_stopped() -> None:
+async def test_a_released_tasks_ingress_address_is_reused() -> None:
     made = await allocation(network("ingress", ingress=True))
     given = set()
     for _ in range(300):
@@ -50,13 +50,13 @@ async def test_its_address_comes_back_when_it_has_stopped() -> None:
     assert len(given) == 253, "all of a /24 but its gateway"
 
 
-async def test_without_an_ingress_network_it_waits_and_says_what_for() -> None:
+async def test_a_missing_ingress_network_is_reported() -> None:
     made = await allocation(network("app"))
     with pytest.raises(NotThere, match="there is no ingress network: network create --ingress makes one"):
         made.allocate_task(a_task("app", ports=(INGRESS,)), None, NOW)
 
 
-async def test_an_ingress_network_in_place_of_another_is_used_at_once() -> None:
+async def test_a_replacement_ingress_network_is_used_immediately() -> None:
     store = Store()
     LocalProposer(store)
     made = Allocation(store)
@@ -73,7 +73,7 @@ async def test_an_ingress_network_in_place_of_another_is_used_at_once() -> None:
         await store.update(lambda tx, id=id: tx.remove(store.networks.get(id)))  # type: ignore[misc]
 
 
-async def test_a_service_has_no_virtual_address_there() -> None:
+async def test_a_service_has_no_virtual_ip_on_the_ingress_network() -> None:
     made = await allocation(network("app"), network("ingress", ingress=True))
     service = Service(id="web")
     service.spec.task.networks.add(target="app")
@@ -84,7 +84,7 @@ async def test_a_service_has_no_virtual_address_there() -> None:
     assert allocated.endpoint.ports[0].published_port == 30000
 
 
-async def test_networks_that_every_node_has_by_itself_need_nothing_from_here() -> None:
+async def test_host_none_and_bridge_networks_get_no_addresses() -> None:
     made = await allocation(network("app"), network("ingress", ingress=True))
     for targets in (("host",), ("none",), ("bridge", "app")):
         pending = made.allocate_task(a_task(*targets, ports=(HOST,)), None, NOW)
@@ -95,7 +95,7 @@ async def test_networks_that_every_node_has_by_itself_need_nothing_from_here() -
     assert not made.allocate_service(service).endpoint.virtual_ips  # type: ignore[union-attr]
 
 
-async def test_a_containers_place_is_at_once_where_its_container_is() -> None:
+async def test_a_network_attachment_task_skips_scheduling() -> None:
     made = await allocation(network("app"))
     place = Task(id="p1", node_id="w1", attachment_of="c1")
     place.spec.networks.add(target="app")

@@ -1,4 +1,4 @@
-"""Networks with IPv6: subnets that are chosen or asked for, an address of each version for a task."""
+"""IPv6 networks: automatic and user-specified subnets, and one address per IP version for each task."""
 
 import ipaddress
 
@@ -17,7 +17,7 @@ def six(id: str, *subnets: str) -> Network:
     return made
 
 
-def test_subnets_that_nobody_chose() -> None:
+def test_automatic_ipv6_subnets_are_private_distinct_and_deterministic() -> None:
     networks = Networks()
     first, second = (networks.allocate(six(id)) for id in ("n1", "n2"))
     subnets = [ipaddress.ip_network(config.subnet) for made in (first, second) for config in made.ipam]
@@ -25,11 +25,11 @@ def test_subnets_that_nobody_chose() -> None:
     assert all(subnet.is_private and subnet.prefixlen == 64 for subnet in subnets if subnet.version == 6)
     assert len(set(subnets)) == 4
     assert first.ipam[1].gateway == str(subnets[1].network_address + 1)
-    # Another leader comes to the same.
+    # Another leader computes the same subnets.
     assert Networks().allocate(six("n1")) == first
 
 
-def test_an_ipv6_subnet_that_was_asked_for_has_an_ipv4_one_beside_it() -> None:
+def test_a_network_with_only_an_ipv6_subnet_also_gets_an_ipv4_subnet() -> None:
     networks = Networks()
     made = networks.allocate(six("n1", "fd00:5::/120"))
     assert [config.subnet for config in made.ipam] == ["10.0.1.0/24", "fd00:5::/120"]
@@ -55,7 +55,7 @@ def test_subnets_come_from_the_clusters_pool_if_it_has_one() -> None:
         networks.allocate(six("n3"))
 
 
-def test_what_cannot_be_given_whole_is_not_given_at_all() -> None:
+def test_a_failed_ipv6_allocation_releases_the_ipv4_address() -> None:
     networks = Networks()
     networks.allocate(six("n1", "10.5.0.0/24", "fd00:5::/125"))
     for _ in range(5):
@@ -65,7 +65,7 @@ def test_what_cannot_be_given_whole_is_not_given_at_all() -> None:
     assert networks.give("n1", ["10.5.0.200"], versions=(4,)) == ["10.5.0.200/24"]
 
 
-async def test_a_task_and_a_service_have_both() -> None:
+async def test_tasks_and_services_get_an_ipv4_and_an_ipv6_address() -> None:
     made = await allocation(six("n1"))
     task = Task(id="t1")
     task.spec.networks.add(target="n1")
@@ -83,7 +83,7 @@ async def test_a_task_and_a_service_have_both() -> None:
     assert made.allocate_service(allocated) is None
 
 
-async def test_a_service_of_before_there_were_virtual_addresses_of_ipv6_gets_one_and_keeps_the_other() -> None:
+async def test_a_service_with_only_an_ipv4_virtual_ip_keeps_it_and_gains_an_ipv6_one() -> None:
     made = await allocation(six("n1"))
     service = Service(id="web")
     service.spec.task.networks.add(target="n1")

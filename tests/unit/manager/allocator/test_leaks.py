@@ -1,4 +1,4 @@
-"""What is given out comes back: 5,000 endpoints come and go on two networks, and then all of both is free again."""
+"""No address leaks: after 5,000 endpoints were allocated and released on two networks, every address is free."""
 
 from random import Random
 
@@ -10,7 +10,7 @@ from flota.v1.types_pb2 import IpamConfig
 from tests.unit.manager.allocator.networks import NOW, allocation, network
 
 ENDPOINTS = 5000
-# Each network has room for so many, and no more.
+# The number of usable addresses in each network.
 ROOM = 1021
 
 
@@ -20,7 +20,7 @@ def of_size_22(id: str, subnet: str) -> Network:
     return made
 
 
-async def test_nothing_leaks() -> None:
+async def test_no_address_leaks() -> None:
     random = Random(22)
     made = await allocation(of_size_22("a", "10.50.0.0/22"), of_size_22("b", "10.51.0.0/22"))
     living: dict[str, set[str]] = {}
@@ -51,7 +51,7 @@ async def test_nothing_leaks() -> None:
     for service_id in services:
         made.release_service(service_id)
 
-    # All of it can be given once more, and then nothing.
+    # Every address can be allocated again. The next allocation fails.
     seen: set[str] = set()
     for target in ("a", "b"):
         for number in range(ROOM):

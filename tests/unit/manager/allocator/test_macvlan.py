@@ -48,7 +48,7 @@ async def test_tasks_have_addresses_of_the_lan_and_their_service_has_none() -> N
         assert (told.network_id, told.virtual_ip, list(told.aliases)) == ("lan", "", ["www"]), "DNS has its name"
 
 
-async def test_a_service_keeps_the_address_it_asks_for() -> None:
+async def test_a_service_gets_its_requested_address() -> None:
     made, _ = await allocation(lan())
     service = Service(id="web")
     service.spec.replicated.replicas = 1
@@ -58,7 +58,7 @@ async def test_a_service_keeps_the_address_it_asks_for() -> None:
     assert [list(one.addresses) for one in given.slot_addresses] == [["192.168.1.200/24"]]
 
 
-async def test_published_ports_lead_there_by_the_ingress_network() -> None:
+async def test_a_macvlan_task_with_published_ports_joins_the_ingress_network() -> None:
     ingress = Network(id="ingress")
     ingress.spec.ingress = True
     made, _ = await allocation(lan(), ingress)

@@ -1,4 +1,4 @@
-"""Addresses that stay with a slot: over tasks, scalings and leaders, until the service goes or asks no longer."""
+"""Stable addresses: a slot keeps its address across task restarts, scaling and leader changes."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -15,7 +15,7 @@ RUNNING, FAILED = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_FAILED
 
 
 class World:
-    """A store with a network "back" of six addresses, nodes n1 and n2, and an allocator at work."""
+    """A store with a network "back" of six addresses, nodes n1 and n2, and a running allocator."""
 
     def __init__(self) -> None:
         self.store = Store()
@@ -49,7 +49,7 @@ class World:
                     await changes.next()
 
     async def task(self, id: str, slot: int, service: str = "web", node: str = "") -> Task:
-        """A new task; gives it back once it has addresses, or a reason why not."""
+        """Create a task. Return it once it has addresses or a status message that explains why it has none."""
         made = Task(id=id, service_id=service, slot=slot, node_id=node, desired_state=RUNNING)
         stored = self.store.services.get(service)
         assert stored is not None
@@ -105,13 +105,13 @@ async def test_the_next_task_of_a_slot_has_the_same_address(world: World) -> Non
     assert first != second
     await world.state("a1", FAILED)
     await world.state("a2", FAILED)
-    # The other way round, and with somebody else in between.
+    # The slots restart in reverse order, after another service's task has taken an address.
     await world.service(1, stable=False, id="other")
     assert address(await world.task("o1", 1, "other")) not in (first, second)
     assert address(await world.task("b2", 2)) == second
     assert address(await world.task("b1", 1)) == first
 
-    # A new leader knows, and so does a slot that was scaled away.
+    # The address survives a leader change, and scaling down and up again.
     await world.state("b2", FAILED)
     await world.service(1)
     await world.end()
@@ -144,14 +144,14 @@ async def test_a_predecessor_on_a_node_that_is_down_is_not_waited_for(world: Wor
     assert address(world.get("b")) == "10.9.0.4/29"
 
 
-async def test_addresses_come_back_with_the_service_but_not_while_a_task_has_them(world: World) -> None:
-    # Five can be given: two virtual addresses, and one for each of three slots.
+async def test_slot_addresses_are_released_only_when_their_tasks_stop(world: World) -> None:
+    # Five addresses are usable: two virtual IPs, and one for each of three slots.
     await world.service(3)
     had = [address(await world.task(f"a{slot}", slot)) for slot in (1, 2, 3)]
     await world.service(1, stable=False, id="other")
     refused = await world.task("o", 1, "other")
     assert refused.status.error == "no free address in 10.9.0.0/29 of network back (all 6 are in use)"
-    # It asks no longer: the addresses are its tasks' now, and come back one by one as those end.
+    # Without stable-address, each address belongs to its task and is released when that task stops.
     await world.service(3, stable=False)
     await world.until(lambda: not world.store.services.get("web").slot_addresses)  # type: ignore[union-attr]
     assert not world.get("o").networks
@@ -160,7 +160,7 @@ async def test_addresses_come_back_with_the_service_but_not_while_a_task_has_the
     assert address(world.get("o")) == had[1]
 
 
-async def test_that_nothing_is_free_is_told_when_it_is_the_service_that_needs_it(world: World) -> None:
+async def test_a_task_reports_that_no_address_is_free_for_its_services_virtual_ip(world: World) -> None:
     await world.service(5)
     await world.task("a1", 1)
     await world.service(1, stable=False, id="late")

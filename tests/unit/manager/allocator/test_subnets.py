@@ -1,4 +1,4 @@
-"""Subnets keep clear of the nodes' addresses and routes, and networks are renumbered under running tasks."""
+"""Subnets avoid the nodes' addresses and routes. Networks can be renumbered while tasks run."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -72,7 +72,7 @@ class Swarm:
         await self.write(lambda tx: tx.create(service))
 
     async def start(self, task_id: str) -> list[str]:
-        """The IPv4 addresses that a new task gets."""
+        """Create a task and return its IPv4 addresses."""
         service = self.store.services.get("web")
         task = Task(id=task_id, service_id="web", slot=1, spec=service.spec.task)
         task.endpoint.spec.CopyFrom(service.spec.endpoint)
@@ -116,7 +116,7 @@ def in_swarm(story: Callable[[Swarm], Awaitable[None]], ranges: Sequence[str] = 
         ([], ["10.20.0.0/24"], "10.0.0.0/24", "10.20.0.0/24"),
     ],
 )
-def test_first_networks(ranges, pools, ingress, default) -> None:
+def test_the_initial_networks_avoid_the_nodes_routes(ranges, pools, ingress, default) -> None:
     async def story(swarm: Swarm) -> None:
         assert swarm.subnets() == {"ingress": ingress, "flota": default}
 
@@ -124,7 +124,7 @@ def test_first_networks(ranges, pools, ingress, default) -> None:
     assert not pool_warnings(InitRequest(address_ranges=ranges, address_pools=pools))
 
 
-def test_a_pool_that_a_route_covers_is_named() -> None:
+def test_a_pool_covered_by_a_route_causes_a_warning() -> None:
     [warning] = pool_warnings(InitRequest(address_ranges=["10.0.0.0/8"], address_pools=["10.20.0.0/16"]))
     assert warning.endswith("flota swarm update --default-addr-pool 172.16.0.0/16")
 
@@ -160,7 +160,7 @@ def test_renumbering_under_a_running_task(attachment) -> None:
     in_swarm(story)
 
 
-def test_other_pools_move_only_chosen_subnets() -> None:
+def test_changing_the_pools_renumbers_only_automatic_subnets() -> None:
     async def story(swarm: Swarm) -> None:
         await swarm.create_network("mine", "10.9.0.0/24")
         [told] = await swarm.join("10.9.0.0/16")
@@ -175,7 +175,7 @@ def test_other_pools_move_only_chosen_subnets() -> None:
     in_swarm(story)
 
 
-def test_the_remedy_for_a_route_to_the_whole_pool_works() -> None:
+def test_the_suggested_pool_resolves_a_route_that_covers_the_whole_pool() -> None:
     async def story(swarm: Swarm) -> None:
         pool = (await swarm.join("10.0.0.0/8"))[0].rpartition("--default-addr-pool ")[2]
         await swarm.create_network("meanwhile")
@@ -212,7 +212,7 @@ def test_refusals_change_nothing(change, why) -> None:
     in_swarm(story, ["192.168.1.0/24"])
 
 
-def test_a_pool_must_have_room_for_the_tasks_of_the_networks_that_move() -> None:
+def test_a_new_pool_must_fit_the_tasks_of_the_renumbered_networks() -> None:
     async def story(swarm: Swarm) -> None:
         await swarm.create_service()
         for number in range(6):
@@ -223,7 +223,7 @@ def test_a_pool_must_have_room_for_the_tasks_of_the_networks_that_move() -> None
     in_swarm(story)
 
 
-def test_fixed_addresses_and_older_workers_prevent_it() -> None:
+def test_fixed_addresses_and_older_workers_prevent_renumbering() -> None:
     async def story(swarm: Swarm) -> None:
         await swarm.create_service(addresses=["10.0.1.77"])
         with pytest.raises(FlotaError, match=r"service web has the fixed address 10\.0\.1\.77"):
@@ -243,7 +243,7 @@ def test_first_free_is_the_first_that_overlaps_nothing(some, length) -> None:
     assert first_free([pool], length, taken) == next(free, None)
 
 
-def test_many_ranges_are_reported_as_fewer_that_cover_them() -> None:
+def test_many_ranges_are_aggregated_into_fewer_covering_ranges() -> None:
     many = [f"10.{high}.{low}.1" for high in range(10) for low in range(0, 200, 2)]
     told = parsed(reported([*many, "127.0.0.1/8", "fe80::1/64", "/0", ""]))
     assert len(told) <= MAX_RANGES

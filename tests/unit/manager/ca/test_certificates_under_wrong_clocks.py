@@ -28,7 +28,7 @@ def issued(now, former=b"", role=NodeRole.NODE_ROLE_MANAGER):
 
 
 @pytest.mark.parametrize("ahead", AHEAD)
-def test_it_is_accepted_under_the_right_clock(ahead):
+def test_a_certificate_issued_under_a_fast_clock_is_accepted_under_the_right_clock(ahead):
     chain = issued(NOW + ahead)
     assert is_good(x509.load_pem_x509_certificate(chain), NOW)
     assert CertificateAuthenticator(lambda: Trust(ROOT), lambda: NOW)(chain).node_id == "n1"
@@ -42,7 +42,7 @@ def test_a_later_certificate_still_counts_as_newer_and_is_renewed_before_it_expi
     assert NOW < renewal_time(x509.load_pem_x509_certificate(demoted), Random(1)) < validity(demoted)[1]
 
 
-def test_renewals_follow_the_lifetime_and_not_the_early_beginning():
+def test_renewal_times_follow_the_lifetime_and_ignore_the_backdated_start():
     chain, now, rng = b"", NOW, Random(1)
     for _ in range(5):
         chain = issued(now, former=chain)
@@ -52,7 +52,7 @@ def test_renewals_follow_the_lifetime_and_not_the_early_beginning():
 
 
 @pytest.mark.parametrize("ahead", AHEAD)
-def test_a_user_s_certificate_stays_valid_and_is_due_after_a_third_of_its_life(ahead):
+def test_a_user_certificate_stays_valid_and_is_due_after_a_third_of_its_lifetime(ahead):
     cluster, user, at = Cluster(id="c1", root_ca={"certificate": ROOT, "private_key": KEY}), User(name="a"), NOW + ahead
     certificate = user_certificates.parse(user_certificates.issue(cluster, user, create_request()[0], at.timestamp()))
     assert is_good(certificate, NOW)
@@ -61,6 +61,6 @@ def test_a_user_s_certificate_stays_valid_and_is_due_after_a_third_of_its_life(a
 
 
 @pytest.mark.parametrize("year", [1971, 2020, 2100])
-def test_the_authority_of_a_token_is_valid_whatever_the_clock_said(year):
+def test_a_join_tokens_ca_certificate_is_valid_in_any_year(year):
     authority = x509.load_pem_x509_certificate(join_authority(JoinToken.make(ROOT)))
     assert is_good(authority, datetime.datetime(year, 1, 1, tzinfo=datetime.UTC))

@@ -1,4 +1,4 @@
-"""Who joins with a clock that is hours off is told so, with both times."""
+"""A node that joins with a clock that is hours off gets an error that shows both clocks."""
 
 import asyncio
 import datetime
@@ -47,13 +47,13 @@ def now() -> datetime.datetime:
 
 
 async def join(address: str, token: JoinToken, hours: float) -> bytes:
-    """Show the token with a clock that is so far ahead."""
+    """Present the token from a node whose clock is `hours` ahead."""
     shown = joiner_certificate(token, now() + datetime.timedelta(hours=hours))
     return await asyncio.to_thread(probe, address, TOKEN, *shown)
 
 
 @pytest.mark.parametrize("hours", [-2, 2, 24 * 365])
-async def test_a_clock_that_is_hours_off_is_named_with_both_times(manager: str, hours: float) -> None:
+async def test_a_large_clock_skew_is_reported_with_both_times(manager: str, hours: float) -> None:
     with pytest.raises(FailedPrecondition) as told:
         await join(manager, TOKEN, hours)
     times = re.findall(r"[\d-]{10} [\d:]{8} UTC", str(told.value))
@@ -62,16 +62,16 @@ async def test_a_clock_that_is_hours_off_is_named_with_both_times(manager: str, 
     assert abs(ours - theirs - datetime.timedelta(hours=hours)) < datetime.timedelta(minutes=1)
 
 
-async def test_a_clock_that_is_a_little_off_does_no_harm_and_a_wrong_token_is_named(manager: str) -> None:
+async def test_a_small_clock_skew_is_tolerated_and_not_blamed_for_a_wrong_token(manager: str) -> None:
     assert await join(manager, TOKEN, 0.9) == ROOT.certificate
     with pytest.raises(PermissionDenied, match="refused the join token"):
         await join(manager, JoinToken.make(ROOT.certificate), 0.5)
 
 
-async def test_who_does_not_tell_the_time_is_not_believed() -> None:
+async def test_clock_at_returns_none_if_the_peer_does_not_answer() -> None:
     assert await asyncio.to_thread(clock_at, free_address()) is None
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        # It hangs up before it has said a word.
+        # The server closes the connection without sending anything.
         answering = asyncio.get_running_loop().run_in_executor(None, lambda: listening.accept()[0].close())
         address = f"127.0.0.1:{listening.getsockname()[1]}"
         assert await asyncio.to_thread(clock_at, address) is None

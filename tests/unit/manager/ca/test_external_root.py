@@ -1,4 +1,4 @@
-"""What a person may give as the root, and what is said of everything else."""
+"""Validation of a root CA certificate and key that the user supplies."""
 
 import datetime
 
@@ -29,7 +29,7 @@ def root(
     key: Key = P256, *, days: tuple[int, int] = (-1, 3650), ca: bool = True, path_length: int | None = None,
     signs: bool = True, issuer: Key | None = None, now: datetime.datetime = NOW,
 ) -> bytes:  # fmt: skip
-    """PEM of a certificate like that."""
+    """Return a CA certificate with these properties, as PEM."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "ours")])
     theirs = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "theirs")])
     usage = x509.KeyUsage(
@@ -57,7 +57,7 @@ def refused(certificate: bytes, key: bytes, words: str) -> None:
         given_root(certificate, key, NOW)
 
 
-def test_what_is_no_root_is_refused_in_words_that_name_what_is_needed() -> None:
+def test_an_invalid_root_is_refused_with_the_requirement_that_it_violates() -> None:
     key, certificate = pem_of(P256), root()
     other = ec.generate_private_key(ec.SECP256R1())
     refused(certificate, b"", "invalid CA key: it is missing, and the CA certificate is given: both are needed")
@@ -75,7 +75,7 @@ def test_what_is_no_root_is_refused_in_words_that_name_what_is_needed() -> None:
     refused(root(issuer=other), key, "invalid CA certificate: 'CN=theirs' has signed it: a root, signed by itself, is")
 
 
-def test_a_root_has_to_be_good_now_and_for_a_year() -> None:
+def test_a_root_must_be_valid_now_and_for_another_year() -> None:
     key = pem_of(P256)
     refused(root(days=(1, 3650)), key, "it is good from 2026-06-02 00:00:00 UTC on only, and now is 2026-06-01")
     refused(root(days=(-20, -1)), key, "it was good until 2026-05-31 00:00:00 UTC: one that is good for a year")
@@ -93,7 +93,7 @@ def test_a_root_has_to_be_good_now_and_for_a_year() -> None:
         (ed25519.Ed25519PrivateKey.generate(), "Ed25519"),
     ],
 )
-def test_a_weak_key_or_one_that_nodes_cannot_check_is_refused(key: Key, words: str) -> None:
+def test_a_weak_or_unsupported_key_is_refused(key: Key, words: str) -> None:
     needed = "ECDSA on P-256, P-384 or P-521, or RSA of 2048 bits or more, is needed"
     refused(root(key), pem_of(key), f"invalid CA key: it is {words}: {needed}")
     refused(root(key), pem_of(P256), f"invalid CA certificate: its key is {words}: {needed}")
@@ -107,7 +107,7 @@ def test_a_weak_key_or_one_that_nodes_cannot_check_is_refused(key: Key, words: s
         rsa.generate_private_key(65537, 2048),
     ],
 )
-async def test_nodes_believe_each_other_by_a_root_with_any_key_that_is_taken(key: Key) -> None:
+async def test_nodes_trust_each_other_under_a_root_of_any_supported_key_type(key: Key) -> None:
     now = datetime.datetime.now(datetime.UTC)
     stored, theirs = new_root(), root(key, now=now)
     trusted, old = stored.certificate, node_of(stored)
@@ -117,11 +117,11 @@ async def test_nodes_believe_each_other_by_a_root_with_any_key_that_is_taken(key
     rotation.finish(stored)
     after = node_of(stored)
     assert await meet(after, coming, during, coming)
-    # And from it to the next one.
+    # Rotating away from this root works too.
     rotation.begin(stored, CaConfig(), now)
     assert await meet(after, coming + stored.rotation.certificate, node_of(stored), coming)
 
 
-def test_a_root_as_flota_makes_it_will_do() -> None:
+def test_a_root_generated_by_flota_is_accepted() -> None:
     certificate, key = create_root()
     assert given_root(certificate, key, datetime.datetime.now(datetime.UTC)) == (certificate, key)

@@ -1,4 +1,4 @@
-"""Another root takes over: what is signed, who is believed, and when it ends."""
+"""Root CA rotation: which certificates are issued and trusted at each stage, and when the rotation finishes."""
 
 import asyncio
 import datetime
@@ -27,7 +27,7 @@ TIMEOUT = 60.0
 
 
 class Stages:
-    """A node's certificate of each stage of a rotation, and what is trusted then."""
+    """A node certificate and the trusted roots for each stage of a rotation."""
 
     def __init__(self) -> None:
         root = new_root()
@@ -39,9 +39,9 @@ class Stages:
         self.root = root
 
 
-async def test_nodes_of_two_neighbouring_stages_believe_each_other() -> None:
+async def test_nodes_at_adjacent_rotation_stages_trust_each_other() -> None:
     stages = Stages()
-    # The old root alone is what workers trust until the end, and what a manager's store may still say after a crash.
+    # Workers trust only the old root until the rotation finishes. So may a manager's store after a crash.
     for mine in (stages.old, stages.during):
         for theirs, trusts in ((stages.old, stages.both_roots), (stages.during, stages.old_root)):
             assert await meet(mine, trusts, theirs, stages.old_root)
@@ -51,15 +51,15 @@ async def test_nodes_of_two_neighbouring_stages_believe_each_other() -> None:
                 assert await meet(mine, stages.new_root, theirs, trusts)
 
 
-async def test_in_the_end_the_old_root_is_believed_no_longer() -> None:
+async def test_the_old_root_is_untrusted_after_the_rotation() -> None:
     stages = Stages()
     assert not await meet(stages.after, stages.new_root, stages.old, stages.new_root)
     with pytest.raises(Unauthenticated):
         CertificateAuthenticator(lambda: Trust(stages.new_root))(stages.old[0])
 
 
-def test_a_node_is_no_authority() -> None:
-    """Its key signs a certificate for somebody else, and its own certificate stands in the chain."""
+def test_a_node_cannot_act_as_a_ca() -> None:
+    """A node signs another node's certificate and puts its own certificate into the chain."""
     stages = Stages()
     request, _ = create_request()
     forged = Signer(stages.after[0], stages.after[1], stages.after[0])
@@ -68,7 +68,7 @@ def test_a_node_is_no_authority() -> None:
         CertificateAuthenticator(lambda: Trust(stages.new_root))(chain)
 
 
-def test_joiners_find_the_root_that_their_token_names() -> None:
+def test_the_chain_during_a_rotation_has_the_roots_of_old_and_new_join_tokens() -> None:
     root = new_root()
     old = JoinToken.parse(root.join_tokens.worker).digest
     rotation.begin(root, CaConfig(), NOW)
@@ -81,7 +81,7 @@ def test_joiners_find_the_root_that_their_token_names() -> None:
     assert {old, new} <= {root_digest(pem) for pem in pems}
 
 
-async def test_the_newest_root_wins_and_nodes_of_all_stages_believe_each_other() -> None:
+async def test_a_second_rotation_supersedes_the_first_and_all_stages_trust_each_other() -> None:
     root = new_root()
     trusted, old = root.certificate, node_of(root)
     stages = [old]
@@ -98,7 +98,7 @@ async def test_the_newest_root_wins_and_nodes_of_all_stages_believe_each_other()
     assert not await meet(newest, root.certificate, given_up, root.certificate)
 
 
-def test_one_can_go_back_to_the_root_that_is_trusted() -> None:
+def test_a_rotation_can_return_to_the_trusted_root() -> None:
     certificate, key = create_root("ours")
     root = RootCa(certificate=certificate, private_key=key)
     before = RootCa()
@@ -111,11 +111,11 @@ def test_one_can_go_back_to_the_root_that_is_trusted() -> None:
     chain, _ = node_of(root)
     assert chain.count(certificate) == 1
     rotation.finish(root)
-    # Join tokens, too: nothing has changed in the end.
+    # Nothing has changed, including the join tokens.
     assert root == before
 
 
-async def test_nodes_are_told_again_when_another_root_is_asked_for() -> None:
+async def test_nodes_must_renew_again_when_the_rotation_target_changes() -> None:
     store, root = Store(), new_root()
     LocalProposer(store)
     await store.update(lambda tx: tx.create(Cluster(id="c1", root_ca=root)))
@@ -144,7 +144,7 @@ async def test_nodes_are_told_again_when_another_root_is_asked_for() -> None:
         await store.update(change)
 
     async def renew() -> bytes:
-        """As the CA does for a node that asks."""
+        """Issue a new certificate, as the CA does at a node's request."""
         cluster = store.cluster
         assert cluster is not None
         chain, _ = node_of(cluster.root_ca)
@@ -159,7 +159,7 @@ async def test_nodes_are_told_again_when_another_root_is_asked_for() -> None:
         return chain
 
     async def tell(chain: bytes) -> None:
-        """As the node does that has taken over its certificate."""
+        """Report the certificate's issuer, as a node does after installing the certificate."""
         issuer = x509_facts.read_issuer(chain)
 
         def change(tx: Transaction) -> None:
@@ -196,7 +196,7 @@ async def test_nodes_are_told_again_when_another_root_is_asked_for() -> None:
             await rotator
 
 
-async def test_a_manager_whose_store_is_behind_believes_its_own_root_until_the_store_knows_it() -> None:
+async def test_a_manager_with_a_lagging_store_trusts_both_roots_until_it_catches_up() -> None:
     stages = Stages()
     store = Store()
     LocalProposer(store)

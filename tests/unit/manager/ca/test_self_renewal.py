@@ -1,4 +1,4 @@
-"""A manager that was off for longer than its certificate was good signs another one for itself."""
+"""A manager whose certificate expired while it was offline issues a new one to itself."""
 
 import datetime
 from pathlib import Path
@@ -26,7 +26,7 @@ LATER = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=400)
 
 
 async def manager(directory: Path, *, with_cluster: bool) -> Identity:
-    """A manager that ran and was stopped, and its identity."""
+    """Start and stop a manager, and return its identity."""
     issued, root_key = first_identity()
     Identity.store(directory / "identity", issued.certificate_pem, issued.key_pem, issued.root_pem)
     identity, store = Identity(directory / "identity"), Store()
@@ -50,13 +50,13 @@ async def manager(directory: Path, *, with_cluster: bool) -> Identity:
     return identity
 
 
-async def test_a_manager_that_was_off_for_a_year_is_believed_again(tmp_path: Path) -> None:
+async def test_a_manager_that_was_offline_for_a_year_gets_a_valid_certificate(tmp_path: Path) -> None:
     identity = await manager(tmp_path, with_cluster=True)
     assert identity.certificate.not_valid_after_utc < LATER
     issued = sign_for_itself(tmp_path / "raft", (), identity, LATER)
     certificate = x509.load_pem_x509_certificate(issued.certificate_pem)
     assert certificate.not_valid_after_utc > LATER + datetime.timedelta(days=80)
-    # No newer than what others know of the node, so that their stores decide what it is.
+    # The start time is unchanged, so other managers still take the node's role from their stores.
     assert lifetime(certificate)[0] == lifetime(identity.certificate)[0]
     caller = CertificateAuthenticator(lambda: Trust(identity.root_pem), lambda: LATER)(issued.certificate_pem)
     assert (caller.kind, caller.node_id) == (Kind.CALLER_MANAGER, identity.node_id)

@@ -1,6 +1,6 @@
-"""A cluster without machines: the real store with a consensus of one, the real control API, and a hand for the rest.
+"""A cluster without machines: the real store with single-member consensus, and the real control API.
 
-What workers, allocator and scheduler would have stored, tests store here themselves.
+Tests themselves store the objects that workers, the allocator and the scheduler would write.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ RUNNING = TaskState.TASK_STATE_RUNNING
 
 
 class HeldProposer:
-    """A consensus of one that takes its time: entries wait, in order, until they are let go."""
+    """A single-member proposer that queues entries until `let_go` is called."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -42,15 +42,15 @@ class HeldProposer:
         return await applied
 
     async def read_barrier(self) -> None:
-        """What waits is not committed."""
+        """Return immediately: queued entries are not committed yet."""
 
     async def until_waiting(self, count: int) -> None:
-        """Return when so many entries wait."""
+        """Wait until `count` entries are queued."""
         async with self._more:
             await self._more.wait_for(lambda: len(self._waiting) >= count)
 
     def let_go(self) -> None:
-        """Apply all that wait."""
+        """Apply all queued entries in order."""
         waiting, self._waiting = self._waiting, []
         for data, applied in waiting:
             self._index += 1
@@ -58,7 +58,7 @@ class HeldProposer:
 
 
 class Cluster:
-    """Store, control API, and what Raft would say of its members."""
+    """A store, the control API, and a fake list of Raft members."""
 
     def __init__(self, seed: int = 1, clock: Clock | None = None) -> None:
         self.random = Random(seed)
@@ -70,7 +70,7 @@ class Cluster:
         self.control = Control(self.store, self.clock, self.random, lambda: self.members)
 
     async def begin(self, hostname: str = "m1") -> str:
-        """Begin the swarm as `swarm init` does; gives back the first node's id."""
+        """Initialize the swarm as `swarm init` does. Return the first node's id."""
         identity, root_key = first_identity()
         self.own_id = identity.node_id
 
@@ -89,11 +89,11 @@ class Cluster:
         return node.id
 
     def node(self, hostname: str) -> Node:
-        """The node of that name."""
+        """Return the node with this hostname."""
         return next(node for node in self.store.nodes if node.description.hostname == hostname)
 
     def service(self, name: str) -> Service:
-        """The service of that name."""
+        """Return the service with this name."""
         found = self.store.services.by_name(name)
         assert found is not None
         return found
@@ -101,7 +101,7 @@ class Cluster:
     async def add_node(
         self, hostname: str, role: "NodeRole.ValueType" = WORKER, state: "NodeState.ValueType" = READY
     ) -> Node:
-        """A node that has joined."""
+        """Store a node as if it had joined."""
         number = len(self.store.nodes) + 1
         node = Node(id=new_id(self.random), role=role)
         node.spec.desired_role = role
@@ -125,7 +125,7 @@ class Cluster:
         age: float = 5.0,
         ports: list[PortConfig] | None = None,
     ) -> Task:
-        """A task of a service, as orchestrator, scheduler and worker would have left it."""
+        """Store a task of a service, as if the orchestrator, scheduler and worker had processed it."""
         owner = self.service(service)
         task = Task(id=new_id(self.random), service_id=owner.id, slot=slot, desired_state=desired)
         task.spec.CopyFrom(owner.spec.task)
@@ -152,7 +152,7 @@ class Cluster:
 
 
 def describe(node: Node, hostname: str, address: str) -> None:
-    """What a worker tells of its machine."""
+    """Fill in the description and status that a worker would report."""
     node.description.hostname = hostname
     node.description.platform.architecture, node.description.platform.os = "amd64", "linux"
     node.description.resources.nano_cpus, node.description.resources.memory_bytes = 2_000_000_000, 4 << 30

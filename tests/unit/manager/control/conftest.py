@@ -1,4 +1,4 @@
-"""A cluster that has begun, for every test of the control API."""
+"""Fixtures that provide an initialized cluster to the control API tests."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.unit.manager.control.users import Swarm, with_users
 
 @pytest.fixture
 async def cluster() -> Cluster:
-    """The swarm's first node, m1, is its only one."""
+    """A cluster with the single node m1."""
     made = Cluster()
     await made.begin()
     return made

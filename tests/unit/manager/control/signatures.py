@@ -29,7 +29,7 @@ class Registry:
 
 
 async def require(cluster: Cluster, **keys: bytes) -> None:
-    """Of registries, with _ for / and . in front of com."""
+    """Require signatures by these keys. A keyword names a registry: `example_com_a` means `example.com/a`."""
     shown = (await cluster.control.GetCluster(GetClusterRequest(), None)).cluster
     del shown.spec.required_signatures[:]
     for name, key in keys.items():

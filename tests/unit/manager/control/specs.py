@@ -1,4 +1,4 @@
-"""Short ways to say what is asked for."""
+"""Helpers that build specs and create objects through the control API."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -21,7 +21,7 @@ from tests.unit.manager.control.cluster import Cluster
 
 @contextmanager
 def refused(kind: type[FlotaError], said: str) -> Iterator[None]:
-    """What is done within fails with this error, in exactly these words (… at the end: and more)."""
+    """Assert that the block raises `kind` with exactly the message `said`. A trailing … matches any suffix."""
     with pytest.raises(kind) as caught:
         yield
     words = str(caught.value)
@@ -32,7 +32,7 @@ Change = Callable[[ServiceSpec], object]
 
 
 def service_spec(name: str = "web", *changes: Change) -> ServiceSpec:
-    """A service of busybox, changed."""
+    """Return the spec of a busybox service with `changes` applied."""
     spec = ServiceSpec(annotations=Annotations(name=name))
     spec.task.container.image = "busybox"
     for change in changes:
@@ -41,13 +41,12 @@ def service_spec(name: str = "web", *changes: Change) -> ServiceSpec:
 
 
 async def create_service(cluster: Cluster, name: str = "web", *changes: Change) -> Service:
-    """Create one."""
     request = CreateServiceRequest(spec=service_spec(name, *changes))
     return (await cluster.control.CreateService(request, None)).service
 
 
 async def update_service(cluster: Cluster, service: Service, *changes: Change) -> Service:
-    """Change one, resting on what `service` says."""
+    """Apply `changes` to the spec of `service`, and send the update with that object's version."""
     spec = ServiceSpec.FromString(service.spec.SerializeToString())
     for change in changes:
         change(spec)
@@ -56,7 +55,6 @@ async def update_service(cluster: Cluster, service: Service, *changes: Change) -
 
 
 async def create_network(cluster: Cluster, name: str, *subnets: str) -> Network:
-    """Create one."""
     spec = NetworkSpec(annotations=Annotations(name=name))
     for subnet in subnets:
         spec.ipam.add(subnet=subnet)
@@ -64,29 +62,27 @@ async def create_network(cluster: Cluster, name: str, *subnets: str) -> Network:
 
 
 async def create_secret(cluster: Cluster, name: str, data: bytes = b"x") -> Secret:
-    """Create one."""
     spec = SecretSpec(annotations=Annotations(name=name), data=data)
     return (await cluster.control.CreateSecret(CreateSecretRequest(spec=spec), None)).secret
 
 
 async def create_config(cluster: Cluster, name: str, data: bytes = b"x") -> Config:
-    """Create one."""
     spec = ConfigSpec(annotations=Annotations(name=name), data=data)
     return (await cluster.control.CreateConfig(CreateConfigRequest(spec=spec), None)).config
 
 
 def on_network(target: str, *aliases: str) -> Change:
-    """The service is on a network."""
+    """Return a change that attaches the service to a network."""
     return lambda spec: spec.task.networks.append(NetworkAttachmentConfig(target=target, aliases=aliases))
 
 
 def with_secret(name: str) -> Change:
-    """The service uses a secret."""
+    """Return a change that adds a secret to the service."""
     return lambda spec: spec.task.container.secrets.append(SecretReference(secret_name=name))
 
 
 def replicas(count: int) -> Change:
-    """So many of them."""
+    """Return a change that sets the replica count."""
 
     def change(spec: ServiceSpec) -> None:
         spec.replicated.replicas = count
@@ -95,5 +91,5 @@ def replicas(count: int) -> Change:
 
 
 def image(name: str) -> Change:
-    """Another image."""
+    """Return a change that sets the image."""
     return lambda spec: setattr(spec.task.container, "image", name)

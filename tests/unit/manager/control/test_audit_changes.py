@@ -31,7 +31,7 @@ async def call(swarm, servicer, path, request):
     end("")
 
 
-async def test_of_the_actions_of_one_transaction_only_those_that_change_something(swarm):
+async def test_only_the_effective_actions_of_a_transaction_are_recorded(swarm):
     for name in ("db", "web"):
         await swarm.create("", name, "replicated { replicas: 1 } task { container { env: ['A=1', 'B=2'] } }")
     web = spec("web", "replicated { replicas: 3 } task { container { image: 'b:2' env: ['A=1', 'B=3', 'C=4'] } }")
@@ -84,7 +84,7 @@ async def test_calls_that_are_repeated_are_recorded_once(swarm):
     ]
 
 
-async def test_a_followed_stack_shows_no_login(swarm):
+async def test_a_followed_stacks_url_is_recorded_without_credentials(swarm):
     for url in ("git://example.com/a", "https://ann:s3/c@ret@example.com/b?token=s3cret"):
         await swarm.do("", git_sync.follow, "shop", FollowSpec(url=url))
     assert (await logged(swarm))[1] == ("FollowStack", "url: git://example.com/a → https://***@example.com/b")

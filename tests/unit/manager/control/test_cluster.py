@@ -1,4 +1,4 @@
-"""The cluster object: its spec, its tokens, and that nothing secret leaves."""
+"""The cluster object: its spec, its join tokens, and the redaction of its secrets."""
 
 import pytest
 from google.protobuf import text_format
@@ -19,7 +19,7 @@ async def get(cluster: Cluster) -> ClusterObject:
     return (await cluster.control.GetCluster(GetClusterRequest(), None)).cluster
 
 
-async def test_nothing_secret_leaves(cluster: Cluster) -> None:
+async def test_responses_omit_the_root_key_and_join_tokens(cluster: Cluster) -> None:
     stored = cluster.store.cluster
     assert stored is not None
     assert stored.root_ca.private_key
@@ -32,13 +32,13 @@ async def test_nothing_secret_leaves(cluster: Cluster) -> None:
     updated = (await cluster.control.UpdateCluster(request, None)).cluster
     assert updated.root_ca.private_key == b""
     assert not updated.root_ca.HasField("join_tokens")
-    # The spec came back without them, and they are still there.
+    # The update was sent without the redacted fields. The stored key must be unchanged.
     after = cluster.store.cluster
     assert after is not None
     assert after.root_ca.private_key == stored.root_ca.private_key
 
 
-async def test_tokens_are_rotated_one_by_one(cluster: Cluster) -> None:
+async def test_join_tokens_are_rotated_independently(cluster: Cluster) -> None:
     def tokens() -> tuple[str, str]:
         stored = cluster.store.cluster
         assert stored is not None
@@ -53,7 +53,7 @@ async def test_tokens_are_rotated_one_by_one(cluster: Cluster) -> None:
     assert JoinToken.parse(after[1]).digest == JoinToken.parse(before[1]).digest
 
 
-async def test_where_to_join_begins_with_the_leader(cluster: Cluster) -> None:
+async def test_join_addresses_list_the_leader_first(cluster: Cluster) -> None:
     cluster.members = [
         MemberStatus(1, "a", "10.0.0.1:2377", True, False, reachable=False),
         MemberStatus(2, "b", "10.0.0.2:2377", True, False, reachable=True),
@@ -65,7 +65,7 @@ async def test_where_to_join_begins_with_the_leader(cluster: Cluster) -> None:
     assert answer.tokens.worker.startswith("SWMTKN-1-")
 
 
-async def test_an_update_writes_defaults_out_and_rests_on_the_newest_version(cluster: Cluster) -> None:
+async def test_an_update_fills_in_defaults_and_requires_the_current_version(cluster: Cluster) -> None:
     old = await get(cluster)
     spec = ClusterSpec()
     spec.orchestration.task_history_retention_limit = 0
@@ -77,7 +77,7 @@ async def test_an_update_writes_defaults_out_and_rests_on_the_newest_version(clu
         await cluster.control.UpdateCluster(UpdateClusterRequest(version=old.meta.version, spec=spec), None)
 
 
-async def test_a_lease_is_shorter_than_what_the_others_promise(cluster: Cluster) -> None:
+async def test_the_read_lease_is_limited_to_half_a_second(cluster: Cluster) -> None:
     old = await get(cluster)
     old.spec.raft.read_lease.FromMilliseconds(500)
     await cluster.control.UpdateCluster(UpdateClusterRequest(version=old.meta.version, spec=old.spec), None)
@@ -87,7 +87,7 @@ async def test_a_lease_is_shorter_than_what_the_others_promise(cluster: Cluster)
         await cluster.control.UpdateCluster(UpdateClusterRequest(version=old.meta.version, spec=old.spec), None)
 
 
-async def test_a_floating_address_is_free_and_in_a_subnet_of_the_nodes(cluster: Cluster) -> None:
+async def test_a_floating_address_must_be_free_and_in_a_nodes_subnet(cluster: Cluster) -> None:
     node = Node(id="n1")
     node.status.address = "10.0.0.7"
     node.description.hostname = "w1"
@@ -107,12 +107,12 @@ async def test_a_floating_address_is_free_and_in_a_subnet_of_the_nodes(cluster: 
     ):
         await ask("10.0.1.9/24")
     await ask("10.0.0.9/24")
-    # It stays allowed when its nodes are gone: other changes are not to fail for it.
+    # The address stays valid after its nodes are removed, so that it does not block other changes.
     await cluster.store.update(lambda tx: tx.remove(cluster.store.nodes.get("n1")))
     await ask("10.0.0.9/24")
 
 
-async def test_requests_that_are_none(cluster: Cluster) -> None:
+async def test_an_empty_update_and_a_rename_are_refused(cluster: Cluster) -> None:
     with refused(InvalidArgument, "the request has neither a cluster spec nor a token or key to rotate"):
         await cluster.control.UpdateCluster(UpdateClusterRequest(), None)
     old = await get(cluster)
@@ -121,7 +121,7 @@ async def test_requests_that_are_none(cluster: Cluster) -> None:
         await cluster.control.UpdateCluster(UpdateClusterRequest(version=old.meta.version, spec=old.spec), None)
 
 
-async def test_before_the_swarm_has_begun_there_is_nothing_to_ask() -> None:
+async def test_calls_fail_before_the_swarm_is_initialized() -> None:
     empty = Cluster()
     for call in (
         empty.control.GetCluster(GetClusterRequest(), None),
@@ -154,7 +154,7 @@ async def test_before_the_swarm_has_begun_there_is_nothing_to_ask() -> None:
         ),
     ],
 )
-def test_a_mistake_is_one_line(text: str, said: str) -> None:
+def test_an_invalid_cluster_spec_is_refused_with_a_precise_message(text: str, said: str) -> None:
     spec = ClusterSpec()
     text_format.Merge(text, spec)
     with refused(InvalidArgument, said):

@@ -1,4 +1,4 @@
-"""Changes are tried together, and none of them is made."""
+"""CheckChanges validates a sequence of changes together and applies none of them."""
 
 import pytest
 
@@ -32,7 +32,7 @@ def creation(spec: ServiceSpec) -> Change:
 
 
 async def check(cluster: Cluster, *changes: Change) -> None:
-    """Ask, and see that nothing is written, whatever the answer is."""
+    """Call CheckChanges and assert that it writes nothing, whether it succeeds or fails."""
     before = cluster.store.index
     try:
         await cluster.control.CheckChanges(CheckChangesRequest(changes=changes), None)
@@ -47,7 +47,7 @@ async def cluster() -> Cluster:
     return made
 
 
-async def test_a_change_rests_on_those_before_it(cluster: Cluster) -> None:
+async def test_a_change_sees_the_effects_of_earlier_changes(cluster: Cluster) -> None:
     network = Change(create_network=CreateNetworkRequest(spec=NetworkSpec(annotations=Annotations(name="back"))))
     await check(cluster, network, creation(publishing(80, network="back")))
     with refused(NotFound, "service web: network back not found"):
@@ -56,14 +56,14 @@ async def test_a_change_rests_on_those_before_it(cluster: Cluster) -> None:
         await check(cluster, creation(publishing(80, "a")), creation(publishing(80, "b")))
 
 
-async def test_a_removed_service_gives_its_port_back(cluster: Cluster) -> None:
+async def test_a_removed_service_frees_its_port(cluster: Cluster) -> None:
     old = await create_service(cluster, "old", lambda spec: spec.MergeFrom(publishing(80, "old")))
     with refused(AlreadyExists, "service web: port 80/tcp is already in use by service old, in ingress mode"):
         await check(cluster, creation(publishing(80)))
     await check(cluster, Change(remove_service=RemoveServiceRequest(service_id=old.id)), creation(publishing(80)))
 
 
-async def test_rules_count_and_contents_may_be_left_out(cluster: Cluster) -> None:
+async def test_specs_are_validated_but_config_data_may_be_omitted(cluster: Cluster) -> None:
     old = await create_service(cluster)
     await check(cluster, Change(create_config=CreateConfigRequest(spec=ConfigSpec(annotations=Annotations(name="c")))))
     update = UpdateServiceRequest(service_id=old.id, version=old.meta.version, spec=service_spec())

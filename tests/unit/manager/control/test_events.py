@@ -1,4 +1,4 @@
-"""Events: what a change means to people, from the past and as it happens."""
+"""Events: user-facing summaries of store changes, both past and live."""
 
 import asyncio
 from typing import Any
@@ -27,7 +27,7 @@ def told(events: list[SwarmEvent], kind: str) -> list[tuple[str, dict[str, str]]
     return [(event.action, dict(event.attributes)) for event in events if event.kind == kind]
 
 
-async def test_a_service_from_its_beginning_to_its_end(cluster: Cluster) -> None:
+async def test_a_service_has_create_update_and_remove_events(cluster: Cluster) -> None:
     web = await create_service(cluster, "web")
     await update_service(cluster, web, image("other"))
     await cluster.control.RemoveService(RemoveServiceRequest(service_id="web"), None)
@@ -37,7 +37,7 @@ async def test_a_service_from_its_beginning_to_its_end(cluster: Cluster) -> None
     assert all(attributes["name"] == "web" for _, attributes in seen)
 
 
-async def test_tasks_are_told_of_by_what_became_of_them(cluster: Cluster) -> None:
+async def test_running_and_failed_tasks_have_events_and_preparing_ones_do_not(cluster: Cluster) -> None:
     await create_service(cluster, "web")
     await cluster.add_node("w1")
     await cluster.add_task("web", 1, "w1", TaskState.TASK_STATE_PREPARING)
@@ -51,7 +51,7 @@ async def test_tasks_are_told_of_by_what_became_of_them(cluster: Cluster) -> Non
     assert seen[1][1]["error"] == "exit code 3"
 
 
-async def test_nodes_that_only_beat_are_no_news(cluster: Cluster) -> None:
+async def test_node_events_cover_state_and_availability_but_not_status_messages(cluster: Cluster) -> None:
     await cluster.add_node("w1")
     for change in (
         lambda node: setattr(node.status, "message", "still here"),
@@ -69,7 +69,7 @@ async def test_nodes_that_only_beat_are_no_news(cluster: Cluster) -> None:
     ]
 
 
-async def test_what_the_command_line_keeps_is_no_news(cluster: Cluster) -> None:
+async def test_internal_configs_have_no_events_and_secret_data_is_not_shown(cluster: Cluster) -> None:
     await create_secret(cluster, "key", b"x")
     from flota.v1.control_pb2 import CreateConfigRequest
 
@@ -102,11 +102,11 @@ def named(events: list[SwarmEvent]) -> list[str]:
 
 
 async def restarted(cluster: Cluster) -> None:
-    """The manager starts again, from a snapshot of now."""
+    """Simulate a manager restart from a fresh snapshot."""
     cluster.store.restore(cluster.store.snapshot()(), cluster.store.index)
 
 
-async def test_the_past_is_known_after_a_restart_from_a_snapshot(cluster: Cluster) -> None:
+async def test_past_events_survive_a_restart_from_a_snapshot(cluster: Cluster) -> None:
     await create_service(cluster, "a")
     before = await past(cluster)
     await restarted(cluster)
@@ -128,7 +128,7 @@ async def test_a_snapshot_carries_the_newest_events_only(cluster: Cluster) -> No
     assert [events[0].attributes["name"], events[-1].attributes["name"]] == ["s5", f"s{KEPT + 4}"]
 
 
-async def test_what_is_told_has_no_gap(cluster: Cluster) -> None:
+async def test_events_from_a_snapshot_are_dropped_once_a_gap_follows_them(cluster: Cluster) -> None:
     await create_service(cluster, "a")
     await restarted(cluster)
     hub = WatchHub(retained=2)
@@ -141,7 +141,7 @@ async def test_what_is_told_has_no_gap(cluster: Cluster) -> None:
     assert not memory.before, "changes in between are no longer known"
 
 
-async def test_what_happens_from_now_on(cluster: Cluster) -> None:
+async def test_follow_streams_new_events_until_leadership_is_lost(cluster: Cluster) -> None:
     await create_service(cluster, "a")
     stream = cluster.control.Events(EventsRequest(follow=True), None)
     first = asyncio.ensure_future(anext(stream))

@@ -1,4 +1,4 @@
-"""Secrets and configs: sizes and names, what is shown, and that neither goes while a service uses it."""
+"""Secrets and configs: size and name limits, redaction, and protection from removal while in use."""
 
 from typing import Any
 
@@ -28,7 +28,7 @@ async def create(cluster: Cluster, kind: str, name: str, data: bytes = b"x") -> 
     return await (create_secret if kind == "secret" else create_config)(cluster, name, data)
 
 
-async def test_a_secrets_data_never_comes_back(cluster: Cluster) -> None:
+async def test_a_secrets_data_is_never_returned(cluster: Cluster) -> None:
     made = await create(cluster, "secret", "key", b"very secret")
     got = (await call(cluster, "secret", "Get", secret_id="key")).secret
     (listed,) = (await call(cluster, "secret", "List")).secrets
@@ -39,7 +39,7 @@ async def test_a_secrets_data_never_comes_back(cluster: Cluster) -> None:
     assert stored.spec.data == b"very secret"
 
 
-async def test_a_configs_data_does(cluster: Cluster) -> None:
+async def test_a_configs_data_is_returned(cluster: Cluster) -> None:
     made = await create(cluster, "config", "settings", b"level=debug")
     assert made.spec.data == b"level=debug"
     assert (await call(cluster, "config", "Get", config_id=made.id[:8])).config == made
@@ -58,13 +58,13 @@ async def test_sizes_have_limits(cluster: Cluster, kind: str) -> None:
 
 @KINDS
 @pytest.mark.parametrize("name", ["-a", "a-", "a b", "a/b", "é"])
-async def test_names_that_are_none(cluster: Cluster, kind: str, name: str) -> None:
+async def test_invalid_names_are_refused(cluster: Cluster, kind: str, name: str) -> None:
     with refused(InvalidArgument, f"invalid {kind} name {name!r}: allowed are letters, digits, '-', '_' and '.', …"):
         await create(cluster, kind, name)
 
 
 @KINDS
-async def test_a_name_is_taken_once_until_it_is_free_again(cluster: Cluster, kind: str) -> None:
+async def test_a_name_is_unique_and_reusable_after_removal(cluster: Cluster, kind: str) -> None:
     first = await create(cluster, kind, "a.b_c-1")
     with refused(AlreadyExists, f"{kind} name 'a.b_c-1' is taken by {kind} {first.id}"):
         await create(cluster, kind, "a.b_c-1")
@@ -75,7 +75,7 @@ async def test_a_name_is_taken_once_until_it_is_free_again(cluster: Cluster, kin
 
 
 @KINDS
-async def test_what_a_service_uses_stays(cluster: Cluster, kind: str) -> None:
+async def test_a_secret_or_config_in_use_cannot_be_removed(cluster: Cluster, kind: str) -> None:
     made = await create(cluster, kind, "mine")
     if kind == "secret":
         await create_service(cluster, "web", with_secret("mine"))
@@ -99,13 +99,13 @@ async def test_lists_are_filtered(cluster: Cluster, kind: str) -> None:
 
 
 @KINDS
-async def test_requests_without_a_spec(cluster: Cluster, kind: str) -> None:
+async def test_a_request_without_a_spec_is_refused(cluster: Cluster, kind: str) -> None:
     with refused(InvalidArgument, f"the request has no {kind} spec"):
         await call(cluster, kind, "Create")
 
 
 @KINDS
-async def test_labels_change_and_nothing_else(cluster: Cluster, kind: str) -> None:
+async def test_only_labels_can_be_updated(cluster: Cluster, kind: str) -> None:
     made = await create(cluster, kind, "mine")
     spec = type(made.spec)(annotations={"labels": {"a": "1"}})
     key = {f"{kind}_id": "mine"}

@@ -46,7 +46,7 @@ def test_hooks_survive_export_and_docker_clients():
         ("x-flota: {health_http: '80/a b'}", "PORT[/PATH] is needed"),
     ],
 )
-def test_what_cannot_work_is_refused(keys, why):
+def test_invalid_hooks_and_health_checks_are_refused(keys, why):
     assert why in refusal(f"services: {{web: {{image: x, {keys}}}}}\n{VOLUMES}")
 
 
@@ -70,7 +70,7 @@ class Rules:
         self.clusters = [Cluster(spec=rules)]
 
 
-def test_the_image_of_a_step_passes_the_rules_for_images():
+def test_a_steps_image_is_subject_to_registry_and_signature_policies():
     made = spec("pre_start: [{image: other.example.com/tool}]")
     with pytest.raises(InvalidArgument, match=r"other\.example\.com/tool"):
         check_registry_allowed(Rules(allowed_registries=["docker.io"]), made)
@@ -78,7 +78,7 @@ def test_the_image_of_a_step_passes_the_rules_for_images():
         check_signed(Rules(required_signatures=[{"registry": "other.example.com"}]), made, {})
 
 
-def test_one_kind_of_check_replaces_another_and_asks_for_the_host_of_its_port():
+def test_a_health_check_replaces_other_kinds_and_uses_the_route_host_of_its_port():
     routes = ("--route=*.example.com,port=81", "--route=a.example.com", "--route=b.example.com,port=81")
     made = updated(created("--health-cmd=true", *routes, "busybox"), "--health-http=81/up")
     assert (made.task.container.healthcheck.test, health_host(made)) == ([], "b.example.com")

@@ -1,4 +1,4 @@
-"""A create that is asked again, because its answer was lost or its leader was, makes one object."""
+"""A create that is retried after a lost response or a leader change creates only one object."""
 
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -49,7 +49,7 @@ CREATES: dict[str, Callable[[], Any]] = {
 
 
 class Losing(Control):
-    """Loses answers: of what was committed, the caller hears `loses`, so often."""
+    """Commits each change, but raises `loses()` instead of responding to the next `lost` calls."""
 
     lost = 0
     loses: Callable[[], Exception] = staticmethod(lambda: Undecided(f"leadership was lost. {Undecided.perhaps}"))
@@ -65,12 +65,12 @@ class Losing(Control):
         try:
             return await super().CreateService(request, context)
         except ConnectionError:
-            # As a connection that breaks: nothing says that a handler has answered.
+            # Simulate a broken connection: the error has no trailer that marks it as a handler's response.
             await context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
 
 
 class LeadsHere:
-    """This process leads, or nobody does."""
+    """A router for which this process is the leader. If `refusal` is set, there is no leader."""
 
     refusal: NoLeader | None = None
 
@@ -105,7 +105,7 @@ async def socket(control: Losing, router: LeadsHere, tmp_path: Path) -> AsyncIte
 
 
 @pytest.mark.parametrize("kind", CREATES)
-async def test_with_the_same_key_it_is_the_same_object_and_without_one_as_ever(socket: str, kind: str) -> None:
+async def test_a_repeated_create_returns_the_same_object_only_with_the_same_key(socket: str, kind: str) -> None:
     async with local_channel(socket) as channel:
         create = getattr(ControlStub(channel), f"Create{kind}")
         key = ((IDEMPOTENCY_KEY, "k1"),)
@@ -115,14 +115,14 @@ async def test_with_the_same_key_it_is_the_same_object_and_without_one_as_ever(s
             with pytest.raises(grpc.aio.AioRpcError) as refused:
                 await create(CREATES[kind](), metadata=metadata)
             assert refused.value.code() == grpc.StatusCode.ALREADY_EXISTS
-        # The same key for something else is another request.
+        # The same key with a different spec is a different request.
         other = CREATES[kind]()
         other.spec.annotations.name = "other"
         answer = await create(other, metadata=key)
         assert getattr(answer, kind.lower()).id != getattr(first, kind.lower()).id
 
 
-async def test_services_without_a_name_are_made_once_for_each_key(cluster: Cluster, socket: str) -> None:
+async def test_an_unnamed_service_is_created_once_per_key(cluster: Cluster, socket: str) -> None:
     async with local_channel(socket) as channel:
         create = ControlStub(channel).CreateService
         made = [await create(service(), metadata=((IDEMPOTENCY_KEY, key),)) for key in ("a", "a", "b")]
@@ -130,7 +130,7 @@ async def test_services_without_a_name_are_made_once_for_each_key(cluster: Clust
     assert len(cluster.store.services) == 2
 
 
-async def test_the_gate_asks_again_when_leadership_was_lost_on_the_way(
+async def test_the_server_retries_a_keyed_create_after_losing_leadership(
     cluster: Cluster, control: Losing, socket: str
 ) -> None:
     control.lost = 2
@@ -143,7 +143,7 @@ async def test_the_gate_asks_again_when_leadership_was_lost_on_the_way(
         assert has_trailer(refused.value.trailing_metadata(), UNDECIDED_KEY)
 
 
-async def test_a_client_asks_again_when_the_answer_was_lost(cluster: Cluster, control: Losing, socket: str) -> None:
+async def test_the_client_retries_after_a_lost_response(cluster: Cluster, control: Losing, socket: str) -> None:
     control.lost, control.loses = 1, ConnectionError
     async with local_channel(socket, [IdempotentCreates()]) as channel:
         answer = await ControlStub(channel).CreateService(service())
@@ -160,7 +160,7 @@ async def test_a_loss_that_is_noticed_late_is_retried_too(control: Losing, socke
     assert late == [17.0]
 
 
-async def test_a_change_whose_connection_broke_is_not_called_failed(control: Losing, socket: str, monkeypatch) -> None:
+async def test_a_broken_connection_is_reported_as_an_unknown_outcome(control: Losing, socket: str, monkeypatch) -> None:
     monkeypatch.setattr("flota.rpc.idempotency._TIMEOUT", 0.0)
     control.lost, control.loses = 1000, ConnectionError
     async with local_channel(socket, [IdempotentCreates()]) as channel:
@@ -184,7 +184,7 @@ async def test_a_refusal_after_an_attempt_that_may_have_worked_says_so(
         with pytest.raises(grpc.aio.AioRpcError, match=r"lost its quorum.*may still be") as refused:
             await ControlStub(channel).CreateService(service())
         assert has_trailer(refused.value.trailing_metadata(), UNDECIDED_KEY)
-        # What was never begun is refused for good, and at once.
+        # A request that was never proposed is refused immediately and definitively.
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await ControlStub(channel).CreateService(service("never"))
         assert refused.value.details() == "the swarm has lost its quorum"

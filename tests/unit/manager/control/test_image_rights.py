@@ -40,7 +40,7 @@ async def bank(swarm):
 @pytest.mark.usefixtures("bank")
 @pytest.mark.parametrize("use", [runs, mounts])
 @pytest.mark.parametrize("image", [BUILT, NAME, ID, f"busybox@{ID}", f"{namespace_of('shop')}web@{ID}"])
-async def test_the_managers_refuse_what_they_know_to_be_another_stacks(swarm, use, image):
+async def test_managers_refuse_an_image_known_to_be_built_for_another_stack(swarm, use, image):
     with pytest.raises(PermissionDenied, match="was built for"):
         await swarm.create("ben", "look", use(image))
     await swarm.create("ann", "look", use(image), "shop")
@@ -74,7 +74,7 @@ async def test_a_limit_outlasts_an_admins_update_and_rollback_until_the_image_is
         ("aaaa", "bank", [], ["shop", "bank"], False),
         ("aaaa", "bank", [], [], False),
         ("busybox", "", ["busybox:latest"], ["shop"], False),
-        # A copy from another node has the name that was asked for.
+        # An image copied from another node is stored under the requested name.
         (f"mine@{ID}", "bank", [f"mine@{ID}"], ["shop"], True),
         ("busybox", "", ["busybox:latest", BUILT], ["shop"], False),
         # Built by release 0.2.0.
@@ -85,5 +85,7 @@ async def test_a_limit_outlasts_an_admins_update_and_rollback_until_the_image_is
         (f"busybox@{DIGEST}", "bank", [f"example.com/app@{DIGEST}"], ["shop"], True),
     ],
 )
-def test_the_node_judges_the_image_that_a_reference_resolves_to(reference, owner, names, stacks, is_refused):
+def test_the_node_checks_the_owner_of_the_image_that_a_reference_resolves_to(
+    reference, owner, names, stacks, is_refused
+):
     assert bool(why_refused(reference, ID, {BUILT_FOR: owner} if owner else {}, names, stacks)) == is_refused

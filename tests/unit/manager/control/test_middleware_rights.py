@@ -1,4 +1,4 @@
-"""What a stack's operator names stands only for what is the stack's or shared, whatever comes and goes later."""
+"""Names that a stack's operator uses resolve only to that stack's or shared objects, even after later changes."""
 
 import pytest
 
@@ -35,7 +35,7 @@ async def test_an_unlimited_operator_needs_no_sharing_and_the_service_keeps_it(s
     assert resolution(swarm).steps[0].compress
 
 
-async def test_the_stacks_own_definition_may_come_later_and_no_other_takes_its_place(swarm):
+async def test_the_stacks_own_middleware_may_be_defined_later_and_has_no_foreign_fallback(swarm):
     await swarm.create("", "proxy", DEFINES, "edge")
     await swarm.create("ben", "web", ROUTER)
     await swarm.create("ben", "base", DEFINES)
@@ -44,14 +44,14 @@ async def test_the_stacks_own_definition_may_come_later_and_no_other_takes_its_p
     assert "another team's" in resolution(swarm).closed
 
 
-async def test_removing_the_services_own_definition_is_naming_it_anew(swarm):
+async def test_removing_a_services_own_middleware_does_not_expose_another_stacks(swarm):
     await swarm.create("", "proxy", DEFINES, "edge")
     await swarm.create("", "web", DEFINES + ROUTER, "shop")
     await swarm.do("ben", services.update_service, "web", spec("web", ROUTER))
     assert "another team's" in resolution(swarm).closed
 
 
-async def test_the_limit_stays_for_a_rollback_and_ends_when_an_admin_names_it(swarm):
+async def test_a_name_limit_is_kept_for_rollback_and_lifted_when_an_admin_uses_the_name(swarm):
     await swarm.create("", "proxy", DEFINES, "edge")
     await swarm.create("ben", "web", ROUTER)
     await swarm.do("ben", services.update_service, "web", spec("web"))
@@ -61,7 +61,7 @@ async def test_the_limit_stays_for_a_rollback_and_ends_when_an_admin_names_it(sw
 
 
 @pytest.mark.parametrize("host", ["site", "tasks.site", "tasks.example.com"])
-async def test_forward_auth_does_not_fall_to_a_service_of_another_stack(swarm, host):
+async def test_forward_auth_does_not_resolve_to_a_service_of_another_stack(swarm, host):
     await swarm.create("ben", "web", f"routes {{ host: 'a.example.com' auth: 'http://{host}/admin' }}")
     await swarm.create("", "site", "routes { host: 'tasks.example.com' }", "bank")
     assert "no such service" in resolution(swarm).closed

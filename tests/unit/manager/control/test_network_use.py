@@ -1,4 +1,4 @@
-"""How much of a network is in use."""
+"""Address usage and capacity of networks."""
 
 import pytest
 
@@ -17,11 +17,11 @@ from flota.v1.types_pb2 import IpamConfig, TaskState
         (IpamConfig(subnet="10.1.2.0/29", gateway="10.1.2.1"), 5),
     ],
 )
-def test_so_many_addresses_can_be_given(config: IpamConfig, addresses: int) -> None:
+def test_capacity_counts_the_assignable_addresses(config: IpamConfig, addresses: int) -> None:
     assert capacity(config) == addresses
 
 
-async def test_what_services_and_tasks_have_counts_until_they_end() -> None:
+async def test_usage_counts_virtual_ips_and_the_addresses_of_unfinished_tasks() -> None:
     store = Store()
     LocalProposer(store)
     network = Network(id="n1", ipam=[IpamConfig(subnet="10.1.2.0/29", gateway="10.1.2.1")])
@@ -43,7 +43,7 @@ async def test_what_services_and_tasks_have_counts_until_they_end() -> None:
     assert (use.used, use.size, use.services, use.tasks) == (3, 5, 1, 2)
 
 
-async def test_a_service_that_a_network_has_too_few_addresses_for_is_warned_of() -> None:
+async def test_a_network_with_too_few_addresses_for_a_service_causes_a_warning() -> None:
     store = Store()
     LocalProposer(store)
     subnet = IpamConfig(subnet="10.1.2.0/29", gateway="10.1.2.1")
@@ -81,7 +81,7 @@ async def test_a_service_that_a_network_has_too_few_addresses_for_is_warned_of()
     assert list(too_small(store, service)) == []
 
 
-async def test_a_network_that_grows_is_not_too_small() -> None:
+async def test_a_growing_network_causes_a_warning_only_beyond_its_maximum_size() -> None:
     store = Store()
     LocalProposer(store)
     app = Network(id="n1", ipam=[IpamConfig(subnet="10.1.2.0/29", gateway="10.1.2.1")])

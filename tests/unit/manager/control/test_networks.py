@@ -1,4 +1,4 @@
-"""Networks: what may be asked for, and when one may go."""
+"""Networks: validation of their specs, and the conditions for their removal."""
 
 import pytest
 from google.protobuf import text_format
@@ -41,7 +41,7 @@ async def test_a_created_network_is_an_overlay(cluster: Cluster) -> None:
         await cluster.control.CreateNetwork(CreateNetworkRequest(), None)
 
 
-async def test_the_cluster_decides_for_networks_that_do_not_say_whether_they_are_encrypted(cluster: Cluster) -> None:
+async def test_network_encryption_defaults_to_the_cluster_setting(cluster: Cluster) -> None:
     assert not is_encrypted((await create_network(cluster, "before")).spec)
     stored = cluster.store.cluster
     assert stored is not None
@@ -63,7 +63,7 @@ async def test_subnets_do_not_overlap(cluster: Cluster) -> None:
     await create_network(cluster, "other", "10.9.1.0/24")
 
 
-async def test_what_the_allocator_gave_counts_as_well(cluster: Cluster) -> None:
+async def test_a_subnet_must_not_overlap_an_allocated_subnet(cluster: Cluster) -> None:
     network = await create_network(cluster, "back")
     given = type(network).FromString(network.SerializeToString())
     given.ipam.add(subnet="10.0.7.0/24")
@@ -72,7 +72,7 @@ async def test_what_the_allocator_gave_counts_as_well(cluster: Cluster) -> None:
         await create_network(cluster, "other", "10.0.7.0/25")
 
 
-async def test_a_network_stays_as_long_as_something_is_on_it(cluster: Cluster) -> None:
+async def test_a_network_in_use_by_services_or_tasks_cannot_be_removed(cluster: Cluster) -> None:
     network = await create_network(cluster, "back")
     for name in ("web", "db"):
         await create_service(cluster, name, on_network("back"))
@@ -97,7 +97,7 @@ async def test_a_network_stays_as_long_as_something_is_on_it(cluster: Cluster) -
         await cluster.control.RemoveNetwork(request, None)
 
 
-async def test_many_users_are_not_all_named(cluster: Cluster) -> None:
+async def test_the_in_use_error_names_at_most_ten_services(cluster: Cluster) -> None:
     await create_network(cluster, "back")
     for number in range(12):
         await create_service(cluster, f"web{number:02}", on_network("back"))
@@ -106,7 +106,7 @@ async def test_many_users_are_not_all_named(cluster: Cluster) -> None:
         await cluster.control.RemoveNetwork(RemoveNetworkRequest(network_id="back"), None)
 
 
-async def test_the_default_network_stays(cluster: Cluster) -> None:
+async def test_the_default_network_cannot_be_removed(cluster: Cluster) -> None:
     with refused(FailedPrecondition, "network flota is the default network: it cannot be removed"):
         await cluster.control.RemoveNetwork(RemoveNetworkRequest(network_id="flota"), None)
 
@@ -115,7 +115,7 @@ def published(spec: ServiceSpec) -> None:
     spec.endpoint.ports.add(target_port=80, published_port=8080)
 
 
-async def test_the_ingress_network_is_replaced_while_no_service_needs_it(cluster: Cluster) -> None:
+async def test_the_ingress_network_can_be_replaced_only_while_no_service_needs_it(cluster: Cluster) -> None:
     remove = RemoveNetworkRequest(network_id="ingress")
     spec = spec_with("ingress: true")
     with refused(AlreadyExists, "network ingress is the ingress network already, and there can be only one: …"):
@@ -197,7 +197,7 @@ async def test_lists_are_filtered(cluster: Cluster) -> None:
         ),
     ],
 )
-def test_a_mistake_is_one_line(text: str, said: str) -> None:
+def test_an_invalid_network_spec_is_refused_with_a_precise_message(text: str, said: str) -> None:
     with refused(InvalidArgument, said):
         check_network(spec_with(text))
 
@@ -214,7 +214,7 @@ def test_a_mistake_is_one_line(text: str, said: str) -> None:
         ('driver { options { key: "nope" value: "" } }', "network option 'nope' is not supported: only …"),
     ],
 )
-def test_what_docker_has_and_flota_has_not_is_told_so(text: str, said: str) -> None:
+def test_unsupported_drivers_and_options_are_refused(text: str, said: str) -> None:
     with refused(Unsupported, said):
         check_network(spec_with(text))
 
@@ -239,12 +239,12 @@ def test_what_docker_has_and_flota_has_not_is_told_so(text: str, said: str) -> N
         ),
     ],
 )
-def test_what_is_wrong_with_ipv6_and_encryption_is_said(text: str, said: str) -> None:
+def test_invalid_ipv6_and_encryption_settings_are_refused(text: str, said: str) -> None:
     with refused(InvalidArgument, said):
         check_network(spec_with(text))
 
 
-def test_networks_with_ipv6_and_encryption() -> None:
+def test_valid_ipv6_and_encryption_settings_are_accepted() -> None:
     for text in (
         "ipv6_enabled: true",
         'ipv6_enabled: true ipam { subnet: "fd00:1::/64" gateway: "fd00:1::1" range: "fd00:1::/80" }',
@@ -257,7 +257,7 @@ LAN = """driver { name: "macvlan" options { key: "parent" value: "eth0" } }
 ipam { subnet: "192.168.1.0/24" gateway: "192.168.1.1" range: "192.168.1.64/27" }"""
 
 
-async def test_a_network_can_be_the_nodes_lan(cluster: Cluster) -> None:
+async def test_a_macvlan_network_needs_feature_level_3_and_is_not_encrypted(cluster: Cluster) -> None:
     stored = cluster.store.cluster
     assert stored is not None
     changed = type(stored).FromString(stored.SerializeToString())
@@ -277,7 +277,7 @@ async def test_a_network_can_be_the_nodes_lan(cluster: Cluster) -> None:
     check_network(spec_with(LAN + ' attachable: true driver { options { key: "macvlan_mode" value: "vepa" } }'))
 
 
-async def test_networks_share_a_device_of_the_lan_if_they_have_one_driver(cluster: Cluster) -> None:
+async def test_networks_can_share_a_parent_device_only_with_the_same_driver(cluster: Cluster) -> None:
     async def create(name: str, driver: str, parent: str, subnet: str) -> None:
         spec = spec_with(f"""ipam {{ subnet: "{subnet}" }}
             driver {{ name: "{driver}" options {{ key: "parent" value: "{parent}" }} }}""")
@@ -322,6 +322,6 @@ async def test_networks_share_a_device_of_the_lan_if_they_have_one_driver(cluste
         ),
     ],
 )
-def test_what_a_network_in_the_lan_needs_is_said(text: str, said: str) -> None:
+def test_invalid_macvlan_and_ipvlan_specs_are_refused(text: str, said: str) -> None:
     with refused(InvalidArgument, said):
         check_network(spec_with(text))

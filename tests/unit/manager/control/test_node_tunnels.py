@@ -1,4 +1,4 @@
-"""Turning on the tunnels between nodes, in a swarm that began without them."""
+"""Enabling node tunnels in a swarm that was created without them."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.unit.manager.control.users import copy
 
 
 @pytest.mark.parametrize(("address", "is_refused"), [("203.0.113.9", True), ("10.9.0.9", False)])
-async def test_a_node_that_cannot_have_any_is_named(cluster, address, is_refused):
+async def test_a_public_node_without_tunnel_support_prevents_requiring_tunnels(cluster, address, is_refused):
     without = copy(cluster.store.cluster)
     without.spec.ClearField("node_tunnels")
     older = Node(id="older".ljust(25, "0"))

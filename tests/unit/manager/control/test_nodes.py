@@ -1,4 +1,4 @@
-"""Nodes: their standing in the Raft group, roles and who may not lose one, removal and what becomes of certificates."""
+"""Nodes: Raft status, role changes and their limits, removal, and certificate revocation."""
 
 import datetime
 
@@ -26,7 +26,7 @@ from tests.unit.manager.control.users import copy
 
 
 async def update(cluster: Cluster, hostname: str, **fields: object) -> Node:
-    """Another spec for a node, resting on its newest version."""
+    """Set fields of a node's spec, using the node's current version."""
     node = cluster.node(hostname)
     spec = NodeSpec.FromString(node.spec.SerializeToString())
     for name, value in fields.items():
@@ -35,7 +35,7 @@ async def update(cluster: Cluster, hostname: str, **fields: object) -> Node:
     return (await cluster.control.UpdateNode(request, None)).node
 
 
-async def test_a_reservation_needs_a_valid_name_and_managers_that_know_it(cluster: Cluster) -> None:
+async def test_a_reservation_needs_a_valid_name_and_feature_level_5(cluster: Cluster) -> None:
     with refused(InvalidArgument, "invalid reserved-for 'a b': allowed are up to 63 letters…"):
         await update(cluster, "m1", reserved_for="a b")
     assert (await update(cluster, "m1", reserved_for="db")).spec.reserved_for == "db"
@@ -46,7 +46,7 @@ async def test_a_reservation_needs_a_valid_name_and_managers_that_know_it(cluste
         await update(cluster, "m1", reserved_for="cache")
 
 
-async def test_answers_say_how_raft_sees_a_manager(cluster: Cluster) -> None:
+async def test_responses_include_a_managers_raft_status(cluster: Cluster) -> None:
     await cluster.add_node("m2", MANAGER)
     await cluster.add_node("w1")
     cluster.members[1] = MemberStatus(2, cluster.node("m2").id, "10.0.0.2:2377", True, False, reachable=False)
@@ -57,11 +57,11 @@ async def test_answers_say_how_raft_sees_a_manager(cluster: Cluster) -> None:
     assert nodes["m2"].manager_status.reachability == ManagerStatus.REACHABILITY_UNREACHABLE
     assert nodes["m2"].manager_status.address == "10.0.0.2:2377"
     assert not nodes["w1"].HasField("manager_status")
-    # What only the answer says was not stored.
+    # The Raft status is added to the response only. It is not stored.
     assert not cluster.node("m1").manager_status.leader
 
 
-async def test_a_manager_that_raft_does_not_know_is_of_unknown_standing(cluster: Cluster) -> None:
+async def test_a_manager_missing_from_raft_has_unknown_reachability(cluster: Cluster) -> None:
     await cluster.add_node("m2", MANAGER)
     cluster.members.pop()
     answer = await cluster.control.GetNode(GetNodeRequest(node_id="m2"), None)
@@ -80,14 +80,14 @@ async def test_nodes_are_found_by_hostname_and_listed_by_role(cluster: Cluster) 
         await cluster.control.GetNode(GetNodeRequest(node_id="w1"), None)
 
 
-async def test_an_update_is_stored_and_an_equal_spec_is_none(cluster: Cluster) -> None:
+async def test_an_update_is_stored_and_an_unchanged_spec_keeps_the_version(cluster: Cluster) -> None:
     await cluster.add_node("w1")
     after = await update(cluster, "w1", availability=NodeAvailability.NODE_AVAILABILITY_DRAIN)
     assert after.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
     assert (await update(cluster, "w1")).meta.version == after.meta.version
 
 
-async def test_an_update_rests_on_the_newest_version(cluster: Cluster) -> None:
+async def test_an_update_with_a_stale_version_is_refused(cluster: Cluster) -> None:
     old = await cluster.add_node("w1")
     stale = cluster.node("w1").meta.version.index
     await update(cluster, "w1", availability=NodeAvailability.NODE_AVAILABILITY_PAUSE)
@@ -99,7 +99,7 @@ async def test_an_update_rests_on_the_newest_version(cluster: Cluster) -> None:
         await cluster.control.UpdateNode(request, None)
 
 
-async def test_specs_that_are_none(cluster: Cluster) -> None:
+async def test_invalid_node_updates_are_refused(cluster: Cluster) -> None:
     with refused(InvalidArgument, "invalid availability 7: allowed are active, pause and drain"):
         await update(cluster, "m1", availability=7)
     with refused(InvalidArgument, "invalid role 7: allowed are worker and manager"):
@@ -110,7 +110,7 @@ async def test_specs_that_are_none(cluster: Cluster) -> None:
         await cluster.control.UpdateNode(UpdateNodeRequest(node_id="nope", spec=NodeSpec()), None)
 
 
-async def test_the_last_manager_stays_one(cluster: Cluster) -> None:
+async def test_the_last_manager_cannot_be_demoted(cluster: Cluster) -> None:
     await cluster.add_node("w1")
     with refused(FailedPrecondition, "node m1: attempting to demote the last manager of the swarm"):
         await update(cluster, "m1", desired_role=WORKER)
@@ -125,14 +125,14 @@ async def test_a_demotion_must_leave_a_quorum(cluster: Cluster) -> None:
     assert (await update(cluster, "m3", desired_role=WORKER)).spec.desired_role == WORKER
 
 
-async def test_a_node_may_be_promoted_and_a_promotion_taken_back(cluster: Cluster) -> None:
+async def test_a_pending_promotion_can_be_cancelled(cluster: Cluster) -> None:
     await cluster.add_node("w1")
     assert (await update(cluster, "w1", desired_role=MANAGER)).role == WORKER
-    # It is no member of the Raft group yet: nothing can be lost.
+    # The node is not a Raft member yet, so demoting it cannot break the quorum.
     assert (await update(cluster, "w1", desired_role=WORKER)).spec.desired_role == WORKER
 
 
-async def test_removal_wants_a_worker_that_is_down(cluster: Cluster) -> None:
+async def test_removal_requires_a_worker_that_is_down_or_force(cluster: Cluster) -> None:
     await cluster.add_node("m2", MANAGER)
     await cluster.add_node("w1")
     manager = "node m2 is a manager and a member of the Raft group: demote it to worker first"
@@ -146,7 +146,7 @@ async def test_removal_wants_a_worker_that_is_down(cluster: Cluster) -> None:
         await cluster.control.RemoveNode(RemoveNodeRequest(node_id="w1", force=True), None)
 
 
-async def test_a_removed_nodes_certificate_is_refused_for_as_long_as_it_would_be_good(cluster: Cluster) -> None:
+async def test_a_removed_node_is_blocklisted_until_its_certificate_expires(cluster: Cluster) -> None:
     root_pem, root_key = create_root()
     csr, _ = create_request()
     signer = Signer(root_pem, root_key)

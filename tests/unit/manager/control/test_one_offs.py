@@ -1,4 +1,4 @@
-"""Who may enter a task, what a one-off task is made of, and what the orchestrator does with it."""
+"""Access to tasks (exec, attach, forward), and the creation and orchestration of one-off tasks."""
 
 import asyncio
 import copy
@@ -37,7 +37,7 @@ PENDING = TaskState.TASK_STATE_PENDING
 
 
 class Nodes:
-    """Notes the task of each call that reaches a node."""
+    """Fake node calls. Records the task of the last call that reached a node."""
 
     def __init__(self, kind):
         self.kind, self.reached = kind, ""
@@ -113,7 +113,7 @@ WAYS_IN = {
 
 @pytest.mark.usefixtures("web")
 @pytest.mark.parametrize("way", WAYS_IN)
-async def test_operators_enter_their_own_tasks_that_have_no_hold(swarm, way):
+async def test_operators_can_access_only_their_own_unprivileged_tasks(swarm, way):
     for name, text, stack in ("bank", "", "bank"), ("agent", BIND, "shop"):
         await swarm.create("", name, text, stack)
         await swarm.cluster.add_task(name, 1, "m1")
@@ -129,7 +129,7 @@ async def test_operators_enter_their_own_tasks_that_have_no_hold(swarm, way):
 
 
 @pytest.mark.parametrize("way", ["exec", "forward", "debug"])
-async def test_a_task_keeps_the_hold_that_its_service_has_lost(swarm, way):
+async def test_a_task_stays_privileged_after_its_service_drops_the_bind_mount(swarm, way):
     await swarm.create("", "web", BIND, "shop")
     await swarm.cluster.add_task("web", 1, "m1")
     await change(swarm, swarm.cluster.service("web"), lambda one: one.spec.task.container.ClearField("mounts"))
@@ -138,7 +138,7 @@ async def test_a_task_keeps_the_hold_that_its_service_has_lost(swarm, way):
     assert await run(swarm)
 
 
-async def test_an_admins_debug_task_is_no_way_into_a_task_with_a_hold(swarm):
+async def test_an_operator_cannot_reach_a_privileged_task_through_an_admins_debug_task(swarm):
     await swarm.create("", "web", BIND, "shop")
     await swarm.cluster.add_task("web", 1, "m1")
     await turn(swarm, tools := await debug(swarm, ""), RUNNING)
@@ -147,7 +147,7 @@ async def test_an_admins_debug_task_is_no_way_into_a_task_with_a_hold(swarm):
             await enter(swarm, "ben", method, tools.id)
 
 
-async def test_privileges_and_a_replicas_terminal_stay_the_admins(swarm, web):
+async def test_privileged_exec_and_attaching_to_a_replica_need_an_admin(swarm, web):
     with pytest.raises(PermissionDenied, match="exec --privileged needs the role admin"):
         await enter(swarm, "ben", "Exec", "web", privileged=True)
     with pytest.raises(PermissionDenied, match="attach needs the role admin"):
@@ -174,7 +174,7 @@ async def test_a_worker_of_an_earlier_release_is_refused(swarm, way):
         await WAYS_IN[way](swarm, "ben", "web")
 
 
-async def test_the_scheduler_avoids_earlier_releases_and_keeps_the_replicas_places(swarm):
+async def test_a_one_off_task_avoids_older_workers_and_does_not_count_toward_max_replicas(swarm):
     await swarm.cluster.add_node("old")
     await swarm.create("ben", "web", "task { placement { max_replicas: 1 } }")
     first, second = await run(swarm), await run(swarm)
@@ -188,7 +188,7 @@ async def test_the_scheduler_avoids_earlier_releases_and_keeps_the_replicas_plac
     assert next(one[1].id for one in outcome.placed if one[0] == second.id) == swarm.cluster.node("m1").id
 
 
-async def test_a_debug_image_passes_the_rules_for_images(swarm, web):
+async def test_a_debug_image_is_subject_to_the_image_policies(swarm, web):
     assert (await debug(swarm)).image_limits == {"busybox": "shop"}
     with pytest.raises(PermissionDenied, match="was built for"):
         await debug(swarm, image=f"{namespace_of('bank')}web:latest")
@@ -248,7 +248,7 @@ async def test_a_volume_has_one_writer_at_a_time(swarm):
 
 
 @pytest.mark.parametrize("text", ["stopped: true", "replicated { replicas: 0 }", "replicated_job {}", "global {}"])
-async def test_it_runs_on_whatever_its_service_does_and_is_never_replaced(swarm, text):
+async def test_a_run_task_runs_in_any_service_mode_and_is_never_replaced(swarm, text):
     await swarm.create("ben", "web", text)
     await turn(swarm, task := await run(swarm), RUNNING)
     assert task.id not in decided(swarm)[0]
@@ -259,7 +259,7 @@ async def test_it_runs_on_whatever_its_service_does_and_is_never_replaced(swarm,
 
 
 @pytest.mark.usefixtures("web")
-async def test_it_ends_without_a_node_and_on_a_drained_one(swarm):
+async def test_a_run_task_is_stopped_if_it_gets_no_node_or_its_node_is_drained(swarm):
     task = await run(swarm)
     assert task.id not in decided(swarm, later=50)[0]
     assert decided(swarm, later=61)[0][task.id].decisions[-1].text == "it got no node within 60 s"
@@ -270,13 +270,13 @@ async def test_it_ends_without_a_node_and_on_a_drained_one(swarm):
 
 
 @pytest.mark.usefixtures("web")
-async def test_its_wait_for_a_node_starts_again_when_the_clock_steps(swarm):
+async def test_a_run_tasks_scheduling_timeout_restarts_when_the_clock_steps(swarm):
     task = await run(swarm)
     swarm.store.waits_restart_at = swarm.cluster.clock.now() + 600
     assert [task.id in decided(swarm, later=later)[0] for later in (650, 670)] == [False, True]
 
 
-async def test_a_reboot_waits_for_it_before_other_tasks_are_moved(swarm):
+async def test_a_reboot_waits_for_a_run_task_before_other_tasks_are_moved(swarm):
     await swarm.create("ben", "web", "replicated { replicas: 0 }")
     await turn(swarm, task := await run(swarm), RUNNING)
 
@@ -290,7 +290,7 @@ async def test_a_reboot_waits_for_it_before_other_tasks_are_moved(swarm):
     assert not (await plan()).waits
 
 
-async def test_its_failure_is_not_given_as_the_reason_for_missing_replicas(swarm, web):
+async def test_a_run_tasks_failure_is_not_given_as_the_reason_for_missing_replicas(swarm, web):
     await change(swarm, web, lambda one: setattr(one.status, "error", "no such image"))
     await turn(swarm, web, PENDING)
     await turn(swarm, task := await run(swarm), TaskState.TASK_STATE_FAILED)
@@ -299,7 +299,7 @@ async def test_its_failure_is_not_given_as_the_reason_for_missing_replicas(swarm
     assert problem.text.endswith("no such image")
 
 
-async def test_it_does_not_hide_a_stalled_update(swarm, web):
+async def test_a_run_task_does_not_hide_a_stalled_update(swarm, web):
     await turn(swarm, task := await run(swarm), TaskState.TASK_STATE_PREPARING)
     updating = UpdateStatus.STATE_UPDATING
     await change(swarm, swarm.cluster.service("web"), lambda one: setattr(one.update_status, "state", updating))
@@ -308,11 +308,11 @@ async def test_it_does_not_hide_a_stalled_update(swarm, web):
     assert await found(swarm.store, later, UPDATE_STALLED.name)
 
 
-async def test_dockers_client_does_not_wait_for_it(swarm, web):
+async def test_a_run_task_never_counts_as_up_to_date_for_dockers_client(swarm, web):
     assert not is_up_to_date(await run(swarm), swarm.cluster.service("web"))
 
 
-async def test_a_debug_task_is_not_said_to_lack_its_targets_policy(swarm):
+async def test_a_debug_task_causes_no_warning_about_an_unenforced_network_policy(swarm):
     await swarm.create("ben", "web", 'allow_from: "api"')
     target = await swarm.cluster.add_task("web", 1, "m1")
     await turn(swarm, await debug(swarm), RUNNING)
@@ -325,7 +325,7 @@ async def test_a_debug_task_is_not_said_to_lack_its_targets_policy(swarm):
     assert not [one for one in answer.warnings if "debug-1" in one]
 
 
-async def test_the_audit_log_has_each_task_and_one_of_many_equal_connections(swarm, web):
+async def test_the_audit_log_records_each_one_off_task_and_deduplicates_forwards(swarm, web):
     await run(swarm)
     await debug(swarm)
     records = {(one.who, one.call, one.subject) for page in swarm.store.audits for one in page.records}

@@ -1,4 +1,4 @@
-"""Settings of the front door that managers of earlier releases would ignore."""
+"""Reverse proxy settings that managers of earlier releases would ignore."""
 
 import pytest
 from google.protobuf import text_format
@@ -9,7 +9,7 @@ from tests.unit.manager.control.users import copy
 
 
 @pytest.mark.parametrize("text", ["trusted_proxies: '::1'", "acme { eab_secret: 'a' }", "acme { profile: 'a' }"])
-async def test_they_are_refused_below_level_4(cluster, text):
+async def test_new_proxy_settings_are_refused_below_feature_level_4(cluster, text):
     older = copy(cluster.store.cluster)
     older.feature_level = 3
     await cluster.put(older)

@@ -1,4 +1,4 @@
-"""Which registries the images of services may come from."""
+"""The allowlist of registries for service images."""
 
 import pytest
 
@@ -18,7 +18,7 @@ async def allow(cluster: Cluster, *registries: str) -> None:
     await cluster.control.UpdateCluster(UpdateClusterRequest(version=shown.meta.version, spec=shown.spec), None)
 
 
-async def test_other_images_are_refused_when_a_service_is_made_or_gets_one(cluster: Cluster) -> None:
+async def test_images_from_other_registries_are_refused_on_create_update_and_rollback(cluster: Cluster) -> None:
     old = await create_service(cluster, "old", image("quay.io/app:1"))
     await allow(cluster, "example.com:5000/team", "docker.io/library")
     words = "this swarm allows images from example.com:5000/team, docker.io/library"
@@ -28,7 +28,7 @@ async def test_other_images_are_refused_when_a_service_is_made_or_gets_one(clust
     with refused(InvalidArgument, f"invalid image 'example.com:5000/other': {words}"):
         await update_service(cluster, new, image("example.com:5000/other"))
 
-    # What a service has it keeps; there is no way back to it.
+    # A service keeps its existing image, but cannot roll back to it after changing to another.
     old = await update_service(cluster, old, replicas(3))
     assert old.spec.replicated.replicas == 3
     old = await update_service(cluster, old, image("busybox"))
@@ -42,7 +42,7 @@ async def test_other_images_are_refused_when_a_service_is_made_or_gets_one(clust
     await create_service(cluster, "any", image("quay.io/app:1"))
 
 
-async def test_a_long_list_is_not_all_in_the_error(cluster: Cluster) -> None:
+async def test_a_long_allowlist_is_truncated_in_the_error(cluster: Cluster) -> None:
     await allow(cluster, *(f"r{number}.example.com" for number in range(100)))
     with refused(InvalidArgument, "invalid image 'busybox': this swarm allows images from r0.example.com, …"):
         await create_service(cluster)
@@ -50,7 +50,7 @@ async def test_a_long_list_is_not_all_in_the_error(cluster: Cluster) -> None:
         await create_service(cluster)
 
 
-async def test_no_policy_that_an_older_manager_would_not_hold(cluster: Cluster) -> None:
+async def test_an_allowlist_needs_feature_level_3(cluster: Cluster) -> None:
     stored = cluster.store.cluster
     assert stored is not None
     older = ClusterObject.FromString(stored.SerializeToString())
@@ -76,7 +76,7 @@ async def test_no_policy_that_an_older_manager_would_not_hold(cluster: Cluster) 
         ("localhost/app", "localhost", True),
     ],
 )
-def test_a_registry_or_a_path_there(name: str, registry: str, allowed: bool) -> None:
+def test_an_allowlist_entry_matches_a_registry_or_a_path_prefix(name: str, registry: str, allowed: bool) -> None:
     check_cluster_spec(ClusterSpec(allowed_registries=[registry]))
     assert comes_from(name, [registry]) == allowed
 
@@ -84,12 +84,12 @@ def test_a_registry_or_a_path_there(name: str, registry: str, allowed: bool) -> 
 @pytest.mark.parametrize(
     "text", ["", "team", "https://example.com", "example.com/", "example.com/a:1", "*.example.com"]
 )
-def test_what_is_no_registry(text: str) -> None:
+def test_invalid_allowlist_entries_are_refused(text: str) -> None:
     with refused(InvalidArgument, f"invalid registry {text!r}: HOST[:PORT][/PATH] is needed, such as …"):
         check_cluster_spec(ClusterSpec(allowed_registries=["docker.io", text]))
 
 
-def test_how_many_registries_there_may_be() -> None:
+def test_the_allowlist_has_at_most_100_entries() -> None:
     check_cluster_spec(ClusterSpec(allowed_registries=["docker.io"] * 100))
     with refused(InvalidArgument, "invalid number of registries 101: at most 100 are allowed"):
         check_cluster_spec(ClusterSpec(allowed_registries=["docker.io"] * 101))

@@ -1,4 +1,4 @@
-"""A revision that is written as a config holds only what its writer could deploy."""
+"""A stack revision stored as a config may contain only specs that its author is allowed to deploy."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def revision(text="", name="web", networks=()):
         (revision(networks=[NetworkSpec(annotations=named("shop_in", "shop"), ingress=True)]), "network shop_in"),
     ],
 )
-async def test_an_operator_cannot_store_what_they_could_not_deploy(swarm, config, why):
+async def test_an_operator_cannot_store_a_revision_that_they_could_not_deploy(swarm, config, why):
     await swarm.secret("", named("key", "bank"))
     await swarm.create("", "db", "", "bank")
     with pytest.raises(PermissionDenied, match=why):
@@ -40,7 +40,7 @@ async def test_an_operator_cannot_store_what_they_could_not_deploy(swarm, config
 
 
 @pytest.mark.parametrize("text", ["", BIND])
-async def test_an_operator_records_what_is_deployed(swarm, text):
+async def test_an_operator_can_store_a_revision_that_matches_the_deployed_services(swarm, text):
     await swarm.create("", "web", text, "shop")
     config = revision(text, networks=[NetworkSpec(annotations=named("shop_default", "shop"))])
     made = await swarm.do("ben", secrets_and_configs.create_file, secrets_and_configs.CONFIG, config)

@@ -1,4 +1,4 @@
-"""Rights on the final spec, inside the transaction, as a loop that writes for a stored user meets them."""
+"""Authorization of the final spec inside the transaction, as it applies to a controller that acts for a user."""
 
 import asyncio
 from functools import partial
@@ -54,7 +54,7 @@ from tests.unit.manager.control.users import BIND, copy, log, named, spec, volum
         ),
     ],
 )
-async def test_only_an_admin_gives_a_hold_on_a_node(swarm, text, hold):
+async def test_only_an_admin_can_add_a_privileged_setting(swarm, text, hold):
     lan = "driver { name: 'macvlan' options { key: 'parent' value: 'eth0' } } ipam { subnet: '192.0.2.0/24' }"
     await swarm.do("", networks.create_network, text_format.Merge(lan, NetworkSpec(annotations=named("lan"))))
     with pytest.raises(PermissionDenied, match=f"^user ann is operator: {hold} needs the role admin$"):
@@ -63,7 +63,7 @@ async def test_only_an_admin_gives_a_hold_on_a_node(swarm, text, hold):
     await swarm.update("ann", "web", "replicated { replicas: 3 } stopped: true task { force_update: 1 }")
 
 
-async def test_no_operator_takes_the_ports_at_which_admins_log_in(swarm):
+async def test_an_operator_cannot_publish_the_port_of_the_dashboards_route(swarm):
     await swarm.create("ann", "web", "endpoint { ports { target_port: 80 published_port: 80 } }")
     routed = copy(swarm.store.cluster)
     routed.spec.dashboard.port, routed.spec.dashboard.route = 8443, "admin.example.com"
@@ -72,7 +72,7 @@ async def test_no_operator_takes_the_ports_at_which_admins_log_in(swarm):
         await swarm.create("ann", "proxy", "endpoint { ports { target_port: 443 published_port: 443 } }")
 
 
-async def test_a_collector_on_another_machine_is_no_hold(swarm):
+async def test_a_remote_log_collector_is_not_a_privileged_setting(swarm):
     await swarm.create("ben", "web", log("syslog", "syslog-address", "tcp://logs.example.com"))
 
 
@@ -85,13 +85,13 @@ async def test_a_collector_on_another_machine_is_no_hold(swarm):
         ("annotations { labels { key: 'path' value: '/' } }", "annotations.labels"),
     ],
 )
-async def test_what_runs_with_a_hold_is_the_admins(swarm, text, field):
+async def test_only_an_admin_can_change_a_privileged_service(swarm, text, field):
     await swarm.create("", "web", BIND)
     with pytest.raises(PermissionDenied, match=f"has a bind mount, so a change of {field} needs the role admin"):
         await swarm.update("ann", "web", text)
 
 
-async def test_an_operators_failing_update_cannot_roll_back_to_a_hold(swarm):
+async def test_an_operators_failing_update_cannot_roll_back_to_a_privileged_spec(swarm):
     await swarm.create("", "web", BIND)
     await swarm.do("", services.update_service, "web", spec("web"))
     updating = copy(swarm.cluster.service("web"))
@@ -125,7 +125,7 @@ async def test_new_objects_get_the_label_of_the_operators_stack(swarm):
         await swarm.update("ben", "web", f"annotations {{ labels {{ key: '{STACK}' value: 'bank' }} }}")
 
 
-async def test_what_an_admin_gave_a_service_stays_usable_there_only(swarm):
+async def test_a_secret_that_an_admin_added_is_usable_only_in_that_service(swarm):
     await swarm.secret("", named("key"))
     given = "task { container { secrets { secret_name: 'key' } } }"
     await swarm.create("", "web", given + " endpoint { ports { target_port: 80 published_port: 80 } }", "shop")
@@ -144,7 +144,7 @@ async def test_what_an_admin_gave_a_service_stays_usable_there_only(swarm):
         *((name, False) for name in ('{{"ledger"}}', 'ban{{"k_x"}}', 'shop_{{"eu_data"}}')),
     ],
 )
-async def test_volumes_of_a_stacks_operator(swarm, source, allowed):
+async def test_a_stacks_operator_can_mount_only_own_new_or_shared_volumes(swarm, source, allowed):
     node = copy(swarm.cluster.node("m1"))
     for name, labels in (("ledger", {STACK: "bank"}), ("loose", {}), ("common", {SHARED: "*"}), ("shop_data", {})):
         node.description.volumes.add(name=name, labels=labels)
@@ -171,7 +171,7 @@ async def test_volumes_of_a_stacks_operator(swarm, source, allowed):
         ("", "/login", False),
     ],
 )
-async def test_routes_of_a_stacks_operator(swarm, host, path, allowed):
+async def test_a_stacks_operator_cannot_add_routes_that_overlap_another_stacks(swarm, host, path, allowed):
     bank = "routes { host: 'bank.example.com' } routes { host: 'bank.example.com' path: '/shop/pay' }"
     await swarm.create("", "bank", bank + " routes { host: '*.bank.example.com' }", "bank")
     await swarm.create("", "given", "routes { host: 'bank.example.com' path: '/shop' }", "shop")
@@ -185,7 +185,7 @@ async def test_routes_of_a_stacks_operator(swarm, host, path, allowed):
             await creating
 
 
-async def test_only_who_could_mount_a_secret_sees_its_hash_or_can_test_a_guess(swarm):
+async def test_only_users_who_may_mount_a_secret_can_see_its_hash_or_test_a_guess(swarm):
     await swarm.secret("", named("key", "bank", **{FINGERPRINT: "salt:hash"}))
     request = ListSecretsRequest(filters=ListFilters(labels={FINGERPRINT: "salt:hash"}))
     for user, sees in (("viewer", False), ("ben", False), ("ann", True)):
@@ -200,7 +200,7 @@ async def test_only_who_could_mount_a_secret_sees_its_hash_or_can_test_a_guess(s
             )
 
 
-async def test_a_webhook_is_its_creators_and_ends_with_its_service(swarm):
+async def test_a_webhook_belongs_to_its_creator_and_is_removed_with_its_service(swarm):
     def hook(service):
         labels = {RECORD: HOOK, HOOK_SERVICE: service.id, HOOK_USER: ""}
         return ConfigSpec(annotations=named(f"{service.id}.hook", "shop", **labels), data=b"hook")
@@ -228,7 +228,7 @@ async def test_a_change_in_flight_fails_when_its_users_removal_is_applied_first(
     assert not list(swarm.store.services)
 
 
-async def test_stacks_are_for_operators(swarm):
+async def test_only_operators_can_be_limited_to_stacks(swarm):
     request = CreateUserRequest(name="eve", role=UserRole.USER_ROLE_ADMIN, stacks=["shop"])
     with pytest.raises(InvalidArgument, match="stacks are for operators"):
         await Users(swarm.store).CreateUser(request, None)

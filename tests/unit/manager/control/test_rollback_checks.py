@@ -1,4 +1,4 @@
-"""What a failed update may roll back to by itself."""
+"""The conditions under which a failed update may roll back automatically."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def refusal(swarm):
         ("endpoint { ports { target_port: 80 published_port: 81 } }", "already in use by service other"),
     ],
 )
-async def test_not_to_what_another_service_has_taken(swarm, text, why):
+async def test_rollback_is_refused_if_another_service_took_the_route_or_port(swarm, text, why):
     await swarm.create("", "web", text)
     await swarm.do("", services.update_service, "web", spec("web", NEXT))
     assert not refusal(swarm)
@@ -44,7 +44,7 @@ async def test_the_audit_log_has_the_rollback_once(swarm):
     assert [(one.who, one.subject) for one in records if one.call == "RollbackService"] == [("leader", "web")]
 
 
-async def test_not_to_a_removed_secret(swarm):
+async def test_rollback_is_refused_if_a_secret_was_removed(swarm):
     await swarm.secret("", named("key"))
     await swarm.create("", "web", "task { container { secrets { secret_name: 'key' } } }")
     await swarm.do("", services.update_service, "web", spec("web", NEXT))
@@ -62,7 +62,7 @@ async def test_not_to_a_removed_secret(swarm):
         (f"example.com/gone@{ONE}", False, False),
     ],
 )
-async def test_only_to_a_signed_digest(swarm, image, signed, allowed):
+async def test_rollback_requires_a_signed_digest_under_a_signature_policy(swarm, image, signed, allowed):
     key = SigningKey()
     swarm.operations.registry = registry = Registry()
     registry.signed = {ONE: [key.sign(ONE)]} if signed else {}

@@ -1,4 +1,4 @@
-"""What a stack's operator may do at the front door, and two who ask for the same thing at once."""
+"""Rights of a stack's operator in the reverse proxy, and concurrent claims to the same host, volume or port."""
 
 import asyncio
 
@@ -23,7 +23,7 @@ def routed(name, stack, rule, priority=0):
     return made
 
 
-async def test_a_route_for_all_hosts_is_a_change_though_it_has_no_value(swarm):
+async def test_an_empty_catch_all_route_counts_as_a_change(swarm):
     await swarm.create("", "agent", BIND)
     with pytest.raises(PermissionDenied, match=r"so a change of routes\[0\] needs the role admin"):
         await swarm.update("ann", "agent", "routes {}")
@@ -79,7 +79,7 @@ def middleware(option, value):
         (middleware("basicAuth.usersFile", "/run/secrets/staff"), "secret staff"),
     ],
 )
-async def test_guards_use_only_what_is_the_stacks_or_offered(swarm, text, refused):
+async def test_authentication_may_use_only_the_stacks_own_or_shared_services_and_secrets(swarm, text, refused):
     await swarm.create("", "site", "routes { host: 'bank.example.com' allowed: '10.0.0.0/8' }", "bank")
     await swarm.create("", "sso", "routes { auth_only: true }")
     staff = SecretSpec(annotations=named("staff", "bank", **{PURPOSE: USERS}), data=b"a:{SHA}" + b"a" * 27 + b"=")
@@ -128,7 +128,7 @@ async def test_a_stacks_operator_pauses_and_resumes_only_own_services(swarm, ope
         *(("shop_db", alias, False) for alias in ("bank_db", "db.bank", "tasks.bank_db", "bank_db.1")),
     ],
 )
-async def test_no_dns_name_of_another_stacks_service_on_a_common_network(swarm, name, alias, allowed):
+async def test_an_operator_cannot_take_another_stacks_dns_name_on_a_shared_network(swarm, name, alias, allowed):
     await swarm.do("", networks.create_network, NetworkSpec(annotations=named("proxy")))
     await swarm.create("", "bank_db", "task { networks { target: 'proxy' aliases: 'db' } }", "bank")
     creating = swarm.create("ben", name, f"task {{ networks {{ target: 'proxy' aliases: '{alias}' }} }}")

@@ -1,4 +1,4 @@
-"""Generated secrets and secrets in variables: what the managers accept, and from which feature level on."""
+"""Generated secrets and secrets in environment variables: validation and required feature level."""
 
 import copy
 import re
@@ -36,14 +36,14 @@ async def test_a_length_has_limits_and_excludes_content(cluster, fields):
         await generate(cluster, "a", **fields)
 
 
-async def test_a_variable_names_a_secret_of_its_service(cluster):
+async def test_a_variable_may_refer_only_to_a_secret_of_its_service(cluster):
     await generate(cluster, "db")
     with pytest.raises(InvalidArgument, match=r"variable A 'db': it is not among the service's secrets \(none\)"):
         await create(cluster, '--env=A={{if true}}{{print (secret "db")}}{{end}}')
     await create(cluster, "--secret=source=db,env=A")
 
 
-async def test_both_wait_for_all_managers(cluster):
+async def test_generated_secrets_and_secret_variables_need_feature_level_5(cluster):
     await generate(cluster, "db")
     older = copy.deepcopy(cluster.store.cluster)
     older.feature_level = 4
@@ -54,7 +54,7 @@ async def test_both_wait_for_all_managers(cluster):
         await create(cluster, "--secret=source=db,env=A")
 
 
-def test_encrypted_variables_are_hidden_once_all_nodes_are_upgraded_and_then_for_good():
+def test_encrypted_variables_become_secrets_permanently_once_all_nodes_are_upgraded():
     old, new = (Node(description={"engine": {"version": version}}) for version in ("0.2.0", "0.3.0"))
     hidden = Secret(spec={"annotations": {"labels": {FROM_VARIABLE: "A"}}})
     assert keeps_plain_variables(Cluster(feature_level=4), [new], [])
@@ -63,7 +63,7 @@ def test_encrypted_variables_are_hidden_once_all_nodes_are_upgraded_and_then_for
     assert not keeps_plain_variables(Cluster(feature_level=5), [new, old], [hidden])
 
 
-def test_the_flag_adds_rotates_and_removes_its_variable():
+def test_the_secret_flag_adds_rotates_and_removes_its_variable():
     first = created("--env=db=plain", "--secret=source=db,env=PASSWORD", "busybox")
     assert first.task.container.env == ["db=plain", 'PASSWORD={{secret "db"}}']
     second = updated(first, "--secret-rm=db", "--secret-add=source=db2,env=PASSWORD")
@@ -82,6 +82,6 @@ def test_the_flag_adds_rotates_and_removes_its_variable():
         (["--config=source=db,env=A"], "the key 'env' is not known"),
     ],
 )
-def test_the_flag_refuses_what_is_ambiguous(flags, why):
+def test_ambiguous_secret_and_config_flags_are_refused(flags, why):
     with pytest.raises(BadFlag, match=why):
         created(*flags, "busybox")

@@ -1,4 +1,4 @@
-"""What a service's spec may not say: each mistake is one line with field, value and what is allowed."""
+"""Validation of service specs: each error is one line with the field, the value and the allowed values."""
 
 import pytest
 from google.protobuf import text_format
@@ -10,7 +10,7 @@ from tests.unit.manager.control.specs import refused, service_spec
 
 
 def spec_with(text: str, name: str = "web") -> ServiceSpec:
-    """busybox, and what `text` (protobuf's text form) adds or replaces."""
+    """Return a busybox service spec merged with `text`, which is in protobuf's text format."""
     spec = service_spec(name)
     text_format.Merge(text, spec)
     return spec
@@ -25,7 +25,7 @@ def in_task(text: str) -> str:
 
 
 MISTAKES: list[tuple[str, str]] = [
-    # Beyond Swarm.
+    # Settings that Docker Swarm does not have.
     ("rebalance: 9", "invalid rebalance policy 9: allowed are off, on-join and always"),
     (
         "rebalance: REBALANCE_POLICY_ON_JOIN global { }",
@@ -216,7 +216,7 @@ MISTAKES: list[tuple[str, str]] = [
 
 
 @pytest.mark.parametrize(("text", "said"), MISTAKES)
-def test_a_mistake_is_one_line(text: str, said: str) -> None:
+def test_an_invalid_service_spec_is_refused_with_a_one_line_message(text: str, said: str) -> None:
     with refused(InvalidArgument, said):
         check_service(spec_with(text))
     with pytest.raises(FlotaError) as caught:
@@ -236,20 +236,20 @@ def test_a_mistake_is_one_line(text: str, said: str) -> None:
         ("web\n", "invalid service name 'web\\n': allowed are …"),
     ],
 )
-def test_names_that_are_none(name: str, said: str) -> None:
+def test_invalid_service_names_are_refused(name: str, said: str) -> None:
     with refused(InvalidArgument, said):
         check_service(spec_with("", name))
 
 
-def test_a_name_that_would_take_very_long_to_match_does_not() -> None:
-    """63 characters that almost are a name: a careless expression would try for ever."""
+def test_name_and_image_patterns_do_not_backtrack_catastrophically() -> None:
+    """A naive regular expression would take exponential time on these almost valid inputs."""
     with refused(InvalidArgument, "invalid service name …"):
         check_service(spec_with("", "a" + "-_" * 30 + "-"))
     with refused(InvalidArgument, "invalid image …"):
         check_service(spec_with(in_container(f'image: "{"a-" * 120}!"')))
 
 
-def test_no_container_no_task() -> None:
+def test_a_spec_without_a_container_or_image_is_refused() -> None:
     spec = ServiceSpec()
     spec.annotations.name = "web"
     with refused(InvalidArgument, "the task has no container: an image must be named"):
@@ -279,7 +279,7 @@ def test_no_container_no_task() -> None:
         "endpoint { mode: MODE_DNSRR }",
     ],
 )
-def test_what_is_fine_is_fine(text: str) -> None:
+def test_valid_specs_are_accepted(text: str) -> None:
     check_service(spec_with(text))
 
 
@@ -296,7 +296,7 @@ def test_what_is_fine_is_fine(text: str) -> None:
         ),
     ],
 )
-def test_what_docker_has_and_flota_has_not_is_told_so(text: str, said: str) -> None:
+def test_unsupported_volume_drivers_and_network_options_are_refused(text: str, said: str) -> None:
     with refused(Unsupported, said):
         check_service(spec_with(text))
 
@@ -304,7 +304,7 @@ def test_what_docker_has_and_flota_has_not_is_told_so(text: str, said: str) -> N
 STABLE = 'networks { target: "n" driver_options { key: "stable-address" value: "%s" } }'
 
 
-def test_a_slot_may_keep_its_address() -> None:
+def test_stable_address_needs_a_replicated_service_with_stop_first_updates() -> None:
     check_service(spec_with(in_task(STABLE % "") + "replicated { replicas: 3 }"))
     for text, said in (
         (in_task(STABLE % "maybe"), "invalid option stable-address 'maybe': no value, true or false is needed"),

@@ -1,4 +1,4 @@
-"""Services: what a created one looks like, updates and their versions, going back, removing, counting."""
+"""Services: creation and defaults, updates and versions, rollback, removal, and task counts."""
 
 import asyncio
 import re
@@ -47,7 +47,7 @@ from tests.unit.manager.control.specs import (
 )
 
 
-async def test_a_created_service_has_every_default_written_out(cluster: Cluster) -> None:
+async def test_a_created_service_has_all_defaults_filled_in(cluster: Cluster) -> None:
     service = await create_service(cluster)
     spec = service.spec
     assert spec.replicated.replicas == 1
@@ -62,7 +62,7 @@ async def test_a_created_service_has_every_default_written_out(cluster: Cluster)
     assert cluster.service("web") == service
 
 
-async def test_zero_is_kept_where_zero_was_said(cluster: Cluster) -> None:
+async def test_explicit_zeros_are_not_replaced_by_defaults(cluster: Cluster) -> None:
     def zeros(spec: ServiceSpec) -> None:
         spec.update.parallelism = 0
         spec.update.delay.seconds = 0
@@ -81,26 +81,26 @@ async def test_a_service_without_a_name_gets_one(cluster: Cluster) -> None:
     assert all(re.fullmatch(r"[a-z]+-[a-z]+(-\d+)?", name) for name in names)
 
 
-async def test_a_name_is_taken_once(cluster: Cluster) -> None:
+async def test_a_duplicate_name_is_refused(cluster: Cluster) -> None:
     first = await create_service(cluster, "web")
     with refused(AlreadyExists, f"service name 'web' is taken by service {first.id}"):
         await create_service(cluster, "web")
     assert len(cluster.store.services) == 1
 
 
-async def test_a_name_is_taken_once_also_at_the_same_moment(cluster: Cluster) -> None:
+async def test_of_two_concurrent_creates_with_the_same_name_one_is_refused(cluster: Cluster) -> None:
     held = HeldProposer(cluster.store)
     both = [asyncio.create_task(create_service(cluster, "web")) for _ in range(2)]
     await held.until_waiting(2)
     held.let_go()
-    # The second one's entry was refused; it looks again and sees who was first.
+    # The second entry conflicts. Its transaction is retried and finds the first service.
     results = await asyncio.gather(*both, return_exceptions=True)
     (refused,) = [result for result in results if isinstance(result, Exception)]
     assert isinstance(refused, AlreadyExists)
     assert len(cluster.store.services) == 1
 
 
-async def test_references_become_ids_and_must_be_there(cluster: Cluster) -> None:
+async def test_references_are_validated_and_resolved_to_ids(cluster: Cluster) -> None:
     network, secret = await create_network(cluster, "back"), await create_secret(cluster, "key")
     config = await create_config(cluster, "settings")
 
@@ -136,7 +136,7 @@ def publishing(number: int, mode: "PortConfig.PublishMode.ValueType", protocol: 
     )
 
 
-async def test_a_published_port_is_one_services(cluster: Cluster) -> None:
+async def test_a_published_port_belongs_to_one_service(cluster: Cluster) -> None:
     ingress, host = PortConfig.PUBLISH_MODE_INGRESS, PortConfig.PUBLISH_MODE_HOST
     await create_service(cluster, "web", publishing(8080, ingress), publishing(9090, host))
     taken = "port 8080/tcp is already in use by service web, in ingress mode"
@@ -145,27 +145,28 @@ async def test_a_published_port_is_one_services(cluster: Cluster) -> None:
             await create_service(cluster, "x", publishing(8080, mode))
     with refused(AlreadyExists, "port 9090/tcp is already in use by service web, in host mode"):
         await create_service(cluster, "x", publishing(9090, ingress))
-    # Another protocol is another port; host mode is for other nodes; any number is one that is free.
+    # No conflict: a different protocol, host mode twice (the tasks can use different nodes), and port 0 (any free
+    # port).
     await create_service(cluster, "dns", publishing(8080, ingress, PortConfig.PROTOCOL_UDP))
     await create_service(cluster, "agent", publishing(9090, host), publishing(0, ingress))
-    # What the allocator gave counts as well.
+    # Ports that the allocator assigned also conflict.
     given = Service.FromString(cluster.service("agent").SerializeToString())
     given.endpoint.ports.add(target_port=80, published_port=30000)
     await cluster.put(given)
     with refused(AlreadyExists, "port 30000/tcp is already in use by service agent, in ingress mode"):
         await create_service(cluster, "x", publishing(30000, ingress))
-    # An update keeps its own, and may not take another's.
+    # An update may keep the service's own ports, but may not take another service's.
     await update_service(cluster, cluster.service("web"), publishing(8081, ingress))
     with refused(AlreadyExists, "port 8081/tcp is already in use by service web, in ingress mode"):
         await update_service(cluster, cluster.service("dns"), publishing(8081, ingress))
 
 
 def routed(*places: str) -> Change:
-    """The service has these routes."""
+    """Return a change that adds these routes."""
     return lambda spec: spec.routes.extend(map(parse_route, places))
 
 
-async def test_a_route_is_one_services(cluster: Cluster) -> None:
+async def test_a_route_belongs_to_one_service(cluster: Cluster) -> None:
     await create_service(cluster, "web", routed("shop.example.com", "shop.example.com/api", "/any"))
     taken = "route shop.example.com/api of service x leads to service web already"
     with refused(AlreadyExists, taken):
@@ -183,7 +184,7 @@ def labelled(rule: str, middlewares: str = "") -> Change:
     return change
 
 
-async def test_routers_share_a_host_and_are_plain_routes_or_refused_while_older_managers_take_part(
+async def test_routers_can_share_a_host_and_must_be_plain_routes_below_feature_level_4(
     cluster: Cluster,
 ) -> None:
     await create_service(cluster, "web", labelled("Host(`a.b`)"))
@@ -202,7 +203,7 @@ async def test_routers_share_a_host_and_are_plain_routes_or_refused_while_older_
         await create_service(cluster, "x", labelled("Host(`d.b`)", "guard@file"))
 
 
-async def test_who_does_not_answer_routes_is_named(cluster: Cluster) -> None:
+async def test_a_new_route_warns_of_a_broken_reverse_proxy_and_of_occupied_ports(cluster: Cluster) -> None:
     node = Node(id="n9")
     node.description.hostname, node.description.door_trouble = "w9", "haproxy is not installed: apt-get install haproxy"
     traefik = Service(id="traefik")
@@ -219,7 +220,7 @@ async def test_who_does_not_answer_routes_is_named(cluster: Cluster) -> None:
     assert not (await cluster.control.CreateService(CreateServiceRequest(spec=service_spec("x")), None)).warnings
 
 
-async def test_what_a_service_on_its_way_refers_to_cannot_be_removed(cluster: Cluster) -> None:
+async def test_objects_used_by_a_service_that_is_being_created_cannot_be_removed(cluster: Cluster) -> None:
     await create_network(cluster, "back")
     await create_secret(cluster, "key")
     held = HeldProposer(cluster.store)
@@ -235,7 +236,7 @@ async def test_what_a_service_on_its_way_refers_to_cannot_be_removed(cluster: Cl
         await cluster.control.RemoveNetwork(RemoveNetworkRequest(network_id="back"), None)
 
 
-async def test_a_service_cannot_refer_to_what_is_removed_before_it(cluster: Cluster) -> None:
+async def test_a_create_fails_if_the_removal_of_its_network_commits_first(cluster: Cluster) -> None:
     await create_network(cluster, "back")
     held = HeldProposer(cluster.store)
     removing = asyncio.create_task(cluster.control.RemoveNetwork(RemoveNetworkRequest(network_id="back"), None))
@@ -248,7 +249,7 @@ async def test_a_service_cannot_refer_to_what_is_removed_before_it(cluster: Clus
         await creating
 
 
-async def test_an_update_rests_on_the_newest_version(cluster: Cluster) -> None:
+async def test_an_update_keeps_the_previous_spec_and_refuses_a_stale_version(cluster: Cluster) -> None:
     first = await create_service(cluster, "web")
     second = await update_service(cluster, first, image("busybox:2"))
     assert second.spec_version.index > first.spec_version.index
@@ -263,7 +264,7 @@ async def test_an_update_rests_on_the_newest_version(cluster: Cluster) -> None:
     assert cluster.service("web") == second
 
 
-async def test_of_two_updates_at_the_same_moment_one_is_refused(cluster: Cluster) -> None:
+async def test_of_two_concurrent_updates_one_is_refused(cluster: Cluster) -> None:
     service = await create_service(cluster, "web")
     held = HeldProposer(cluster.store)
     both = [asyncio.create_task(update_service(cluster, service, image(f"busybox:{number}"))) for number in (2, 3)]
@@ -275,13 +276,13 @@ async def test_of_two_updates_at_the_same_moment_one_is_refused(cluster: Cluster
     assert cluster.service("web").spec.task.container.image == "busybox:2"
 
 
-async def test_an_update_that_changes_nothing_makes_no_version(cluster: Cluster) -> None:
+async def test_an_update_that_changes_nothing_keeps_the_version(cluster: Cluster) -> None:
     service = await create_service(cluster, "web")
     assert await update_service(cluster, service) == service
     assert not cluster.service("web").HasField("previous_spec")
 
 
-async def test_however_often_a_service_is_scaled_a_rollback_names_the_version_before(cluster: Cluster) -> None:
+async def test_a_rollback_that_only_undoes_scaling_names_the_previous_version(cluster: Cluster) -> None:
     service = await update_service(cluster, await create_service(cluster, "web"), image("app:2"))
     for count in range(2, 15):
         service = await update_service(cluster, service, replicas(count))
@@ -292,7 +293,7 @@ async def test_however_often_a_service_is_scaled_a_rollback_names_the_version_be
     ]
 
 
-async def test_the_same_spec_wakes_a_paused_update(cluster: Cluster) -> None:
+async def test_an_update_with_the_same_spec_resumes_a_paused_update(cluster: Cluster) -> None:
     service = await create_service(cluster, "web")
     paused = Service.FromString(service.SerializeToString())
     paused.update_status.state = UpdateStatus.STATE_PAUSED
@@ -303,7 +304,7 @@ async def test_the_same_spec_wakes_a_paused_update(cluster: Cluster) -> None:
     assert again.spec_version == service.spec_version
 
 
-async def test_name_and_mode_stay(cluster: Cluster) -> None:
+async def test_name_and_mode_are_immutable(cluster: Cluster) -> None:
     service = await create_service(cluster, "web")
     with refused(Unsupported, "service web cannot be renamed to 'other': create another one"):
         await update_service(cluster, service, lambda spec: setattr(spec.annotations, "name", "other"))
@@ -311,7 +312,7 @@ async def test_name_and_mode_stay(cluster: Cluster) -> None:
         await update_service(cluster, service, lambda spec: getattr(spec, "global").SetInParent())
 
 
-async def test_going_back_swaps_the_specs_and_back_again(cluster: Cluster) -> None:
+async def test_a_rollback_swaps_the_current_and_previous_specs(cluster: Cluster) -> None:
     first = await create_service(cluster, "web", image("busybox:1"))
     with refused(FailedPrecondition, "service web has no previous spec to go back to"):
         await rollback(cluster, first)
@@ -327,7 +328,7 @@ async def test_going_back_swaps_the_specs_and_back_again(cluster: Cluster) -> No
 
 
 @pytest.mark.parametrize("state", [UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_UPDATING])
-async def test_the_newest_version_that_completed_is_the_one_to_go_back_to(
+async def test_a_rollback_returns_to_the_newest_completed_version(
     cluster: Cluster, state: "UpdateStatus.State.ValueType"
 ) -> None:
     async def stands(service: Service, state: "UpdateStatus.State.ValueType") -> Service:
@@ -340,14 +341,14 @@ async def test_the_newest_version_that_completed_is_the_one_to_go_back_to(
     good = await stands(await update_service(cluster, first, image("busybox:2")), UpdateStatus.STATE_COMPLETED)
     bad = await stands(await update_service(cluster, good, image("busybox:bad")), state)
     assert bad.previous_spec == good.spec
-    # It is tried again, as it is and a little different.
+    # Retry the bad update twice, each time with a slightly different spec.
     for force in (1, 2):
         again = await update_service(cluster, bad, lambda spec, force=force: setattr(spec.task, "force_update", force))
         bad = await stands(again, state)
         assert (bad.previous_spec, bad.previous_spec_version) == (good.spec, good.spec_version)
     back = await rollback(cluster, bad)
     assert back.spec == good.spec
-    # What failed is nothing to go back to; what was only interrupted is.
+    # An interrupted update remains a rollback target. A failed update does not.
     assert back.HasField("previous_spec") == (state == UpdateStatus.STATE_UPDATING)
 
 
@@ -358,7 +359,7 @@ async def rollback(cluster: Cluster, service: Service) -> Service:
     return (await cluster.control.UpdateService(request, None)).service
 
 
-async def test_a_job_begins_a_new_run_when_its_task_changes(cluster: Cluster) -> None:
+async def test_a_job_starts_a_new_iteration_when_its_task_spec_changes(cluster: Cluster) -> None:
     def job(spec: ServiceSpec) -> None:
         spec.replicated_job.total_completions = 5
         spec.replicated_job.max_concurrent = 9
@@ -391,7 +392,7 @@ async def test_credentials_are_kept_and_never_shown(cluster: Cluster) -> None:
     assert cluster.service("web").spec.task.container.registry_auth == "newer"
 
 
-async def test_what_is_odd_is_warned_of(cluster: Cluster) -> None:
+async def test_unsatisfiable_constraints_and_ineffective_binpack_cause_warnings(cluster: Cluster) -> None:
     spec = service_spec("web", lambda spec: spec.task.placement.constraints.append("node.zone==a"))
     answer = await cluster.control.CreateService(CreateServiceRequest(spec=spec), None)
     assert list(answer.warnings) == [
@@ -404,7 +405,7 @@ async def test_what_is_odd_is_warned_of(cluster: Cluster) -> None:
     ]
 
 
-async def test_found_by_id_name_or_beginning_of_an_id(cluster: Cluster) -> None:
+async def test_a_service_is_found_by_id_name_or_id_prefix(cluster: Cluster) -> None:
     service = await create_service(cluster, "web")
 
     async def get(reference: str) -> Service:
@@ -415,12 +416,12 @@ async def test_found_by_id_name_or_beginning_of_an_id(cluster: Cluster) -> None:
         await get("we")
     with refused(InvalidArgument, "no service is named: give its id or its name"):
         await get("")
-    # A name that is the beginning of another's id means the one with the name.
+    # An exact name takes precedence over an id prefix.
     other = await create_service(cluster, service.id[:4])
     assert await get(service.id[:4]) == other
 
 
-async def test_a_beginning_of_several_ids_is_ambiguous(cluster: Cluster) -> None:
+async def test_a_prefix_of_several_ids_is_ambiguous(cluster: Cluster) -> None:
     for id in ("abc1", "abc2"):
         service = Service(id=id)
         service.spec.annotations.name = id
