@@ -13,6 +13,7 @@ from collections.abc import Iterable
 
 import click
 
+from flota.cli.typed_values import as_typed
 from flota.client.errors import ClientError, InvalidInput
 
 # The prefix of protobuf's error for a number that does not fit its field.
@@ -45,15 +46,15 @@ def discard_output() -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def report(error: BaseException) -> int:
-    """Print a message for `error`; return the exit status."""
+def report(error: BaseException, arguments: Iterable[str] = ()) -> int:
+    """Print a message for `error`, which the command line `arguments` caused. Return the exit status."""
     if os.environ.get("FLOTA_DEBUG"):
         import traceback
 
         traceback.print_exception(error)
     line, status = describe(error)
     if line:
-        print(line, file=sys.stderr)
+        print(as_typed(line, arguments), file=sys.stderr)
     return status
 
 

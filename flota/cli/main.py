@@ -126,15 +126,15 @@ def root(ctx: click.Context, host: str | None, context: str | None, consistency:
 def main(argv: list[str] | None = None) -> int:
     """Run a command line (default: the process's); return the exit status."""
     with guarded():
-        return _run(argv)
+        return _run(sys.argv[1:] if argv is None else argv)
 
 
-def _run(argv: list[str] | None) -> int:
+def _run(argv: list[str]) -> int:
     try:
         if os.environ.get(COMPLETE_VARIABLE):
             root.main(prog_name="flota")
         # Not root.main, which prints its own messages for interrupts and closed pipes.
-        with root.make_context("flota", list(sys.argv[1:] if argv is None else argv)) as ctx:
+        with root.make_context("flota", list(argv)) as ctx:
             root.invoke(ctx)
         sys.stdout.flush()
     except BrokenPipeError:
@@ -143,8 +143,8 @@ def _run(argv: list[str] | None) -> int:
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.ctx.get_help())
         return 0
-    except (Exception, KeyboardInterrupt, click.exceptions.Exit) as error:  # noqa: BLE001 - the edge to the person
-        return report(error)
+    except (Exception, KeyboardInterrupt, click.exceptions.Exit) as error:  # noqa: BLE001 - reported to the user
+        return report(error, argv)
     return 0
 
 

@@ -39,7 +39,7 @@ class VolumeMoves(volume_transfers_pb2_grpc.VolumeMovesServicer):
     async def MoveVolume(self, request: MoveVolumeRequest, context: Any) -> VolumeMoveStatus:
         """May be repeated. Raises InvalidArgument, NotFound, FailedPrecondition."""
         if 0 < request.bytes_per_second < SLOWEST_MOVE:
-            raise InvalidArgument(f"invalid limit of {request.bytes_per_second} bytes a second: at least 64k")
+            raise InvalidArgument.of("bandwidth limit", request.bytes_per_second, "at least 64k is needed")
         await self._store.catch_up()
         self._store.trial().check_feature(features.VOLUME_MOVES)
         target, home = find(self._store.nodes, "node", request.node), self._home(request)

@@ -166,8 +166,8 @@ def test_update_changes_only_what_is_named(swarm: Daemon, flota: Flota) -> None:
     assert stored.spec.raft.snapshot_interval == 10_000
     done = flota("swarm", "update", "--cert-expiry", "30m")
     assert (done.status, done.out) == (1, "")
-    assert done.err == (
-        "flota: Error response from daemon: invalid certificate expiry '1800s': at least 1 hour is needed\n"
+    assert (
+        done.err == "flota: Error response from daemon: invalid certificate expiry '30m': at least 1 hour is needed\n"
     )
     done = flota("swarm", "update")
     assert done.status == 125
