@@ -118,8 +118,8 @@ async def _root(managers: Sequence[str], digest: str, certificate: bytes, key: b
         await asyncio.gather(*attempts, return_exceptions=True)
     if strangers:
         raise Refused(
-            f"{strangers[0]} is not of the swarm that made the invitation, or its root has been replaced since: ask "
-            "for another (flota user invite)"
+            f"{strangers[0]} does not belong to the swarm that issued the invitation, or its root has been replaced "
+            "since: ask for another (flota user invite)"
         )
     raise Unavailable(
         f"Cannot connect to a manager ({'; '.join(sorted(reasons))}). If this machine knows one by another address, "

@@ -74,7 +74,9 @@ def _warn_of_end(target: Target, answer: GetCallerResponse, warn: Callable[[str]
     if not (target.credentials or answer.user.fixed_end):
         where += " (read-only)"
     if answer.former_root:
-        warn(f"the certificate in {where} is of a replaced root, and ends with the next rotation: replace it")
+        warn(
+            f"the certificate in {where} was issued by a replaced root, and expires with the next rotation: replace it"
+        )
     elif (answer.renew or answer.user.fixed_end) and seconds_until(answer.expires_at.seconds) < _WARNING:
         warn(f"the certificate in {where} ends {answer.expires_at.ToDatetime():%Y-%m-%d %H:%M} UTC: replace it")
 

@@ -46,7 +46,7 @@ async def host_warnings(
         f"{host} resolves to {', '.join(sorted(addresses))}, no node of this swarm: requests come only if they are "
         "passed on from there"
         if addresses
-        else f"{host} does not resolve here yet: have it lead to one or more nodes"
+        else f"{host} does not resolve here yet: point it at one or more nodes"
         for host, addresses in zip(hosts, found, strict=True)
         if not {_plain(address) for address in addresses} & own
     ]

@@ -496,7 +496,7 @@ def failure_of(error: grpc.aio.AioRpcError, host: str) -> ClientError:
         return Unavailable(f"{LOST} to {host}{details.removeprefix(LOST)}")
     if error.code() == grpc.StatusCode.UNAVAILABLE and _never_connected(details):
         if host.startswith(TCP) and "verify" in details.lower():
-            why = "it is of another swarm, or the swarm's root was replaced twice since your certificate was last used"
+            why = "it belongs to another swarm, or its root was replaced twice since your certificate was last used"
             return Unavailable(f"Cannot connect to {host}: {why} ({details})")
         if host.startswith(TCP):
             return Unavailable(f"Cannot connect to {host}: is it a manager, and its port open? ({details})")

@@ -45,9 +45,9 @@ def lab(ctx: click.Context) -> None:
     "--load",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     multiple=True,
-    help="An image every node shall have, as `docker save` or skopeo write it (can be repeated).",
+    help="Image archive from `docker save` or skopeo to load on every node (can be repeated).",
 )
-@click.option("--no-swarm", is_flag=True, help="Leave the nodes by themselves: you run swarm init and join.")
+@click.option("--no-swarm", is_flag=True, help="Do not form a swarm; run swarm init and join yourself.")
 @click.option(
     "--subnet", metavar="CIDR", default="", help="A /24 of 198.18.0.0/15 for the nodes (default: a free one)."
 )
@@ -163,7 +163,7 @@ def upgrade(name: str, node: str, environment: Path) -> None:
 @_NAME
 @click.argument("a", metavar="NODE[,NODE...]")
 @click.argument("b", metavar="[NODE[,NODE...]]", required=False)
-@click.option("--one-way", is_flag=True, help="Drop only what the first nodes send to the others")
+@click.option("--one-way", is_flag=True, help="Drop only packets from the first nodes to the others.")
 def partition(name: str, a: str, b: str | None, one_way: bool) -> None:
     """Cut the network between some nodes and others (default: all the others)."""
     one = Lab.find(name)
@@ -199,7 +199,7 @@ def env(name: str, node: str) -> None:
 
 @lab.command()
 @_NAME
-@click.option("-f", "--follow", is_flag=True, help="Go on with what comes.")
+@click.option("-f", "--follow", is_flag=True, help="Follow the output.")
 @click.argument("node")
 def logs(name: str, node: str, follow: bool) -> None:
     """Show the log of a node's daemon."""

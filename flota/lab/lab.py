@@ -213,7 +213,7 @@ class Lab:
             # Attach the logs now, because `down` deletes them.
             for node in lab.nodes.values():
                 if words := node.last_words():
-                    error.add_note(f"{node.name} said last:\n{words}")
+                    error.add_note(f"{node.name} logged last:\n{words}")
             lab.down()
             raise
         return lab
@@ -321,7 +321,7 @@ class Lab:
     def _switch(self) -> int:
         pid = machine.find(self.name).get(layout.SWITCH)
         if pid is None or self.plan is None:
-            raise LabError(f"lab {self.name} is not whole (flota lab down --name {self.name} removes what is left)")
+            raise LabError(f"lab {self.name} is incomplete (flota lab down --name {self.name} removes what is left)")
         return pid
 
     @contextmanager

@@ -110,7 +110,7 @@ async def _missing(channel: grpc.aio.Channel) -> str:
         if info.state not in (InfoResponse.STATE_ACTIVE, InfoResponse.STATE_PENDING, InfoResponse.STATE_ERROR):
             return ""
         if info.error or info.state != InfoResponse.STATE_ACTIVE:
-            return info.error or "no manager was heard yet"
+            return info.error or "no manager is reachable yet"
         if info.role == NODE_ROLE_MANAGER:
             node = (await ControlStub(channel).GetNode(GetNodeRequest(node_id=info.node_id))).node
             if node.manager_status.reachability != ManagerStatus.REACHABILITY_REACHABLE:

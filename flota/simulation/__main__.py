@@ -116,7 +116,9 @@ def _labels(texts: list[str]) -> dict[str, list[str]]:
     for text in texts:
         key, equals, values = text.partition("=")
         if not key or not equals or not all(values.split(",")):
-            raise Refused(f"invalid --label {text!r}: KEY=VALUE[,VALUE…] is needed; nodes get one after the other")
+            raise Refused(
+                f"invalid --label {text!r}: KEY=VALUE[,VALUE…] is needed; the values are assigned round-robin"
+            )
         labels[key] = values.split(",")
     return labels
 
@@ -126,7 +128,7 @@ def _generic(texts: list[str]) -> dict[str, int]:
     for text in texts:
         kind, _, count = text.partition("=")
         if not kind or not count.isdecimal():
-            raise Refused(f"invalid --generic-resource {text!r}: KIND=NUMBER is needed; each node has so many")
+            raise Refused(f"invalid --generic-resource {text!r}: KIND=NUMBER is needed; the number is per node")
         generic[kind] = int(count)
     return generic
 

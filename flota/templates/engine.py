@@ -227,7 +227,7 @@ class _Run:
                 value = self._evaluate(commands[0], dot)
                 for command in commands[1:]:
                     if not isinstance(command, Call):
-                        raise TemplateError("only functions may stand behind |")
+                        raise TemplateError("only a function may follow |")
                     value = self._call(command, dot, (value,))
                 return value
         raise AssertionError(part)

@@ -113,7 +113,7 @@ def parse_template(text: str) -> tuple[Node, ...]:
     try:
         body, end = reader.body()
     except RecursionError:
-        raise TemplateError("parentheses or blocks are within each other hundreds of times") from None
+        raise TemplateError("parentheses or blocks are nested too deeply") from None
     if end is not None:
         raise TemplateError(f"unexpected {{{{{end}}}}}")
     return body

@@ -89,7 +89,7 @@ def test_a_big_cluster_notices_later_as_its_heartbeats_are_further_apart(capsys:
         (["--nodes", "3"], "nothing to run: give --services FILE (a Compose file) or --tasks N"),
         (["--tasks", "1", "--fail", "x"], "invalid --fail 'x': a share such as 10% is needed, or a number up to 10"),
         (["--tasks", "1", "--fail", "11"], "invalid --fail '11': a share such as 10% is needed, or a number up to 10"),
-        (["--tasks", "1", "--label", "a"], "invalid --label 'a': KEY=VALUE[,VALUE…] is needed; nodes get one"),
+        (["--tasks", "1", "--label", "a"], "invalid --label 'a': KEY=VALUE[,VALUE…] is needed; the values are"),
         (["--services", "/none.yml"], "/none.yml"),
         (["--tasks", "1", "--generic-resource", "gpu"], "invalid --generic-resource 'gpu': KIND=NUMBER is needed"),
     ],

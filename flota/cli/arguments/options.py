@@ -96,7 +96,7 @@ def timeout_option(function: F) -> F:
         show_default=True,
         metavar="DURATION",
         callback=_stall_timeout,
-        help="Stop waiting after so long without progress (0s = never).",
+        help="Stop waiting after this time without progress (0s = never).",
     )(function)
 
 

@@ -30,7 +30,7 @@ _COLUMNS = (
     ],
 )
 @click.option("--since", metavar="TIME", help="Start at this time: 10m, 2026-01-31T13:45:00Z, or seconds since 1970.")
-@click.option("--user", metavar="NAME", help="Only what this user did.")
+@click.option("--user", metavar="NAME", help="Show only this user's calls.")
 @format_option
 @talks
 async def audit(session: Session, since: str | None, user: str | None, form: str | None) -> None:

@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 _PART = 1 << 20
 _LAZY = {
-    "target": Lazy("flota.cli.commands.backup_target", "target", "Manage the places that backups go to"),
+    "target": Lazy("flota.cli.commands.backup_target", "target", "Manage backup destinations"),
     "ls": Lazy("flota.cli.commands.backup_remote", "ls", "List the swarm's backups at a target"),
     "fetch": Lazy("flota.cli.commands.backup_remote", "fetch", "Get a swarm's backup from a target, without a daemon"),
-    "contents": Lazy("flota.cli.commands.backup_remote", "contents", "List what a target holds, without a daemon"),
+    "contents": Lazy("flota.cli.commands.backup_remote", "contents", "List a target's contents, without a daemon"),
     "rm": Lazy("flota.cli.commands.backup_remote", "rm", "Delete backups of the swarm at a target"),
 }
 

@@ -30,7 +30,9 @@ def access_options(function: F) -> F:
     for option in (
         server_keys_option,
         click.option(
-            "--credentials-file", type=click.File("rb"), help="File with the content of the credentials' secret."
+            "--credentials-file",
+            type=click.File("rb"),
+            help="File with the content of the target's credentials secret.",
         ),
         click.option("--password-file", type=click.File("rb"), required=True, help="File with the target's password."),
     ):

@@ -44,11 +44,11 @@ def context() -> None:
     "--cert-path",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="With tcp://: the directory that `flota user create` made (FLOTA_CERT_PATH).",
+    help="With tcp://: the directory written by `flota user create` (FLOTA_CERT_PATH).",
 )
 @click.option("--sso", metavar="URL", help="Log in by single sign-on at this dashboard, for a short-lived certificate.")
 @click.option(
-    "--use/--no-use", default=None, help="Use it at once (default: if it is the first, and no daemon is here)."
+    "--use/--no-use", default=None, help="Make it current (default: if it is the first, and no local daemon runs)."
 )
 @click.argument("words", nargs=-1, metavar="NAME MANAGER...|INVITATION")
 def add(words: tuple[str, ...], cert_path: Path | None, sso: str | None, use: bool | None) -> None:
@@ -224,7 +224,9 @@ def ls(ctx: click.Context, form: str | None, quiet: bool) -> None:
 
 
 @context.command(cls=Command, examples=["flota context rm prod"])
-@click.option("-f", "--force", is_flag=True, help="Also the one in use; commands then go to this machine's daemon.")
+@click.option(
+    "-f", "--force", is_flag=True, help="Allow removing the current context; commands then use the local daemon."
+)
 @click.argument("names", nargs=-1, required=True, metavar="NAME...", shell_complete=completion.contexts)
 def rm(names: tuple[str, ...], force: bool) -> None:
     """Remove contexts from this machine, with their keys."""

@@ -27,7 +27,7 @@ from flota.cli.groups import Command
 @click.option(
     "--metrics-host",
     metavar="HOST",
-    help="Host of both addresses of /metrics (127.0.0.1; 0.0.0.0 = reached from everywhere).",
+    help="Host on which both /metrics endpoints listen (127.0.0.1; 0.0.0.0 = all interfaces).",
 )
 @click.option(
     "--manager-metrics", metavar="ADDRESS", help="Address of a manager's /metrics (127.0.0.1:9323; '' = off)."
@@ -56,7 +56,7 @@ from flota.cli.groups import Command
 @click.option(
     "--docker-listen",
     metavar="HOST:PORT",
-    help="Serve the Docker Engine API to other machines, usually on port 2376: to users of the swarm (off).",
+    help="Serve the Docker Engine API over TLS to the swarm's users, usually on port 2376 (off).",
 )
 @click.option(
     "--docker-socket",
@@ -66,23 +66,21 @@ from flota.cli.groups import Command
 @click.option(
     "--docker-tls-dir",
     metavar="DIRECTORY",
-    help="For --docker-listen, ca.pem, cert.pem and key.pem of an authority whose clients are as root "
-    "(/etc/flota/docker, if it is there).",
+    help="For --docker-listen: ca.pem, cert.pem and key.pem of a CA whose clients get root's rights "
+    "(/etc/flota/docker, if it exists).",
 )
 @click.option(
     "--credential-helper",
     multiple=True,
     metavar="HOST=NAME",
-    help="On managers: docker-credential-NAME gives nodes credentials for a registry (can be repeated).",
+    help="On managers: get the nodes' credentials for a registry from docker-credential-NAME (can be repeated).",
 )
 @click.option(
     "--userns-remap",
     metavar="NAME",
     help="Run containers in a user namespace, with the subordinate ids of NAME in /etc/subuid (off).",
 )
-@click.option(
-    "--image-max-age", metavar="DURATION", help="Remove pulled images that no task used for so long, such as 168h."
-)
+@click.option("--image-max-age", metavar="DURATION", help="Remove pulled images unused for this time, such as 168h.")
 @click.option(
     "--image-disk",
     metavar="HIGH:LOW",

@@ -137,7 +137,7 @@ async def _report(session: Session, cluster: Cluster) -> None:
         still = f" Managers still serve it on port {port} (flota swarm update --dashboard 0)." if port else ""
         click.echo(f"The dashboard has no route.{still}")
         return
-    click.echo(f"The dashboard is at https://{host}; the front doors reach it on port {port} of the managers.")
+    click.echo(f"The dashboard is at https://{host}; the reverse proxies reach it on port {port} of the managers.")
     if certificate_for(await session.control.ListRoutes(ListRoutesRequest()), host) is None:
         is_internal = any(f".{host}".endswith(f".{domain}") for domain in spec.internal_domains)
         if host in cluster.certificate_retries:
@@ -154,7 +154,7 @@ async def _report(session: Session, cluster: Cluster) -> None:
     if spec.dashboard.sign_on.issuer:
         click.echo(f"The provider must allow the redirect URI https://{host}{CALLBACK}")
     else:
-        click.echo("To let somebody in: flota user invite NAME --role viewer")
+        click.echo("To invite a user: flota user invite NAME --role viewer")
 
 
 async def _obstacles(session: Session, cluster: Cluster) -> list[str]:
@@ -165,10 +165,14 @@ async def _obstacles(session: Session, cluster: Cluster) -> list[str]:
     from flota.v1.types_pb2 import PortConfig
 
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
-    doors = [node.description for node in nodes if node_fits(cluster.spec.front_door_constraints, node)]
+    proxies = [node.description for node in nodes if node_fits(cluster.spec.front_door_constraints, node)]
     return [
-        *([] if doors else ["no node fulfils the constraints of swarm update --front-door-constraint"]),
-        *(f"the front door does not answer on {one.hostname}: {one.door_trouble}" for one in doors if one.door_trouble),
+        *([] if proxies else ["no node fulfils the constraints of swarm update --front-door-constraint"]),
+        *(
+            f"the reverse proxy does not answer on {one.hostname}: {one.door_trouble}"
+            for one in proxies
+            if one.door_trouble
+        ),
         *(
             f"port {port.published_port} is published by service {service.spec.annotations.name}, which answers "
             "there, not the dashboard"

@@ -62,7 +62,7 @@ def _secrets(given: tuple[str, ...]) -> dict[str, bytes]:
 @click.option(
     "--build-arg", "arguments", multiple=True, metavar="NAME[=VALUE]", help="Value for an ARG of the Dockerfile."
 )
-@click.option("--target", default="", metavar="STAGE", help="Stage to end with (default: the last one).")
+@click.option("--target", default="", metavar="STAGE", help="Build stage to produce (default: the last one).")
 @click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Label of the image.")
 @click.option("--pull", is_flag=True, help="Pull newer versions of the images in FROM.")
 @click.option("--no-cache", is_flag=True, help="Do not use the build cache.")
@@ -86,7 +86,7 @@ def _secrets(given: tuple[str, ...]) -> dict[str, bytes]:
     "contexts",
     multiple=True,
     metavar="NAME=VALUE",
-    help="Further context for FROM and --from: a directory, docker-image://IMAGE or a URL.",
+    help="Additional context for FROM and --from: a directory, docker-image://IMAGE or a URL.",
 )
 @click.option("--network", default="", metavar="default|host|none", help="Network of RUN instructions.")
 @click.option("-q", "--quiet", is_flag=True, help="Print the image's ID only.")

@@ -43,7 +43,9 @@ _NONE = "<none>"
         "flota image ls --format '{{.Repository}}:{{.Tag}} {{.Size}}'",
     ],
 )
-@click.option("-a", "--all", "_everything", is_flag=True, help="Only for Docker's sake: all are shown.", hidden=True)
+@click.option(
+    "-a", "--all", "_everything", is_flag=True, help="Accepted for compatibility; has no effect.", hidden=True
+)
 @click.option("--all-nodes", is_flag=True, help="List the images of all nodes.")
 @node_option
 @click.option("--digests", is_flag=True, help="Show digests.")

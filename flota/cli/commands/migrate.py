@@ -34,7 +34,7 @@ _TOO_LARGE = 500 << 10
     "--secret",
     multiple=True,
     metavar="NAME=FILE",
-    help="Data of a secret, which Docker does not give out (can be repeated).",
+    help="File with a secret's data, which Docker does not expose (can be repeated).",
 )
 @click.option("--apply", is_flag=True, help="Create what the plan shows. Without it nothing is changed.")
 @talks
@@ -101,7 +101,7 @@ def _lines(plan: Plan) -> list[str]:
         lines += [f"    {text}" for text in (*([step.why] if step.why else []), *step.notes)]
     if plan.notes:
         lines += ["Labels of nodes, which services may be placed by:", *(f"    {note}" for note in plan.notes)]
-    return lines or ["there is nothing to take over"]
+    return lines or ["there is nothing to copy"]
 
 
 async def _make(session: Session, plan: Plan) -> None:

@@ -8,7 +8,7 @@ from flota.cli.groups import Group, Lazy
 
 _LAZY = {
     "export": Lazy(
-        "flota.cli.commands.monitoring_export", "export", "Write what Prometheus and Grafana need to watch the swarm"
+        "flota.cli.commands.monitoring_export", "export", "Write Prometheus and Grafana configuration for the swarm"
     ),
 }
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     type=click.Choice(["swarm", "file"]),
     default="swarm",
     show_default=True,
-    help="How Prometheus finds the nodes: by asking a manager, or from files with those there are now.",
+    help="How Prometheus discovers nodes: from a manager, or from files that list the current nodes.",
 )
 @click.option("-f", "--force", is_flag=True, help="Overwrite files that differ.")
 @click.argument("directory", metavar="[DIR]", default="monitoring", type=click.Path(file_okay=False, path_type=Path))

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     "--driver",
     default="overlay",
     metavar="DRIVER",
-    help="overlay (the default), or in the nodes' LAN: macvlan, ipvlan.",
+    help="overlay (default), or macvlan or ipvlan to attach to the nodes' LAN.",
 )
 @click.option("--subnet", "subnets", multiple=True, metavar="SUBNET", help="Subnet (default: from the address pool).")
 @click.option("--gateway", "gateways", multiple=True, metavar="ADDRESS", help="Gateway of a subnet.")
@@ -43,13 +43,13 @@ if TYPE_CHECKING:
 )
 @click.option("-o", "--opt", "options", multiple=True, metavar="KEY=VALUE", help="Option of the driver.")
 @label_option
-@click.option("--attachable", is_flag=True, help="Let containers without a service connect.")
+@click.option("--attachable", is_flag=True, help="Let standalone containers connect.")
 @click.option("--internal", is_flag=True, help="Isolate the network from all others.")
-@click.option("--ingress", is_flag=True, help="Make it the network of published ports; only one can exist.")
+@click.option("--ingress", is_flag=True, help="Use it for published ports (routing mesh); only one can exist.")
 @click.option("--ipv6", is_flag=True, help="Add IPv6.")
-@refused_option("--config-from", "there are no networks that are only configuration")
-@refused_option("--config-only", "there are no networks that are only configuration", is_flag=True)
-@refused_option("--ipam-opt", "the managers give out addresses, and have no options for that")
+@refused_option("--config-from", "configuration-only networks do not exist")
+@refused_option("--config-only", "configuration-only networks do not exist", is_flag=True)
+@refused_option("--ipam-opt", "the managers assign addresses, and take no IPAM options")
 @click.option("--ipam-driver", type=click.Choice(["default"]), expose_value=False, hidden=True)
 @click.option("--scope", type=click.Choice(["swarm"]), help="Accepted for compatibility; always swarm.")
 @result_format_option

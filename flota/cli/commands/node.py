@@ -16,7 +16,7 @@ _LAZY = {
     "demote": Lazy("flota.cli.commands.node_update", "demote", "Make nodes workers"),
     "reboot": Lazy("flota.cli.commands.node_reboot", "reboot", "Reboot nodes, one at a time"),
     "handover": Lazy("flota.cli.commands.node_handover", "handover", "Move this node's tasks away before a shutdown"),
-    "replace": Lazy("flota.cli.commands.node_replace", "replace", "Give a lost node's place and labels to another"),
+    "replace": Lazy("flota.cli.commands.node_replace", "replace", "Replace a lost node with another one"),
     "rm": Lazy("flota.cli.commands.node_rm", "rm", "Remove nodes from the swarm"),
 }
 

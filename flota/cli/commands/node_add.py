@@ -22,21 +22,21 @@ if TYPE_CHECKING:
         "flota node add --label disk=ssd admin@w1.example.com:2222",
     ],
 )
-@click.option("--init", is_flag=True, help="Begin a swarm on the first machine, and make it the current context.")
+@click.option("--init", is_flag=True, help="Create a swarm on the first machine, and make it the current context.")
 @click.option("--manager", is_flag=True, help="Make the machines managers (default: workers).")
 @click.option(
     "--package",
     multiple=True,
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="Package to install, once for each architecture (default: the swarm's; with --init this command makes it).",
+    help="Package to install, once for each architecture (default: the swarm's; with --init it is built locally).",
 )
 @click.option(
     "--advertise-addr",
     metavar="ADDRESS",
     default="",
     help="Address at which other nodes reach the machine; for several machines, an interface's name (default: with "
-    "--init one of an IP version that all machines have, else the one that leads to the managers).",
+    "--init an address in an IP version that all machines have, else the one that routes to the managers).",
 )
 @click.option("--label", multiple=True, metavar="KEY=VALUE", help="Label for the nodes.")
 @click.option("--context-name", metavar="NAME", default="", help="With --init: the context's name (the hostname).")

@@ -16,7 +16,7 @@ from flota.cli.session import Session, talks
     default="1m",
     help="Time for replacements to start elsewhere before tasks are stopped here (1m).",
 )
-@click.option("--cancel", is_flag=True, help="Cancel: the node takes tasks again.")
+@click.option("--cancel", is_flag=True, help="Cancel the handover: the node accepts tasks again.")
 @talks
 async def handover(session: Session, limit: str, cancel: bool) -> None:
     """Prepare this machine for shutdown: move its tasks to other nodes and stop all containers.

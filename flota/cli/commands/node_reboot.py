@@ -111,6 +111,6 @@ async def _cancel(session: Session, nodes: list[Node]) -> None:
     for name in answer.cancelled:
         click.echo(f"{name}: cancelled")
     if answer.continuing:
-        raise CommandFailed(f"{answer.continuing} has been told to reboot already, which cannot be cancelled")
+        raise CommandFailed(f"{answer.continuing} is already rebooting, which cannot be cancelled")
     if not answer.cancelled:
         click.echo("No reboot is queued.")

@@ -20,7 +20,7 @@ from flota.client.errors import Missing
     "-f",
     "--force",
     is_flag=True,
-    help="Remove the node even if it is up; with --uninstall: even if a service, volume, image or container needs it.",
+    help="Remove the node even if it is up, or with --uninstall if a service, volume, image or container needs it.",
 )
 @click.option(
     "--uninstall",
@@ -32,7 +32,7 @@ from flota.client.errors import Missing
     "destination",
     metavar="[USER@]HOST[:PORT]",
     default="",
-    help="With --uninstall: the machine (default: as it was added, else root at the node's address).",
+    help="With --uninstall: SSH destination (default: the one used by node add, else root at the node's address).",
 )
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=completion.nodes)
 @talks

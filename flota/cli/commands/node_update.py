@@ -31,7 +31,7 @@ if TYPE_CHECKING:
         "flota node update --reserved-for db w1",
     ],
 )
-@click.option("--availability", type=click.Choice(["active", "pause", "drain"]), help="Whether the node takes tasks.")
+@click.option("--availability", type=click.Choice(["active", "pause", "drain"]), help="Whether the node accepts tasks.")
 @click.option("--role", type=click.Choice(["worker", "manager"]), help="New role of the node.")
 @click.option("--label-add", multiple=True, metavar="KEY=VALUE", help="Add or change a label.")
 @click.option("--label-rm", multiple=True, metavar="KEY", help="Remove a label.")

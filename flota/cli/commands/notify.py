@@ -21,7 +21,7 @@ _LAZY = {
     "add": Lazy("flota.cli.commands.notify", "add", "Send notifications to a URL"),
     "heartbeat": Lazy("flota.cli.commands.notify", "heartbeat", "Call a URL every minute while the swarm has a quorum"),
     "ls": Lazy("flota.cli.commands.notify", "ls", "List the notifiers"),
-    "alerts": Lazy("flota.cli.commands.notify", "alerts", "List what has been reported and is not over"),
+    "alerts": Lazy("flota.cli.commands.notify", "alerts", "List unresolved alerts"),
     "test": Lazy("flota.cli.commands.notify", "test", "Send a test message"),
     "rm": Lazy("flota.cli.commands.notify", "rm", "Remove notifiers"),
 }
@@ -48,7 +48,7 @@ def notify() -> None:
     "--on",
     multiple=True,
     metavar="TOPIC,…",
-    help=f"Only these: {', '.join(TOPICS)} (all). {DEPLOYED} adds successful deploys.",
+    help=f"Topics to report: {', '.join(TOPICS)} (all). {DEPLOYED} adds successful deploys.",
     shell_complete=one_of(CHOICES),
 )
 @click.argument("url")

@@ -30,8 +30,8 @@ def problem() -> None:
         "flota problem ack --for 365d --reason 'Prometheus alerts us' no-notifier",
     ],
 )
-@click.option("--for", "duration", required=True, metavar="DURATION", help="How long: 30m, 12h, 7d.")
-@click.option("--reason", required=True, metavar="TEXT", help="Why; shown with the problem and in the audit log.")
+@click.option("--for", "duration", required=True, metavar="DURATION", help="Duration, such as 30m, 12h or 7d.")
+@click.option("--reason", required=True, metavar="TEXT", help="Reason, shown with the problem and in the audit log.")
 @click.argument("code")
 @click.argument("name", default="")
 @talks

@@ -35,10 +35,10 @@ from flota.cli.session import Session, talks
     "volumes",
     multiple=True,
     metavar="NAME=CHOICE",
-    help="A backup's ID or empty; keep or replace for a volume that a new node already has.",
+    help="Source of a volume: a backup's ID or `empty`; `keep` or `replace` if a new node already has the volume.",
 )
 @click.option("--backup", "backup_id", default="", metavar="ID", help="Backup of the swarm (default: the newest).")
-@click.option("--target", default="", metavar="NAME", help="The swarm's name for URL, if that is ambiguous.")
+@click.option("--target", default="", metavar="NAME", help="Name of the swarm's target for URL, if it is ambiguous.")
 @click.option("--drill", is_flag=True, help="Rehearse: never write to a target, run a schedule or send a notification.")
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @force_option

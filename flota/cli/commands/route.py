@@ -8,7 +8,7 @@ from flota.cli.groups import Group, Lazy
 
 _LAZY = {
     "ls": Lazy("flota.cli.commands.route_ls", "ls", "List the routes of all services"),
-    "explain": Lazy("flota.cli.commands.route_ls", "explain", "Show where a request leads, and through which guards"),
+    "explain": Lazy("flota.cli.commands.route_ls", "explain", "Show the service and guards that a request would reach"),
 }
 
 

@@ -67,7 +67,7 @@ async def _found(session: Session, kind: Kind, wanted: str) -> Secret | Config:
 def _create(kind: Kind) -> click.Command:
     @click.command("create", cls=Command, help=kind.create_help, examples=kind.examples[0])
     @label_option
-    @click.option("--template-driver", metavar="DRIVER", default="", help="golang: templates in it are filled in.")
+    @click.option("--template-driver", metavar="DRIVER", default="", help="golang: expand Go templates in the data.")
     @refused_option("--driver", f"{kind.word}s are kept by the managers")
     @result_format_option
     @click.argument("name")
@@ -169,7 +169,7 @@ def _inspect(kind: Kind) -> click.Command:
 def _rm(kind: Kind) -> click.Command:
     @click.command("rm", cls=Command, help=f"Remove {kind.word}s that nothing uses.", examples=kind.examples[3])
     @click.option(
-        "-f", "--force", is_flag=True, help="Remove it although a followed stack or the reverse proxy needs it."
+        "-f", "--force", is_flag=True, help="Remove it even if a followed stack or the reverse proxy needs it."
     )
     @_names(kind)
     @talks
@@ -192,9 +192,9 @@ def _rm(kind: Kind) -> click.Command:
 secret = group(
     Kind(
         word="secret",
-        group_help="Secrets for services.",
+        group_help="Manage secrets for services.",
         create_help="Create a secret from FILE (- is standard input).\n\n"
-        "Only nodes whose tasks use it receive it, and keep it in memory.",
+        "A secret is sent only to nodes whose tasks use it, and they keep it in memory.",
         list_help="List secrets.",
         examples=(
             [
@@ -211,11 +211,11 @@ secret = group(
 config = group(
     Kind(
         word="config",
-        group_help="Configuration files for services.",
+        group_help="Manage configuration files for services.",
         create_help="Create a config from FILE (- is standard input).\n\n"
         "It appears as a file in the containers of services that use it.",
         list_help="List configs.\n\n"
-        "Those that hold the history of stacks are left out, unless asked for: --filter label=flota.stack.record.",
+        "Configs that store stack history are shown only with --filter label=flota.stack.record.",
         examples=(
             [
                 "flota config create nginx.conf ./nginx.conf",

@@ -14,7 +14,7 @@ from flota.client import lookup
 
 
 @click.command(cls=Command, examples=["flota service promote web", "flota service promote --step web"])
-@click.option("--step", is_flag=True, help="Only go on to the canary's next step.")
+@click.option("--step", is_flag=True, help="Only advance to the canary's next step.")
 @detach_option
 @timeout_option
 @quiet_option("Do not show progress.")

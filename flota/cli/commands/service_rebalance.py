@@ -44,4 +44,4 @@ async def rebalance(session: Session, services: tuple[str, ...], dry_run: bool) 
     ]
     print_rows((Column("Task", "TASK"), Column("From", "FROM"), Column("To", "TO"), Column("Why", "WHY")), rows)
     if not dry_run:
-        click.echo(f"{len(rows)} tasks are being moved; `flota service explain SERVICE` shows how it goes.")
+        click.echo(f"{len(rows)} tasks are being moved; `flota service explain SERVICE` shows the progress.")

@@ -111,7 +111,7 @@ async def _tasks_named(session: Session, service: Service, known: Sequence[JobRu
     if tasks := await tasks_of_run(session, service.id, run):
         return tasks
     raise CommandFailed(
-        f"run {run_name(run)} of {name} has no tasks: older ones go, see swarm update --task-history-limit"
+        f"run {run_name(run)} of {name} has no tasks: older ones are removed, see swarm update --task-history-limit"
     )
 
 

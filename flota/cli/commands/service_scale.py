@@ -36,7 +36,10 @@ async def go_back(session: Session, service: str, options: FollowOptions, to: in
 
 @click.command(cls=Command, examples=["flota service rollback web", "flota service rollback --to 3 web"])
 @click.option(
-    "--to", type=click.IntRange(min=1), metavar="REVISION", help="Revision to go back to; `service history` lists them."
+    "--to",
+    type=click.IntRange(min=1),
+    metavar="REVISION",
+    help="Revision to roll back to; `service history` lists them.",
 )
 @detach_option
 @timeout_option

@@ -21,9 +21,7 @@ from flota.cli.groups import Command
 @click.option("--nodes", type=int, metavar="N", help="Number of nodes (10).")
 @click.option("--cpus", type=float, metavar="N", help="CPUs per node (8).")
 @click.option("--memory", metavar="SIZE", help="Memory per node (16g).")
-@click.option(
-    "--label", multiple=True, metavar="KEY=VALUE,…", help="Label whose values are given to the nodes in turn."
-)
+@click.option("--label", multiple=True, metavar="KEY=VALUE,…", help="Node label; its values are assigned round-robin.")
 @click.option(
     "--generic-resource", multiple=True, metavar="KIND=N", help="Generic resource of each node, such as gpu=2."
 )
@@ -32,7 +30,7 @@ from flota.cli.groups import Command
 )
 @click.option("--tasks", type=int, metavar="N", help="Add a service of N tasks without reservations.")
 @click.option("--fail", metavar="N|N%", help="Number or share of nodes that fail, chosen at random.")
-@click.option("--back", is_flag=True, help="The failed nodes come back at the end.")
+@click.option("--back", is_flag=True, help="Bring the failed nodes back at the end.")
 @click.option("--start-time", metavar="DURATION", help="Time that a task takes to start (1.5s).")
 @click.option("--seed", type=int, metavar="N", help="Random seed (1); the same seed gives the same result.")
 @click.option("--json", is_flag=True, help="Print JSON.")

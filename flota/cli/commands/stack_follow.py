@@ -43,12 +43,12 @@ def _secret(flag: str, text: str) -> Decorator:
 )
 @click.option("--every", metavar="DURATION", help="Time between polls of the branch (1m).")
 @_secret("--git-secret", "Secret with TOKEN or USER:TOKEN, or with a private key for SSH.")
-@click.option("--known-hosts", type=click.File(), help="Keys of the SSH server (default: the one that it shows now).")
+@click.option("--known-hosts", type=click.File(), help="Host keys of the SSH server (default: its current key).")
 @_secret("--age-secret", "Secret with the age key for files that SOPS has encrypted.")
 @_secret("--registry-secret", "Secret with a Docker config.json that has the logins of registries.")
 @_secret("--webhook-secret", "Secret that webhooks are signed with.")
 @click.option("--prune", is_flag=True, help="Remove services that a commit no longer defines.")
-@click.option("--undo-drift", is_flag=True, help="Undo changes that are made by hand.")
+@click.option("--undo-drift", is_flag=True, help="Revert manual changes.")
 @click.option(
     "--on-failure",
     "holds_failures",

@@ -91,7 +91,7 @@ def _row(kept: Revision, no_trunc: bool) -> dict[str, Any]:
     ],
 )
 @click.option(
-    "--to", type=click.IntRange(min=1), metavar="REVISION", help="Revision to go back to (default: the previous one)."
+    "--to", type=click.IntRange(min=1), metavar="REVISION", help="Revision to roll back to (default: the previous one)."
 )
 @click.option("--plan", is_flag=True, help="Show the changes without making them; exit status 2 if there are any.")
 @click.option("--format", "form", type=click.Choice(["json", "yaml"]), help="Print the plan as JSON or YAML.")

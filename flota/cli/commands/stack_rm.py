@@ -16,7 +16,7 @@ from flota.client.names import suggestion_from
     "-d",
     "--detach/--no-detach",
     default=False,
-    help="Return when all is removed that can be, without waiting for the last task to be cleaned up.",
+    help="Return without waiting for the last task to be cleaned up.",
 )
 @click.argument("names", nargs=-1, required=True, metavar="STACK...", shell_complete=completion.stacks)
 @talks

@@ -36,7 +36,7 @@ _TOO_LARGE = 1 << 20
 @click.option("--ca-key", metavar="FILE", help="Its private key, PEM: ECDSA or RSA, unencrypted.")
 @refused_option("--external-ca", "the swarm's managers sign its certificates")
 @click.option("--cert-expiry", metavar="DURATION", help="Validity of new node certificates.")
-@click.option("--internal", is_flag=True, help="Show the root of certificates for internal domains, to be trusted.")
+@click.option("--internal", is_flag=True, help="Show the root certificate for internal domains, for clients to trust.")
 @click.option("-d", "--detach", is_flag=True, help="Do not wait for the nodes.")
 @quiet_option("Do not show progress.")
 @talks
@@ -71,8 +71,8 @@ async def ca(
         certificate, key = (read_content(file, "root", _TOO_LARGE) if file else b"" for file in (ca_cert, ca_key))
         if session.remote and await session.renew() and not (await _cluster(session)).root_ca.HasField("rotation"):
             raise CommandFailed(
-                "your own certificate is of the former root, and another rotation would lock you out: replace it first "
-                "(flota user invite, or flota user credentials)"
+                "your own certificate was issued by the former root, and another rotation would lock you out: "
+                "replace it first (flota user invite, or flota user credentials)"
             )
         await _begin(session, certificate, key, cert_expiry)
         if detach:

@@ -54,7 +54,7 @@ async def join_token(session: Session, role: str, rotate: bool, quiet: bool, for
     if rotate:
         click.echo(f"Successfully rotated {role} join token.\n")
     if not answer.addresses:
-        raise CommandFailed("no manager of this swarm has told where it can be reached")
+        raise CommandFailed("no manager of this swarm has advertised an address")
     click.echo(
         f"To add a {role} to this swarm, run the following command:\n\n"
         f"    flota swarm join --token {token} {answer.addresses[0]}\n"

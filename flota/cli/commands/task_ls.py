@@ -17,7 +17,7 @@ _FILTERS = ("id", "name", "node", "label", "desired-state")
     cls=Command,
     examples=["flota task ls", "flota task ls --all --filter node=w1", "flota task ls -q --filter name=web"],
 )
-@click.option("-a", "--all", "everything", is_flag=True, help="Also those that are to stop or have ended.")
+@click.option("-a", "--all", "everything", is_flag=True, help="Include tasks that have ended or are stopping.")
 @filter_option(*_FILTERS)
 @format_option
 @no_resolve_option

@@ -38,13 +38,13 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
         "flota upgrade --check          # which node runs what, and what would happen",
         "flota upgrade                  # to this command's release, or a newer one of the nodes' package sources",
         "flota upgrade --package flota_0.2.1_amd64.deb   # to a file; needs no repository",
-        "flota upgrade --to 0.2.0       # to that version, also back",
+        "flota upgrade --to 0.2.0       # to that version, even an older one",
     ],
 )
 @click.option(
     "--check",
     is_flag=True,
-    help="Look for new releases and show which node would be upgraded when, without changing anything.",
+    help="Check for new releases and show the upgrade order, without changing anything.",
 )
 @click.option(
     "--to",
@@ -73,7 +73,7 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
     show_default=True,
     metavar="DURATION",
     callback=_seconds,
-    help="Stop when a node is not ready again after so long.",
+    help="Stop if a node is not ready again within this time.",
 )
 @format_option
 @talks
@@ -164,7 +164,9 @@ async def upgrade(
             click.echo(_way_back(name_of(stop.node), release, from_file, again, file), err=True)
             raise
         except asyncio.CancelledError:
-            click.echo("A node that has begun goes on by itself; the same command takes up the rest.", err=True)
+            click.echo(
+                "A node that has started upgrading continues by itself; run the same command to resume.", err=True
+            )
             raise
     if left:
         raise CommandFailed(f"{len(left)} of {len(nodes)} nodes could not be upgraded to flota {target}")
@@ -255,7 +257,7 @@ def _way_back(node: str, release: NodeRelease, from_file: bool, again: str, back
     package = kept if from_file else f"flota={former}"
     return "\n".join(
         (
-            "Nodes whose turn had not come are as they were, and containers run on.",
+            "The remaining nodes are unchanged, and containers keep running.",
             f"  Look, on {node}:     journalctl -u flota -u flota-upgrade; cat /var/lib/flota/upgrade/log",
             f"  Go on:            {again}",
             f"  Go back, on {node}:  apt install --allow-downgrades {package}",

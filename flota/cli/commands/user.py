@@ -35,13 +35,15 @@ _COLUMNS = (
     Column("Expires", "EXPIRES"),
 )
 _LAZY = {
-    "invite": Lazy("flota.cli.commands.user_invite", "invite", "Invite a user, whose key is made on their machine"),
+    "invite": Lazy("flota.cli.commands.user_invite", "invite", "Invite a user to generate a key on their own machine"),
     "update": Lazy("flota.cli.commands.user_invite", "update", "Change a user's role and stacks"),
     "create": Lazy("flota.cli.commands.user", "create", "Create a user, with a certificate"),
     "credentials": Lazy("flota.cli.commands.user", "credentials", "Print a new value of FLOTA_CREDENTIALS, for CI"),
     "ls": Lazy("flota.cli.commands.user", "ls", "List the users"),
     "rm": Lazy("flota.cli.commands.user_removal", "rm", "Remove users"),
-    "transfer": Lazy("flota.cli.commands.user_removal", "transfer", "Give what runs with a user's rights to another"),
+    "transfer": Lazy(
+        "flota.cli.commands.user_removal", "transfer", "Transfer a user's schedules and followed stacks and images"
+    ),
 }
 # Long, because a certificate in an environment variable cannot be renewed in place.
 _LIFE_FOR_CI = "8760h"
@@ -57,7 +59,7 @@ manager_option = click.option(
     multiple=True,
     metavar="HOST[:PORT]",
     callback=_managers,
-    help="Address at which the user reaches a manager, beside the managers' own.",
+    help="Additional address at which the user can reach a manager.",
 )
 
 
@@ -95,16 +97,18 @@ def user() -> None:
         "flota user create ann --role admin && FLOTA_CERT_PATH=ann flota --host tcp://manager1 node ls",
     ],
 )
-@click.option("--role", type=click.Choice(ROLES), required=True, help="What the user may do.")
+@click.option("--role", type=click.Choice(ROLES), required=True, help="Role of the user.")
 @click.option("--stack", "stacks", multiple=True, metavar="NAME", help="Stack that an operator may change (all).")
 @click.option(
     "--request",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Certificate request (PEM) for a key that the user made.",
+    help="Certificate request (PEM) for a key that the user generated.",
 )
-@click.option("--browser", is_flag=True, help="Also browser.p12, to import into a browser, and its password.")
+@click.option("--browser", is_flag=True, help="Also write browser.p12 for a browser, and print its password.")
 @click.option("--ci", is_flag=True, help="Print one value for the secret variable FLOTA_CREDENTIALS; write no files.")
-@click.option("--expires", metavar="DURATION", help="The certificate ends then, and is not renewed (--ci: a year).")
+@click.option(
+    "--expires", metavar="DURATION", help="Fixed lifetime of the certificate, without renewal (--ci: a year)."
+)
 @manager_option
 @click.argument("name")
 @click.argument("directory", metavar="[DIR]", required=False, type=click.Path(file_okay=False, path_type=Path))
@@ -157,7 +161,7 @@ async def create(
 
 
 @click.command(cls=Command, examples=["flota user credentials deploy"])
-@click.option("--expires", default=_LIFE_FOR_CI, show_default=True, metavar="DURATION", help="Life of the value.")
+@click.option("--expires", default=_LIFE_FOR_CI, show_default=True, metavar="DURATION", help="Validity period.")
 @manager_option
 @click.argument("name", shell_complete=completion.users)
 @talks

@@ -30,7 +30,7 @@ def _role(word: str | None) -> UserRole.ValueType:
         "flota user invite ann --manager swarm.example.com",
     ],
 )
-@click.option("--role", type=click.Choice(ROLES), help="What a new user may do.")
+@click.option("--role", type=click.Choice(ROLES), help="Role of a new user.")
 @click.option("--stack", "stacks", multiple=True, metavar="NAME", help="Stack that an operator may change (all).")
 @click.option("--expires", metavar="DURATION", help="How long the invitation can be accepted (1h; at most 168h).")
 @manager_option
@@ -70,10 +70,10 @@ async def invite(
         "flota user update ben --all-stacks",
     ],
 )
-@click.option("--role", type=click.Choice(ROLES), help="What the user may do.")
+@click.option("--role", type=click.Choice(ROLES), help="Role of the user.")
 @click.option("--stack", "stacks", multiple=True, metavar="NAME", help="Limit an operator to exactly these stacks.")
 @click.option("--stack-add", multiple=True, metavar="NAME", help="Add a stack to those that an operator may change.")
-@click.option("--stack-rm", multiple=True, metavar="NAME", help="Remove one of them; not the last.")
+@click.option("--stack-rm", multiple=True, metavar="NAME", help="Remove a stack from an operator, except the last one.")
 @click.option("--all-stacks", is_flag=True, help="Let an operator change all stacks.")
 @click.argument("name", shell_complete=completion.users)
 @talks

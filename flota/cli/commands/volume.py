@@ -10,7 +10,9 @@ _LAZY = {
     "ls": Lazy("flota.cli.commands.volume_ls", "ls", "List the volumes of all nodes"),
     "create": Lazy("flota.cli.commands.volume_create", "create", "Create a volume on a node"),
     "inspect": Lazy("flota.cli.commands.volume_ls", "inspect", "Show volumes in detail"),
-    "promote": Lazy("flota.cli.commands.volume_promote", "promote", "Go on from a copy after the loss of its home"),
+    "promote": Lazy(
+        "flota.cli.commands.volume_promote", "promote", "Fail over to a copy after a volume's node is lost"
+    ),
     "verify": Lazy("flota.cli.commands.volume_backup", "verify_copy", "Test that a service starts from a copy"),
     "move": Lazy("flota.cli.commands.volume_move", "move", "Move a volume and its tasks to another node"),
     "moves": Lazy("flota.cli.commands.volume_move", "moves", "List the moves of volumes"),

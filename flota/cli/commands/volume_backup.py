@@ -41,8 +41,8 @@ def backup() -> None:
 )
 @click.option("--to", "target", default="", metavar="TARGET", help=backups.TARGET_HELP)
 @click.option("--node", default="", metavar="NODE", help="Node of the volume, if several have one of this name.")
-@click.option("--before", default="", metavar="COMMAND", help="Run this in the volume's task first.")
-@click.option("--after", default="", metavar="COMMAND", help="Run this in the task once the files are read.")
+@click.option("--before", default="", metavar="COMMAND", help="Command to run in the volume's task first.")
+@click.option("--after", default="", metavar="COMMAND", help="Command to run in the task after the files are read.")
 @click.option("--pause", metavar="DURATION", help="Longest freeze of the volume's writers (default: 5s).")
 @click.option("--live", is_flag=True, help="Read the files while they change: no freeze, and no consistent state.")
 @backups.new_repository_option
@@ -165,7 +165,7 @@ async def _wait_for_restart(session: Session, service_ids: Sequence[str]) -> Non
     ],
 )
 @backups.from_option
-@click.option("--node", default="", metavar="NODE", help="Node that runs the test (default: one with room).")
+@click.option("--node", default="", metavar="NODE", help="Node that runs the test (default: one with space).")
 @backups.command_option
 @_volume
 @talks

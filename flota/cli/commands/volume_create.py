@@ -24,7 +24,7 @@ from flota.cli.volumes.options import node_option
 )
 @click.option("-d", "--driver", default="local", metavar="DRIVER", help="Volume driver; only local is available.")
 @click.option("-o", "--opt", "options", multiple=True, metavar="KEY=VALUE", help="type, device, o, as for mount(8).")
-@click.option("--accept", is_flag=True, help="Use what the node has under NAME in place of lost or swapped storage.")
+@click.option("--accept", is_flag=True, help="Accept the node's current data for NAME after its storage was lost.")
 @label_option
 @node_option
 @click.argument("name", required=False, default="", metavar="[NAME]")

@@ -44,7 +44,7 @@ _LOCAL_TIMEOUT, _INSPECT_TIMEOUT = 2.0, 10.0
         "flota volume ls --format 'table {{.Name}}\\t{{.Node}}\\t{{.Size}}\\t{{.Links}}'",
     ],
 )
-@click.option("--here", is_flag=True, help="Only this node, even if no manager answers.")
+@click.option("--here", is_flag=True, help="List only this node's volumes; needs no manager.")
 @click.option("--node", default="", metavar="NODE", help="Only this node's volumes.", shell_complete=completion.nodes)
 @filter_option(*_FILTERS)
 @format_option

@@ -22,9 +22,9 @@ _COLUMNS = tuple(Column(name, name.upper()) for name in ("Volumes", "From", "To"
         "flota volume move --cancel dbdata",
     ],
 )
-@click.option("--bwlimit", metavar="SIZE", help="Bytes a second at most (the swarm's --volume-move-bwlimit).")
-@click.option("--from", "source", default="", metavar="NODE", help="Which one, if several nodes have a volume NAME.")
-@click.option("--cancel", is_flag=True, help="End the move of NAME; the volume stays where it is.")
+@click.option("--bwlimit", metavar="SIZE", help="Maximum bytes per second (the swarm's --volume-move-bwlimit).")
+@click.option("--from", "source", default="", metavar="NODE", help="Source node, if several nodes have a volume NAME.")
+@click.option("--cancel", is_flag=True, help="Cancel the move of NAME; the volume stays where it is.")
 @click.option("-d", "--detach", is_flag=True, help="Return when the move has begun.")
 @click.option("-q", "--quiet", is_flag=True, help="Show no progress.")
 @click.argument("name")

@@ -20,7 +20,7 @@ from flota.client import lookup
     ],
 )
 @click.option("--node", default="", metavar="NODE", help="Take this node's copy instead of the newest.")
-@click.option("--dry-run", is_flag=True, help="Only name the copy and its age.")
+@click.option("--dry-run", is_flag=True, help="Only show the chosen copy and its age.")
 @click.argument("name", metavar="VOLUME", shell_complete=completion.volumes)
 @talks
 async def promote(session: Session, name: str, node: str, dry_run: bool) -> None:

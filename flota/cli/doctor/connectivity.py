@@ -91,7 +91,7 @@ def ports(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
             yield failure(
                 _PORTS,
                 f"port {port.port} of {port.service} on {there} does not answer {names.node(node_id)}",
-                f"mend other failures first; let TCP {port.port} through to {there}, and run flota doctor there",
+                f"fix other failures first; let TCP {port.port} through to {there}, and run flota doctor there",
             )
     for (service, number), nodes in sorted(refusing.items()):
         listen = f"its program must listen on the target port at 0.0.0.0 ([::] for IPv6): flota service logs {service}"

@@ -19,7 +19,7 @@ from flota.v1.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
 from flota.v1.node_reach import TUNNEL_PORT, is_private
 
 _AREA = "firewall"
-_HARM = "published ports do not answer, tasks do not reach the world"
+_HARM = "published ports do not answer, tasks cannot reach other networks"
 _OUR_CHAIN = "FLOTA-FORWARD"
 _TUNNELS = "fl-wg_"
 _ENDS = {"drop", "reject"}

@@ -188,7 +188,7 @@ def names_right(reports: Iterable[NetworkReport], tasks: Iterable[Task], names: 
                 yield failure(
                     f"names of {service}",
                     f"tasks.{service} resolves to {shown} on {node} instead of {meant}",
-                    "has the worker there a session? flota doctor",
+                    "is that node connected to a manager? run flota doctor there",
                 )
             else:
                 right[service] = right.get(service, 0) + 1

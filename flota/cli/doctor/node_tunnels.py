@@ -53,6 +53,6 @@ def _with_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iter
             effect = "traffic takes the relay, if both reach that" if is_required else "traffic is not encrypted"
             yield failure(
                 f"tunnel {name} → {other.description.hostname}",
-                f"it is silent: {effect}",
+                f"it is down: {effect}",
                 f"let UDP {TUNNEL_PORT} through to {open_address_of(other)}; no other program or service may use it",
             )

@@ -74,7 +74,7 @@ def certificate(directory: Path, now: datetime.datetime) -> Iterator[Finding]:
     told = f"valid until {end:%Y-%m-%d %H:%M} UTC"
     if share >= 1:
         # Do not advise a manager to leave: if it is the last one, the swarm is lost.
-        cure = "restart flota: a manager signs another one" if mine.is_manager else "flota swarm leave, then join anew"
+        cure = "restart flota: a manager signs another one" if mine.is_manager else "flota swarm leave, then join again"
         yield failure("certificate", f"it was {told}", f"{cure}; is the clock right?")
     elif now < (valid_from := mine.certificate.not_valid_before_utc):
         yield failure("certificate", f"valid from {valid_from:%Y-%m-%d %H:%M} UTC only", "set the clock")

@@ -40,11 +40,11 @@ CLUSTER = (
     Panel("Tasks by state", [(f"sum by (state) (swarm_manager_tasks_total{_LEADER}) > 0", "{{state}}")]),
     Panel("Containers by node", [('engine_daemon_container_states_containers{state="running"}', "{{instance}}")]),
     Panel(
-        "Processors used by containers",
+        "CPU used by containers",
         [(_rate("container_cpu_usage_seconds_total", "instance"), "{{instance}}")],
     ),
     Panel(
-        "Memory of containers, of the node's",
+        "Container memory, as a share of the node's",
         [
             (
                 "sum by (instance) (container_memory_working_set_bytes) / on (instance) machine_memory_bytes",
@@ -106,10 +106,10 @@ SERVICES = (
         "Updates",
         [(f'flota_service_update_state{{service_name=~"$service"}}{_LEADER}', "{{service_name}} {{state}}")],
     ),
-    Panel("Processors", [(_rate("container_cpu_usage_seconds_total", _BY_TASK, _PICK), "{{name}}")]),
+    Panel("CPU", [(_rate("container_cpu_usage_seconds_total", _BY_TASK, _PICK), "{{name}}")]),
     Panel("Memory", [(f"container_memory_working_set_bytes{_PICK}", "{{name}}")], "bytes"),
     Panel(
-        "Memory, of the limit",
+        "Memory, as a share of the limit",
         [
             (
                 f"container_memory_working_set_bytes{_PICK} / (container_spec_memory_limit_bytes{_PICK} > 0)",

@@ -74,6 +74,6 @@ groups:
         expr: increase(prometheus_sd_refresh_failures_total{mechanism="dockerswarm"}[10m]) > 5
         labels: {severity: warning}
         annotations:
-          summary: "Prometheus does not hear of new nodes any longer"
-          description: "The daemon of its node was started anew: flota service update --force on Prometheus' service."
+          summary: "Prometheus no longer discovers new nodes"
+          description: "The daemon of its node was restarted: flota service update --force on Prometheus' service."
 """

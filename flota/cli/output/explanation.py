@@ -112,5 +112,5 @@ def _verdicts(verdicts: Sequence[NodeVerdict], left_out: int) -> list[str]:
     lines = align(rows).splitlines()
     more = len(verdicts) + left_out - _MAX_NODES
     if more > 0:
-        lines.append(f"  … and {more} more nodes, which refuse no less")
+        lines.append(f"  … and {more} more nodes, which fit no better")
     return lines

@@ -156,7 +156,7 @@ class Machine:
             # Prefer ssh's own hint: only ssh knows the known_hosts file and the host behind an alias.
             told = re.search(r"^ *(ssh-keygen .*-R .*?)\r?$", errors, re.MULTILINE)
             remove = told[1] if told else shlex.join(["ssh-keygen", "-R", f"[{host}]:{port}" if port else host])
-            return MachineFailed(f"its host key has changed: if the machine was installed anew, run {remove}")
+            return MachineFailed(f"its host key has changed: if the machine was reinstalled, run {remove}")
         login = shlex.join(["ssh", *(["-p", str(port)] if port else []), f"{user}@{host}" if user else host, "true"])
         return _NeedsAnswer(
             f"its host key is unknown: run {login} at a terminal and confirm the fingerprint, or set "

@@ -91,5 +91,5 @@ def update_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """All flags of `service update`."""
     image, arguments, *others = _options("service update")
     force = click.option("--force", is_flag=True, help="Replace all tasks even if nothing changed.")
-    rollback = click.option("--rollback", is_flag=True, help="Go back to the previous spec.")
+    rollback = click.option("--rollback", is_flag=True, help="Roll back to the previous spec.")
     return all_of(image, arguments, force, rollback, *others)(function)

@@ -35,7 +35,7 @@ def address_options(function: F) -> F:
             "--availability",
             type=click.Choice(["active", "pause", "drain"]),
             default="active",
-            help="Whether the node takes tasks (active).",
+            help="Whether the node accepts tasks (active).",
         ),
     )(function)
 

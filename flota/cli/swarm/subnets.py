@@ -36,7 +36,9 @@ def subnet_options(function: F) -> F:
             metavar="LENGTH",
             help="Prefix length of IPv4 subnets that are chosen from now on.",
         ),
-        click.option("--ingress-subnet", metavar="SUBNET", help="Move the ingress network there; no task is stopped."),
+        click.option(
+            "--ingress-subnet", metavar="SUBNET", help="Move the ingress network to this subnet; no task is stopped."
+        ),
         click.option(
             "--renumber",
             is_flag=True,

@@ -196,7 +196,7 @@ class Plan:
         """Decide whether the healthy node has stayed healthy for long enough."""
         self._whole_since = now if self._whole_since is None else self._whole_since
         if now - self._whole_since < SETTLED_SECONDS:
-            return Step(Do.WAIT, node, "is back; a moment to see that it stays")
+            return Step(Do.WAIT, node, "is back; checking that it stays healthy")
         self._left.discard(node.id)
         self.done.append(node.id)
         return Step(Do.NEXT, node)
@@ -217,7 +217,7 @@ class Plan:
             return "the installation was interrupted"
         if release.upgrade.state != Upgrade.STATE_FAILED:
             return ""
-        lines = release.upgrade.output.splitlines() or ["apt failed without a word"]
+        lines = release.upgrade.output.splitlines() or ["apt failed without any output"]
         return next((line for line in lines if line.startswith("E: ")), lines[-1])
 
     def _obstacle(self, node: Node, nodes: Mapping[str, Node]) -> str:
@@ -227,7 +227,7 @@ class Plan:
             return f"{name_of(rebooting)} is being rebooted"
         for id in self.done:
             if id in nodes and (why := absent(nodes[id])):
-                return f"{name_of(nodes[id])}, upgraded before, is not whole any longer: {why}"
+                return f"{name_of(nodes[id])}, upgraded before, is no longer healthy: {why}"
         if not is_manager(node):
             return ""
         others = [other for other in nodes.values() if is_manager(other) and other.id != node.id]
@@ -236,7 +236,7 @@ class Plan:
         # With two managers, quorum needs both; the best moment is when both are healthy.
         if there >= min(needed, len(others)):
             return ""
-        return f"only {there} of the other {len(others)} managers are whole, and {needed} are needed to decide anything"
+        return f"only {there} of the other {len(others)} managers are healthy, and {needed} are needed for a quorum"
 
     def _missing(self, node: Node, release: NodeRelease | None, snapshot: Snapshot) -> str:
         """Return what has yet to recover before the next node is upgraded, or ""."""

@@ -23,7 +23,7 @@ new_repository_option = click.option(
     help="Continue although the repository with the earlier backups is gone or replaced.",
 )
 command_option = click.option(
-    "--command", default="", metavar="COMMAND", help="Run this once the service is healthy (default: the plan's)."
+    "--command", default="", metavar="COMMAND", help="Command to run once the service is healthy (default: the plan's)."
 )
 _SHORT_ID = 8
 _SNAPSHOT = ("ID", "Created", "Size", "Node", "Kind", "Origin")

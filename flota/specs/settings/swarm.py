@@ -26,7 +26,7 @@ SWARM_SETTINGS = (
     Setting("encryption.encrypt_networks", "--encrypt-networks", "",
         "Encrypt new networks unless created with --opt encrypted=false."),
     Setting("acme.email", "--acme-email", "ADDRESS",
-        "Obtain certificates for routes from an ACME server (Let's Encrypt); '' = no longer.", clears_parent=True),
+        "Obtain certificates for routes from an ACME server (Let's Encrypt); '' = off.", clears_parent=True),
     Setting("acme.server", "--acme-server", "URL", "Directory of another ACME server."),
     Setting("acme.server_root", "--acme-server-root", "FILENAME",
         "Root certificate (PEM) of an ACME server of your own."),
@@ -43,7 +43,7 @@ SWARM_SETTINGS = (
         "Network of a CDN or load balancer whose forwarded headers and PROXY protocol the reverse proxy trusts; can "
         "be repeated, replaces the current ones; '' = none.", repeated=True),
     Setting("front_door_constraints", "--front-door-constraint", "EXPRESSION",
-        "Nodes that answer routes, as node.labels.edge==true; can be repeated, replaces the current ones; "
+        "Reverse proxy nodes, such as node.labels.edge==true; can be repeated, replaces the current ones; "
         "'' = all nodes.", repeated=True),
     Setting("floating_addresses", "--floating-address", "ADDRESS/LENGTH",
         "Address that one healthy node holds; can be repeated, replaces the current ones; '' = none.", repeated=True),

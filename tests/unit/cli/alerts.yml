@@ -93,5 +93,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, mechanism: dockerswarm}
             exp_annotations:
-              summary: Prometheus does not hear of new nodes any longer
-              description: "The daemon of its node was started anew: flota service update --force on Prometheus' service."
+              summary: Prometheus no longer discovers new nodes
+              description: "The daemon of its node was restarted: flota service update --force on Prometheus' service."

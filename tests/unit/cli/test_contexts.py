@@ -354,7 +354,7 @@ def test_ci_needs_one_variable(flota: Flota, port: Port, monkeypatch, tmp_path: 
     port.rotate()
     done = flota("whoami", "--format", "{{.User}}")
     assert done.lines == ["ci"]
-    assert "is of a replaced root" in done.err
+    assert "was issued by a replaced root" in done.err
     assert not (tmp_path / "config").exists()
     monkeypatch.setenv(
         "FLOTA_CREDENTIALS", flota("-H", port.daemon.host, "user", "credentials", "ci", "--manager", port.address).out

@@ -9,7 +9,7 @@ from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
 QUIET = ("service", "create", "--detach", "--no-resolve-image", "--quiet")
-ABSENT = "{} does not resolve here yet: have it lead to one or more nodes"
+ABSENT = "{} does not resolve here yet: point it at one or more nodes"
 
 
 def test_hosts_that_lead_to_no_node_are_named(swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -87,7 +87,7 @@ def test_prints_what_go_prints(template: str, text: str) -> None:
         ("{{(.Name}}", "a ( is not closed"),
         ("{{.Name .Count}}", ".Name is not a method and takes no arguments"),
         ('{{"x" .Count}}', "'\"x\"' is not a function and takes no arguments"),
-        ("{{.Name | .Count}}", "only functions may stand behind |"),
+        ("{{.Name | .Count}}", "only a function may follow |"),
         ("{{ # }}", "unexpected '#'"),
         ('{{template "x"}}', "{{template}} is not supported"),
         ('{{printf "%d" .Name}}', "printf: %d format"),
@@ -127,8 +127,8 @@ def test_whoever_renders_may_bring_functions() -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("{{" + "(" * 20000 + "1" + ")" * 20000 + "}}", "hundreds of times"),
-        ("{{if 1}}" * 5000 + "{{end}}" * 5000, "hundreds of times"),
+        ("{{" + "(" * 20000 + "1" + ")" * 20000 + "}}", "nested too deeply"),
+        ("{{if 1}}" * 5000 + "{{end}}" * 5000, "nested too deeply"),
         ("{{range 1000000000}}{{end}}", "more than 1,000,000 numbers"),
         ("{{range 2000}}{{range 2000}}{{end}}{{end}}", "more than 1,000,000 steps"),
         ("{{range 1000}}" + "x" * 20000 + "{{end}}", "larger than 16 MiB"),

@@ -234,7 +234,7 @@ def test_host_keys_have_remedies(machine, flota: Flota, tmp_path: Path) -> None:
     (tmp_path / "b.refuses").write_text(f"@ WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED! @\r\n{failed}")
     unknown, changed, _ = flota("node", "add", "--init", f"{machine('a')}:2222", machine("b")).err.splitlines()
     assert "its host key is unknown: run ssh -p 2222 root@a true at a terminal" in unknown
-    assert changed.endswith("its host key has changed: if the machine was installed anew, run ssh-keygen -R b")
+    assert changed.endswith("its host key has changed: if the machine was reinstalled, run ssh-keygen -R b")
 
 
 async def test_no_password_is_asked_for_in_vain(machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

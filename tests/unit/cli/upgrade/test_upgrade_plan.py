@@ -179,7 +179,7 @@ def test_a_node_that_is_removed_meanwhile_is_passed_over() -> None:
 def test_no_manager_goes_down_while_the_others_could_not_decide_without_it() -> None:
     # m3 is away all the time, for reasons of its own.
     swarm = SimulatedSwarm({"m3": "manager stays away"}, told={"m3": -100.0})
-    with pytest.raises(Stopped, match="only 1 of the other 2 managers are whole, and 2 are needed"):
+    with pytest.raises(Stopped, match="only 1 of the other 2 managers are healthy, and 2 are needed"):
         run(swarm, "w1", "m2")
     assert swarm.orders == ["w1"]
 
