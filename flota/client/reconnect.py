@@ -34,23 +34,23 @@ async def until_true(session: Session, read: Callable[[Callable[[], None]], Awai
     import grpc
 
     loop = asyncio.get_running_loop()
-    lost_at, heard = loop.time(), False
+    lost_at, received = loop.time(), False
 
-    def hear() -> None:
-        nonlocal heard
-        heard = True
+    def on_message() -> None:
+        nonlocal received
+        received = True
 
     while True:
         try:
-            if await read(hear):
+            if await read(on_message):
                 return
         except grpc.aio.AioRpcError as error:
-            if not is_stream_lost(error) or (not heard and loop.time() > lost_at + RECONNECT_SECONDS):
+            if not is_stream_lost(error) or (not received and loop.time() > lost_at + RECONNECT_SECONDS):
                 raise
             session.doubt_manager()
-        if heard:
+        if received:
             # Count from the loss, not from the last message: a stream may be idle for hours.
-            lost_at, heard = loop.time(), False
+            lost_at, received = loop.time(), False
         await asyncio.sleep(_RETRY_SECONDS)
 
 

@@ -32,7 +32,7 @@ def registry_of(image: str) -> str:
 def credentials_for(image: str, warn: Callable[[str], None] | None = None) -> str:
     """Docker's X-Registry-Auth for the registry of `image`; empty when there are none. Raises ClientError."""
     registry = registry_of(image)
-    found = _given(registry, os.environ.get(_VARIABLE, ""), warn) or _kept(registry)
+    found = _from_variable(registry, os.environ.get(_VARIABLE, ""), warn) or _from_config(registry)
     return encoded(found, registry) if found else ""
 
 
@@ -76,7 +76,7 @@ def erase(host: str) -> bool:
 
 
 @cache
-def _given(registry: str, text: str, warn: Callable[[str], None] | None) -> dict[str, str]:
+def _from_variable(registry: str, text: str, warn: Callable[[str], None] | None) -> dict[str, str]:
     """Return the credentials in `text`, the value of DOCKER_AUTH_CONFIG, which CI systems set. Ignores invalid JSON."""
     try:
         return _stored(json.loads(text).get("auths") or {}, registry) if text.strip() else {}
@@ -86,13 +86,13 @@ def _given(registry: str, text: str, warn: Callable[[str], None] | None) -> dict
         return {}
 
 
-def _kept(registry: str) -> dict[str, str]:
+def _from_config(registry: str) -> dict[str, str]:
     """Return the credential helper's credentials, or else the file's, which may be older. Raises ClientError."""
     config = _read()
     try:
         stored = _stored(_auths(config), registry)
         try:
-            return _helped(config, registry) or stored
+            return _from_helper(config, registry) or stored
         except ClientError:
             # The helper may be missing because the file was copied from another machine.
             if stored:
@@ -137,10 +137,10 @@ def _helper(config: dict[str, Any], registry: str) -> str:
     return str(config.get("credHelpers", {}).get(registry) or config.get("credsStore") or "")
 
 
-def _run_helper(helper: str, word: str, told: str) -> None:
+def _run_helper(helper: str, word: str, stdin: str) -> None:
     program = f"docker-credential-{helper}"
     try:
-        done = blocking_programs.run([program, word], input=told, timeout=30)
+        done = blocking_programs.run([program, word], input=stdin, timeout=30)
     except OSError as error:
         raise ClientError(f"credential helper {program}: {error}") from None
     if done.code:
@@ -178,7 +178,7 @@ def _host(key: str) -> str:
     return "docker.io" if host in _HUB_HOSTS else host
 
 
-def _helped(config: dict[str, Any], registry: str) -> dict[str, str]:
+def _from_helper(config: dict[str, Any], registry: str) -> dict[str, str]:
     """Ask the credential helper that the configuration names (docker-credential-NAME get)."""
     helper = _helper(config, registry)
     if not helper:

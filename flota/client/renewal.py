@@ -40,7 +40,7 @@ async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, 
         # The command's own calls will report the error. Managers of earlier releases do not support renewal.
         return False
     if target.credentials or answer.user.fixed_end or not os.access(target.certificates, os.W_OK):
-        _warn_of_end(target, answer, warn)
+        _warn_of_expiry(target, answer, warn)
         return answer.former_root
     is_former = answer.former_root
     try:
@@ -69,7 +69,7 @@ async def _renew(users: UsersAsyncStub, target: Target, own: Credentials) -> Non
     contexts.replace_file(target.certificates / "cert.pem", answer.certificate)
 
 
-def _warn_of_end(target: Target, answer: GetCallerResponse, warn: Callable[[str], None]) -> None:
+def _warn_of_expiry(target: Target, answer: GetCallerResponse, warn: Callable[[str], None]) -> None:
     where = "FLOTA_CREDENTIALS" if target.credentials else str(target.certificates)
     if not (target.credentials or answer.user.fixed_end):
         where += " (read-only)"

@@ -205,13 +205,13 @@ class Session:
         is_led = await has_leader(self.channel)
         if self.tunnel is not None:
             if is_led is False and await self.tunnel.prepare_another():
-                self._connect_anew()
+                self._reconnect()
         # gRPC fails over from a lost manager by itself, but only among the addresses that it was given.
         elif is_led is False or (is_led is None and self._managers):
             found = await with_leader(self.credentials, machines_of(self.host))
             if found or is_led is None:
                 self._managers = found
-                self._connect_anew()
+                self._reconnect()
         self._searched_at = time.monotonic()
 
     def renew(self) -> asyncio.Task[bool]:
@@ -241,9 +241,9 @@ class Session:
                 stored = read(self.target.certificates, self.host)
                 if stored != self.credentials and stored.key == self.credentials.key and all(stored):
                     self.credentials = stored
-                    self._connect_anew()
+                    self._reconnect()
 
-    def _connect_anew(self) -> None:
+    def _reconnect(self) -> None:
         self._former_channels.append(self.channel)
         self._channel = None
         for name, member in vars(Session).items():
@@ -435,12 +435,12 @@ async def _kept_current(session: Session) -> AsyncIterator[None]:
         return
     import asyncio
 
-    async def again_and_again() -> None:
+    async def renew_periodically() -> None:
         while True:
             await asyncio.sleep(_RENEWAL_PAUSE)
             await session.renew()
 
-    renewal, later = session.renew(), asyncio.create_task(again_and_again())
+    renewal, later = session.renew(), asyncio.create_task(renew_periodically())
     try:
         yield
     except Exception:

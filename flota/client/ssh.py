@@ -86,7 +86,7 @@ class _Link:
             text = data.replace(BEAT, b"").decode(errors="replace")
             self._last_line = text.strip().rpartition("\n")[2] or self._last_line
 
-    def hear(self) -> None:
+    def on_data(self) -> None:
         """Count received data as a heartbeat."""
         if self._missed is not None:
             self._missed = 0
@@ -195,7 +195,7 @@ class Tunnel:
         copies: list[asyncio.Task[None]] = []
         try:
             link = link or await self._dial(may_ask=False)
-            both = _copy(reader, link.writer), _copy(link.reader, writer, link.hear)
+            both = _copy(reader, link.writer), _copy(link.reader, writer, link.on_data)
             copies += map(asyncio.create_task, (*both, link.until_unreachable()))
             await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
         except Unavailable:
@@ -278,10 +278,10 @@ class Tunnel:
 
 
 async def _copy(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, hear: Callable[[], None] = lambda: None
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, on_data: Callable[[], None] = lambda: None
 ) -> None:
     with suppress(ConnectionError):
         while data := await reader.read(_CHUNK):
-            hear()
+            on_data()
             writer.write(data)
             await writer.drain()

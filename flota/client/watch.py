@@ -56,7 +56,7 @@ async def watch_until(
     does the stream's error if no manager takes over (see reconnect.py).
     """
 
-    async def follow(hear: Callable[[], None]) -> bool:
+    async def follow(on_message: Callable[[], None]) -> bool:
         stream = session.control.Watch(WatchRequest(selectors=selectors, include_existing=True))
         view, is_complete = View(), False
         reading: asyncio.Future[object] = asyncio.ensure_future(stream.read())
@@ -67,7 +67,7 @@ async def watch_until(
                     message = reading.result()
                     if not isinstance(message, WatchMessage):
                         return False
-                    hear()
+                    on_message()
                     is_complete |= message.kind == StoreAction.KIND_UNSPECIFIED
                     view.apply(message)
                     reading = asyncio.ensure_future(stream.read())

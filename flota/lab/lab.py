@@ -110,8 +110,8 @@ class LabNode:
         except subprocess.TimeoutExpired:
             raise LabError(f"{self.name}: {' '.join(argv)}: no end after {timeout} s") from None
         if check and done.returncode:
-            told = (done.stderr + done.stdout).strip()
-            raise LabError(f"{self.name}: {' '.join(argv)}: exit status {done.returncode}: {told}")
+            output = (done.stderr + done.stdout).strip()
+            raise LabError(f"{self.name}: {' '.join(argv)}: exit status {done.returncode}: {output}")
         return done
 
     def run(self, argv: Sequence[str], input: str | None, timeout: float | None) -> subprocess.CompletedProcess[str]:

@@ -13,7 +13,7 @@ import structlog
 
 from flota.simulation.cluster import SimulatedCluster
 from flota.simulation.fleet import Pace
-from flota.simulation.report import Phase, in_words, poll
+from flota.simulation.report import Phase, in_words, summarize
 from flota.simulation.virtual_time import run
 from flota.specs.errors import BadValue
 from flota.specs.syntax.units import NANO, parse_duration, parse_size
@@ -38,7 +38,7 @@ def main(argv: list[str] | None = None) -> int:
     try:
         arguments = _read(argv)
         stack = _stack(arguments.services) if arguments.services else None
-        said = _listen()
+        warnings = _capture_warnings()
         phases, wall = _simulate(arguments, stack)
     except (Refused, ComposeError) as error:
         print(f"flota simulate: {error}", file=sys.stderr)
@@ -50,7 +50,7 @@ def main(argv: list[str] | None = None) -> int:
         print(json.dumps([phase.as_json() for phase in phases]))
     else:
         print("\n\n".join(map(in_words, phases)))
-        for warning in said:
+        for warning in warnings:
             print(f"\nwarning: {warning}")
         print(f"\n(simulated in {wall:.1f} s; times above are virtual)")
     return 1 if any(phase.waiting for phase in phases) else 0
@@ -86,17 +86,17 @@ def _stack(files: list[str]) -> Stack:
     return translate(project, project.name or Path(files[0]).resolve().parent.name or "plan")
 
 
-def _listen() -> dict[str, None]:
+def _capture_warnings() -> dict[str, None]:
     """Capture the warnings that the managers log. Return the dict that collects them, without duplicates."""
-    said: dict[str, None] = {}
+    warnings: dict[str, None] = {}
 
-    def hear(logger: object, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+    def capture(logger: object, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
         if method not in ("debug", "info"):
-            said[f"{event.get('event')}: {event.get('reason', '')}"] = None
+            warnings[f"{event.get('event')}: {event.get('reason', '')}"] = None
         raise structlog.DropEvent
 
-    structlog.configure(processors=[hear])
-    return said
+    structlog.configure(processors=[capture])
+    return warnings
 
 
 def _count(text: str, nodes: int) -> int:
@@ -150,7 +150,7 @@ def _simulate(arguments: argparse.Namespace, stack: Stack | None) -> tuple[list[
         async with cluster.alive():
             nodes = await cluster.add_nodes(arguments.nodes, arguments.cpus, memory, labels, generic)
             await cluster.create(specs, stack.networks if stack is not None else ())
-            phases = [poll("deploy", cluster, await cluster.settle())]
+            phases = [summarize("deploy", cluster, await cluster.settle())]
             if failing:
                 dead = sorted(cluster.rng.sample(nodes, failing))
                 lost = sum(
@@ -163,10 +163,10 @@ def _simulate(arguments: argparse.Namespace, stack: Stack | None) -> tuple[list[
                 await cluster.fail(dead)
                 noticed = cluster.clock.now() - began
                 seconds, rest = await cluster.settle()
-                phases.append(poll(f"{failing} nodes fail", cluster, (noticed + seconds, rest), lost))
+                phases.append(summarize(f"{failing} nodes fail", cluster, (noticed + seconds, rest), lost))
                 if arguments.back:
                     await cluster.revive(dead)
-                    phases.append(poll("they come back", cluster, await cluster.settle()))
+                    phases.append(summarize("they come back", cluster, await cluster.settle()))
         return phases
 
     began = time.perf_counter()

@@ -59,11 +59,11 @@ class Fleet:
                 try:
                     with self._store.watch("task") as changes:
                         for task in self._store.tasks:
-                            self._poll(task)
+                            self._advance(task)
                         async for batch in changes:
                             for event in batch:
                                 if isinstance(event.object, Task) and event.kind != StoreAction.KIND_REMOVE:
-                                    self._poll(event.object)
+                                    self._advance(event.object)
                 except WatchClosed:
                     continue
 
@@ -75,7 +75,7 @@ class Fleet:
                 if TaskState.TASK_STATE_ASSIGNED <= task.status.state <= _RUNNING:
                     self._put(task.id, TaskState.TASK_STATE_FAILED)
 
-    def _poll(self, task: Task) -> None:
+    def _advance(self, task: Task) -> None:
         """Begin a task's next step, if there is one."""
         state, wanted = task.status.state, task.desired_state
         if not task.node_id or not TaskState.TASK_STATE_ASSIGNED <= state <= _RUNNING or task.id in self._busy:
@@ -105,7 +105,7 @@ class Fleet:
             return
         if task.desired_state > TaskState.TASK_STATE_COMPLETE and state <= _RUNNING:
             # The task's desired state changed to shutdown during the step.
-            self._poll(task)
+            self._advance(task)
             return
         self._put(task_id, state)
 

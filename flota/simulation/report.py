@@ -57,7 +57,7 @@ class Phase:
         return asdict(self)
 
 
-def poll(name: str, cluster: SimulatedCluster, rest: tuple[float, bool], lost: int = 0) -> Phase:
+def summarize(name: str, cluster: SimulatedCluster, rest: tuple[float, bool], lost: int = 0) -> Phase:
     """Summarize the cluster's current state as a Phase."""
     up = {node.id: node.description for node in cluster.store.nodes if _is_up(node)}
     tasks: Counter[str] = Counter()
@@ -82,9 +82,9 @@ def poll(name: str, cluster: SimulatedCluster, rest: tuple[float, bool], lost: i
         sum(part.completed for part in services),
         lost,
         sum(1 for task in cluster.wanted() if task.moves),
-        _three([tasks[id] for id in up]),
-        _three([cpu[id] / each.resources.nano_cpus for id, each in up.items() if each.resources.nano_cpus]),
-        _three([memory[id] / allocatable(each) for id, each in up.items() if allocatable(each)]),
+        _min_median_max([tasks[id] for id in up]),
+        _min_median_max([cpu[id] / each.resources.nano_cpus for id, each in up.items() if each.resources.nano_cpus]),
+        _min_median_max([memory[id] / allocatable(each) for id, each in up.items() if allocatable(each)]),
         dict(reasons.most_common()),
         services,
     )  # fmt: skip
@@ -121,7 +121,7 @@ def _is_wanted(task: Task) -> bool:
     return task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task)
 
 
-def _three(values: Sequence[float]) -> tuple[float, float, float]:
+def _min_median_max(values: Sequence[float]) -> tuple[float, float, float]:
     if not values:
         return 0, 0, 0
     return round(min(values), 3), round(median(values), 3), round(max(values), 3)

@@ -154,13 +154,13 @@ async def save(session: Session, images: tuple[str, ...], path: str) -> None:
             sys.stdout.buffer.write(message.data)
         sys.stdout.buffer.flush()
         return
-    with _whole(path) as file:
+    with _atomic_file(path) as file:
         async for message in answers:
             file.write(message.data)
 
 
 @contextmanager
-def _whole(path: str) -> Iterator[BinaryIO]:
+def _atomic_file(path: str) -> Iterator[BinaryIO]:
     """A file that is created only if the block succeeds. Raises CommandFailed."""
     unfinished = Path(f"{path}.unfinished")
     try:

@@ -36,7 +36,7 @@ _COLUMNS = (
     Column("Scope", "SCOPE"),
     Column("Use", "USE"),
 )
-_INGRESS_GOES = (
+_INGRESS_WARNING = (
     "{name} is the ingress network: without it no port can be published on every node, until another one is made "
     "(flota network create --ingress)."
 )
@@ -163,7 +163,7 @@ async def rm(session: Session, networks: tuple[str, ...], force: bool) -> None:
             if not force:
                 raise
             return
-        if found.spec.ingress and not confirmed(_INGRESS_GOES.format(name=found.spec.annotations.name), force):
+        if found.spec.ingress and not confirmed(_INGRESS_WARNING.format(name=found.spec.annotations.name), force):
             raise CommandFailed(f"network {found.spec.annotations.name} stays")
         await session.control.RemoveNetwork(RemoveNetworkRequest(network_id=found.id))
 

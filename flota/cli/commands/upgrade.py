@@ -161,7 +161,7 @@ async def upgrade(
             release = snapshot.releases.get(stop.node.id, NodeRelease())
             from_file = bool(sent) or any(kept.version == target for kept in release.packages)
             again = f"flota upgrade --to {target}" if sent or version else "flota upgrade"
-            click.echo(_way_back(name_of(stop.node), release, from_file, again, file), err=True)
+            click.echo(_rollback_instructions(name_of(stop.node), release, from_file, again, file), err=True)
             raise
         except asyncio.CancelledError:
             click.echo(
@@ -250,7 +250,7 @@ def _new_backup(target: str) -> Path:
     return folder / f"{datetime.now().astimezone():%Y-%m-%d-%H%M%S}-before-{target}"
 
 
-def _way_back(node: str, release: NodeRelease, from_file: bool, again: str, backup: Path) -> str:
+def _rollback_instructions(node: str, release: NodeRelease, from_file: bool, again: str, backup: Path) -> str:
     """Return the instructions for a stopped upgrade. With `from_file`, the node kept its former release as a file."""
     former = release.running
     kept = f"/var/lib/flota/upgrade/packages/flota_{former}_{release.architecture}.deb"

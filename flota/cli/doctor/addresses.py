@@ -30,11 +30,17 @@ def moved_without_word(nodes: Iterable[Node], reports: Iterable[NetworkReport]) 
     ways = [way for report in reports for way in report.ways]
     unreachable = {way.node_id for way in ways} - {way.node_id for way in ways if way.round_trip_seconds}
     for node in nodes:
-        told, seen = node_address(node.description.data_path_address), node_address(node.status.address)
-        if node.id in unreachable and not node.description.HasField("reach") and told and seen and told != seen:
+        advertised, seen = node_address(node.description.data_path_address), node_address(node.status.address)
+        if (
+            node.id in unreachable
+            and not node.description.HasField("reach")
+            and advertised
+            and seen
+            and advertised != seen
+        ):
             yield failure(
                 "address",
-                f"{node_name(node)} advertises {told}, which does not answer, and the managers "
+                f"{node_name(node)} advertises {advertised}, which does not answer, and the managers "
                 f"see it at {seen}: its flota is too old to follow a new address",
                 "upgrade flota there, or put the address back",
             )

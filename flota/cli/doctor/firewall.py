@@ -19,17 +19,17 @@ from flota.v1.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
 from flota.v1.node_reach import TUNNEL_PORT, is_private
 
 _AREA = "firewall"
-_HARM = "published ports do not answer, tasks cannot reach other networks"
+_IMPACT = "published ports do not answer, tasks cannot reach other networks"
 _OUR_CHAIN = "FLOTA-FORWARD"
 _TUNNELS = "fl-wg_"
-_ENDS = {"drop", "reject"}
+_DROP_VERDICTS = {"drop", "reject"}
 # Tables managed by other programs, which have better commands than nft.
 _MANAGED = {("ip", "filter"), ("ip6", "filter"), ("inet", "firewalld"), ("ip", "firewalld"), ("ip6", "firewalld")}
 
 
 def firewall(machine: Machine) -> Iterator[Finding]:
     """Run all firewall checks."""
-    found = [*_forwarding(machine), *_by_hand(machine), *_ufw(machine), *_firewalld(machine)]
+    found = [*_forwarding(machine), *_custom_nftables(machine), *_ufw(machine), *_firewalld(machine)]
     yield from found or [ok(_AREA, "no rules block networks or other nodes")]
 
 
@@ -50,12 +50,12 @@ def _forwarding(machine: Machine) -> Iterator[Finding]:
         elif machine.in_swarm:
             yield failure(
                 _AREA,
-                f"{by} drops forwarded packets ({program}): {_HARM}",
+                f"{by} drops forwarded packets ({program}): {_IMPACT}",
                 f"{program} -I FORWARD -i fl-+ -j ACCEPT; {program} -I FORWARD -o fl-+ -j ACCEPT",
             )
 
 
-def _by_hand(machine: Machine) -> Iterator[Finding]:
+def _custom_nftables(machine: Machine) -> Iterator[Finding]:
     """Report hand-written nftables chains that drop forwarded or tunnel packets and have no rule for flota."""
     status, listing = machine.run(["nft", "-j", "list", "ruleset"])
     items: list[dict[str, Any]] = []
@@ -75,7 +75,9 @@ def _by_hand(machine: Machine) -> Iterator[Finding]:
         ]
         # A final unconditional drop or reject works like a drop policy.
         last = {key for part in rules[-1] for key in part} if rules else set()
-        drops = chain.get("policy") == "drop" or bool(last & _ENDS and last <= _ENDS | {"counter", "log"})
+        drops = chain.get("policy") == "drop" or bool(
+            last & _DROP_VERDICTS and last <= _DROP_VERDICTS | {"counter", "log"}
+        )
         if not drops or '"fl-' in json.dumps(rules):
             continue
         where = f"{chain['family']} {chain['table']} {chain['name']}"
@@ -88,7 +90,7 @@ def _by_hand(machine: Machine) -> Iterator[Finding]:
         else:
             yield failure(
                 _AREA,
-                f"chain {where} drops forwarded packets: {_HARM}",
+                f"chain {where} drops forwarded packets: {_IMPACT}",
                 f'nft \'insert rule {where} iifname "fl-*" accept; insert rule {where} oifname "fl-*" accept\' '
                 "(and the same in /etc/nftables.conf)",
             )

@@ -235,11 +235,13 @@ def _sync_time(folder: Path) -> Iterator[Finding]:
     finally:
         path.unlink(missing_ok=True)
     median = sorted(times)[len(times) // 2]
-    told = f"an fsync takes {median * 1000:.1f} ms"
+    summary = f"an fsync takes {median * 1000:.1f} ms"
     if median > _SLOW_SYNC_SECONDS:
-        yield warning("disk", told, "each change of the swarm waits for an fsync on most managers: use a faster disk")
+        yield warning(
+            "disk", summary, "each change of the swarm waits for an fsync on most managers: use a faster disk"
+        )
     else:
-        yield ok("disk", told)
+        yield ok("disk", summary)
 
 
 def memory(machine: Machine) -> Iterator[Finding]:
@@ -248,11 +250,13 @@ def memory(machine: Machine) -> Iterator[Finding]:
     total, available = int(found.get("MemTotal", 0)) << 10, int(found.get("MemAvailable", 0)) << 10
     if not total:
         return
-    told = f"{format_size(available)} of {format_size(total)} available"
+    summary = f"{format_size(available)} of {format_size(total)} available"
     if available < total // 20:
-        yield warning("memory", told, "the kernel may kill containers soon: reserve and limit memory (--limit-memory)")
+        yield warning(
+            "memory", summary, "the kernel may kill containers soon: reserve and limit memory (--limit-memory)"
+        )
     else:
-        yield ok("memory", told)
+        yield ok("memory", summary)
 
 
 def clock(machine: Machine) -> Iterator[Finding]:

@@ -36,13 +36,13 @@ class Names:
 def ways(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
     """Evaluate the underlay connectivity between each pair of nodes. A pair that works both ways gets one line."""
     found = {(report.node_id, way.node_id): way for report in reports for way in report.ways}
-    told: set[tuple[str, str]] = set()
+    reported: set[tuple[str, str]] = set()
     for (here, there), way in found.items():
         back = found.get((there, here))
-        if (there, here) in told:
+        if (there, here) in reported:
             continue
         if back is not None and _works(way) and _works(back):
-            told.add((here, there))
+            reported.add((here, there))
             slower = max(way.round_trip_seconds, back.round_trip_seconds) * 1e3
             area = f"{names.node(here)} ↔ {names.node(there)}"
             yield ok(area, f"round trip {slower:.1f} ms, {min(way.mtu, back.mtu)} bytes in one packet")

@@ -65,20 +65,20 @@ async def summary(session: Session, *, is_manager: bool) -> list[Finding]:
         what = f"not tried: {failure_of(error, session.host)}"
         if error.code() == grpc.StatusCode.PERMISSION_DENIED and is_manager:
             advice = "an operator can: flota network doctor"
-            return [*_told(await _from_the_store(session)), warning(_AREA, what, advice)]
+            return [*_notable(await _from_the_store(session)), warning(_AREA, what, advice)]
         if is_unimplemented(error) or error.code() == grpc.StatusCode.PERMISSION_DENIED:
             return [warning(_AREA, what, "run flota network doctor on a manager")]
         return [failure(_AREA, what, "are most managers up? flota node ls")]
-    told = _told(found)
-    if any(one.verdict != "ok" for one in told):
-        return told
+    notable = _notable(found)
+    if any(one.verdict != "ok" for one in notable):
+        return notable
     return [
-        ok(_AREA, f"checks passed: {len(found) - len(told)} (on a manager, flota network doctor lists them)"),
-        *told,
+        ok(_AREA, f"checks passed: {len(found) - len(notable)} (on a manager, flota network doctor lists them)"),
+        *notable,
     ]
 
 
-def _told(found: Sequence[Finding]) -> list[Finding]:
+def _notable(found: Sequence[Finding]) -> list[Finding]:
     open_ones = (one for one in found if one.verdict != "ok" or not one.tried)
     return [replace(one, area=_AREA, what=f"{one.area}: {one.what}") for one in open_ones]
 

@@ -71,17 +71,19 @@ def certificate(directory: Path, now: datetime.datetime) -> Iterator[Finding]:
     except (OSError, ValueError):
         return
     share = (now - begun) / (end - begun)
-    told = f"valid until {end:%Y-%m-%d %H:%M} UTC"
+    validity = f"valid until {end:%Y-%m-%d %H:%M} UTC"
     if share >= 1:
         # Do not advise a manager to leave: if it is the last one, the swarm is lost.
         cure = "restart flota: a manager signs another one" if mine.is_manager else "flota swarm leave, then join again"
-        yield failure("certificate", f"it was {told}", f"{cure}; is the clock right?")
+        yield failure("certificate", f"it was {validity}", f"{cure}; is the clock right?")
     elif now < (valid_from := mine.certificate.not_valid_before_utc):
         yield failure("certificate", f"valid from {valid_from:%Y-%m-%d %H:%M} UTC only", "set the clock")
     elif share > _LATE:
-        yield warning("certificate", f"{told} and not renewed", "does this node reach a manager? Is there a leader?")
+        yield warning(
+            "certificate", f"{validity} and not renewed", "does this node reach a manager? Is there a leader?"
+        )
     else:
-        yield ok("certificate", told)
+        yield ok("certificate", validity)
 
 
 async def managers_reached(addresses: Iterable[str]) -> list[Finding]:

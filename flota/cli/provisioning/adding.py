@@ -86,7 +86,7 @@ async def add(session: Session | None, wanted: Wanted) -> None:
         _refuse(unreachable)
         candidates = [_Candidate(machine, wanted.as_managers) for machine in machines]
         first, folder = candidates[0], Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        _refuse(await _poll(candidates, _managers(nodes)))
+        _refuse(await _gather_all_facts(candidates, _managers(nodes)))
         context = ""
         if session is None:
             first.is_manager = True
@@ -100,7 +100,7 @@ async def add(session: Session | None, wanted: Wanted) -> None:
                 found = checks.init_obstacles([one.facts for one in candidates], nodes)
                 _refuse([f"{first.machine.destination}: {text}" for text in found])
                 first.say("has begun a swarm already")
-                _refuse(await _poll(candidates, _managers(nodes)))
+                _refuse(await _gather_all_facts(candidates, _managers(nodes)))
         await _check(candidates, Packages(wanted.files, session, nodes, folder), session, nodes, wanted)
 
         failures = await _each(candidates, _install)
@@ -116,7 +116,7 @@ async def add(session: Session | None, wanted: Wanted) -> None:
             first.say(f"commands go there from now on (context {context})")
         if not nodes:
             nodes = await _nodes(session)
-            if failed := await _poll(ready[1:], _managers(nodes)):
+            if failed := await _gather_all_facts(ready[1:], _managers(nodes)):
                 fail_with([*failures, *failed])
         blocked = _blocked(ready, nodes)
         joining = _Joining(session, wanted, context or ssh_destinations.name_in_use(session))
@@ -133,11 +133,11 @@ async def add(session: Session | None, wanted: Wanted) -> None:
         fail_with([*failures, *faults, *([await network_test.rules_for(closed, machines)] if closed else [])])
 
 
-async def _poll(candidates: Sequence[_Candidate], managers: Sequence[str]) -> list[str]:
-    async def poll(candidate: _Candidate) -> None:
+async def _gather_all_facts(candidates: Sequence[_Candidate], managers: Sequence[str]) -> list[str]:
+    async def gather_one(candidate: _Candidate) -> None:
         candidate.facts = await gather_facts(candidate.machine, managers)
 
-    return await _each(candidates, poll)
+    return await _each(candidates, gather_one)
 
 
 def _blocked(candidates: Sequence[_Candidate], nodes: Sequence[Node]) -> list[_Candidate]:
@@ -259,13 +259,13 @@ async def _init(candidates: Sequence[_Candidate], wanted: Wanted) -> None:
 async def _first_address(candidates: Sequence[_Candidate]) -> str:
     """Return the address for the first manager to advertise, or "" to let the daemon choose."""
     # Gather missing addresses again: installing the package has added iproute2.
-    await _poll([one for one in candidates if not one.facts.addresses], ())
+    await _gather_all_facts([one for one in candidates if not one.facts.addresses], ())
     first, *others = candidates
     choice = addresses.candidates([one.facts for one in candidates])
     if len(choice) > 1 and choice[0] != first.machine.address:
         # Probe which addresses the others can reach: the IPv4 address may be in a private network.
         at_sshd = {address: f"[{address}]:{first.machine.port}" for address in choice}
-        await _poll(others, list(at_sshd.values()))
+        await _gather_all_facts(others, list(at_sshd.values()))
         choice.sort(key=lambda address: any((address, first.machine.port) not in one.facts.reaches for one in others))
     return "".join(choice[:1])
 

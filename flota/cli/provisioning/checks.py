@@ -81,17 +81,21 @@ def joining_obstacles(facts: Facts, is_manager: bool, managers: Sequence[str]) -
             f"it cannot connect to the manager at {', '.join(missed)}: open that TCP port in the firewall; if the "
             "address is private to another network, see docs/reference/clouds.md"
         )
-    elif foreign := [one for one in _needed_in_vain(facts, is_manager, managers) if _lacks_version(facts, one)]:
+    elif foreign := [
+        one for one in _unreachable_required_managers(facts, is_manager, managers) if _lacks_version(facts, one)
+    ]:
         version = 6 if foreign[0].startswith("[") else 4
         yield f"it has no IPv{version} address, and the swarm uses IPv{version} (manager {foreign[0]}): give it one"
 
 
 def blocked_managers(facts: Facts, is_manager: bool, managers: Sequence[str]) -> list[str]:
     """The managers that the machine needs and cannot connect to, although it has their IP version."""
-    return [one for one in _needed_in_vain(facts, is_manager, managers) if not _lacks_version(facts, one)]
+    return [
+        one for one in _unreachable_required_managers(facts, is_manager, managers) if not _lacks_version(facts, one)
+    ]
 
 
-def _needed_in_vain(facts: Facts, is_manager: bool, managers: Sequence[str]) -> list[str]:
+def _unreachable_required_managers(facts: Facts, is_manager: bool, managers: Sequence[str]) -> list[str]:
     """Return the required managers that the machine cannot reach. A worker needs any one; a manager needs all."""
     missed = _unreached(facts, managers)
     return missed if is_manager or len(missed) == len(managers) else []

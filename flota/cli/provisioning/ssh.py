@@ -154,8 +154,8 @@ class Machine:
         host = host.strip("[]")
         if "IDENTIFICATION HAS CHANGED" in errors:
             # Prefer ssh's own hint: only ssh knows the known_hosts file and the host behind an alias.
-            told = re.search(r"^ *(ssh-keygen .*-R .*?)\r?$", errors, re.MULTILINE)
-            remove = told[1] if told else shlex.join(["ssh-keygen", "-R", f"[{host}]:{port}" if port else host])
+            hint = re.search(r"^ *(ssh-keygen .*-R .*?)\r?$", errors, re.MULTILINE)
+            remove = hint[1] if hint else shlex.join(["ssh-keygen", "-R", f"[{host}]:{port}" if port else host])
             return MachineFailed(f"its host key has changed: if the machine was reinstalled, run {remove}")
         login = shlex.join(["ssh", *(["-p", str(port)] if port else []), f"{user}@{host}" if user else host, "true"])
         return _NeedsAnswer(

@@ -30,7 +30,7 @@ _FILE_KEYS = ("source", "target", "uid", "gid", "mode")
 _NETWORK_KEYS = ("name", "alias", "driver-opt", "ip", "ip6")
 
 
-def _hold_to(text: str, rule: Callable[[T], R], value: T) -> R:
+def _apply_rule(text: str, rule: Callable[[T], R], value: T) -> R:
     """Apply one of the managers' validation rules locally, so that the error can name the flag."""
     try:
         return rule(value)
@@ -138,7 +138,7 @@ def ulimit(text: str) -> Ulimit:
         raise BadValue(text, "NAME=SOFT[:HARD] is needed, such as nofile=1024:4096")
     soft = int(match[2])
     made = Ulimit(name=match[1], soft=soft, hard=int(match[3]) if match[3] else soft)
-    _hold_to(text, check_ulimits, [made])
+    _apply_rule(text, check_ulimits, [made])
     return made
 
 
@@ -152,7 +152,7 @@ def host_to_remove(text: str) -> tuple[str, str]:
 
 def capability(text: str) -> str:
     """A capability's name in Docker's form: CAP_NET_ADMIN, ALL or RESET."""
-    _hold_to(text, check_capability, text.strip())
+    _apply_rule(text, check_capability, text.strip())
     return capabilities.normal(text)
 
 
@@ -174,7 +174,7 @@ def search_domain(text: str) -> str:
 
 def constraint(text: str) -> str:
     """KEY==VALUE or KEY!=VALUE, without spaces around the operator."""
-    return str(_hold_to(text, constraints.parse, text))
+    return str(_apply_rule(text, constraints.parse, text))
 
 
 def dependency(text: str) -> Dependency:

@@ -127,22 +127,22 @@ async def follow(session: Session, request: EventsRequest, printer: EventPrinter
 
 
 async def _follow(session: Session, request: EventsRequest, printer: EventPrinter) -> None:
-    last, told = 0, set[str]()
+    last, printed = 0, set[str]()
     began = wall_time_ns()
 
-    async def read(hear: Callable[[], None]) -> bool:
-        nonlocal last, told
+    async def read(on_message: Callable[[], None]) -> bool:
+        nonlocal last, printed
         opened = time.monotonic()
         try:
             async for event in session.control.Events(request):
-                hear()
+                on_message()
                 if event.version.index < last:
                     continue
                 if event.version.index > last:
-                    last, told = event.version.index, set()
-                if event.id in told:
+                    last, printed = event.version.index, set()
+                if event.id in printed:
                     continue
-                told.add(event.id)
+                printed.add(event.id)
                 printer.print(event)
                 # From now on, deduplicate by index instead of by time: the next leader's clock may be behind.
                 request.since.FromSeconds(0)
@@ -150,7 +150,7 @@ async def _follow(session: Session, request: EventsRequest, printer: EventPrinte
         finally:
             # A stream that stayed open this long counts as connected, even without events.
             if time.monotonic() - opened > reconnect.RECONNECT_SECONDS:
-                hear()
+                on_message()
             # Resume from the start time, not from now: an unreachable manager is noticed only after some seconds.
             if not request.HasField("since"):
                 request.since.FromNanoseconds(began)

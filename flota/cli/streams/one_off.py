@@ -88,7 +88,7 @@ def _is_over(task: Task) -> bool:
 
 async def _until(session: Session, task: Task, state: "TaskState.ValueType") -> Task:
     """Wait until the task has reached `state` or has ended, and return it. Warns of errors that delay its start."""
-    told: set[str] = set()
+    reported: set[str] = set()
 
     def is_done(view: View) -> bool:
         nonlocal task
@@ -97,8 +97,12 @@ async def _until(session: Session, task: Task, state: "TaskState.ValueType") -> 
         task = view.tasks[task.id]
         if task.status.state >= state or _is_over(task):
             return True
-        if task.status.error and task.status.state < TaskState.TASK_STATE_STARTING and task.status.error not in told:
-            told.add(task.status.error)
+        if (
+            task.status.error
+            and task.status.state < TaskState.TASK_STATE_STARTING
+            and task.status.error not in reported
+        ):
+            reported.add(task.status.error)
             session.warn(f"the task waits: {task.status.error}")
         return False
 
@@ -119,7 +123,7 @@ class _Client:
         # Why the last attempt to attach was refused.
         self.refusal = ""
 
-    async def attach(self, hear: Callable[[], None]) -> bool:
+    async def attach(self, on_message: Callable[[], None]) -> bool:
         """Attach once. Return False if the connection broke. Raises AioRpcError."""
         container = self._task.spec.container
         # Only terminal input can resume after an interruption.
@@ -140,7 +144,7 @@ class _Client:
             if conversation.attached is not None and error.code() in _BROKEN:
                 self._was_attached = True
                 self._session.warn("the connection to the task broke: reconnecting")
-                hear()
+                on_message()
                 return False
             raise
         self.given_up = conversation.given_up

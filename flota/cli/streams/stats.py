@@ -31,7 +31,7 @@ _COLUMNS = (
     Column("BlockIO", "BLOCK I/O"),
     Column("PIDs", "PIDS"),
 )
-_ROUND = 1.0
+_INTERVAL = 1.0
 _NEW_SCREEN = "\x1b[H\x1b[J"
 
 
@@ -106,7 +106,7 @@ async def once(session: Session, tasks: Sequence[str], board: Board) -> None:
     board.name_nodes(await _hostnames(session))
     for number in range(2):
         if number:
-            await asyncio.sleep(_ROUND)
+            await asyncio.sleep(_INTERVAL)
         async for answer in session.tasks.Stats(StatsRequest(tasks=tasks)):
             board.take(answer)
     board.show()
@@ -116,7 +116,7 @@ async def watch(session: Session, tasks: Sequence[str], board: Board, *, live: b
     """Print repeatedly, until interrupted or until none of the named tasks is left."""
     board.name_nodes(await _hostnames(session))
     request = StatsRequest(tasks=tasks, stream=True)
-    request.interval.FromMilliseconds(int(_ROUND * 1000))
+    request.interval.FromMilliseconds(int(_INTERVAL * 1000))
     showing = asyncio.create_task(_show(board, live))
     try:
         async for answer in session.tasks.Stats(request):
@@ -129,7 +129,7 @@ async def watch(session: Session, tasks: Sequence[str], board: Board, *, live: b
 
 async def _show(board: Board, live: bool) -> None:
     while True:
-        await asyncio.sleep(_ROUND)
+        await asyncio.sleep(_INTERVAL)
         if live:
             order(_NEW_SCREEN)
         board.show()

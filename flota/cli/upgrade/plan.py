@@ -21,7 +21,7 @@ from flota.v1.types_pb2 import NodeRole, NodeState
 from flota.v1.upgrades_pb2 import NodeRelease, Package, Upgrade
 
 # Log entries that a manager may lack and still count as caught up, as some are always in flight.
-_CLOSE = 100
+_MAX_LOG_LAG = 100
 # Seconds that a node must stay healthy to count as recovered, to catch a daemon that crashes soon after starting.
 SETTLED_SECONDS = 3.0
 _UNLOCK = "with autolock it needs its key: run flota swarm unlock there"
@@ -114,7 +114,7 @@ def absent(node: Node) -> str:
     status = node.manager_status
     if status.reachability != ManagerStatus.REACHABILITY_REACHABLE:
         return f"its manager is not reachable{f': {status.trouble}' if status.trouble else ''}"
-    return "its manager has not caught up" if status.behind > _CLOSE else ""
+    return "its manager has not caught up" if status.behind > _MAX_LOG_LAG else ""
 
 
 def _state(node: Node) -> str:
@@ -139,7 +139,7 @@ class Plan:
         self._since = 0.0
         self._begun = False
         self._refusal = ""
-        self._whole_since: float | None = None
+        self._healthy_since: float | None = None
         self._before = Snapshot()
 
     def begun(self, now: float) -> None:
@@ -168,7 +168,7 @@ class Plan:
             self._missing(node, release, snapshot) if self._begun else self._obstacle(node, nodes)
         )
         if why:
-            self._whole_since = None
+            self._healthy_since = None
         elif self._begun:
             return self._settle(node, now)
         if now - self._since > self._limit:
@@ -190,12 +190,12 @@ class Plan:
         self._left &= set(nodes)
         if self.current not in self._left:
             self.current = next((node.id for node in in_order(nodes.values()) if node.id in self._left), "")
-            self._since, self._begun, self._refusal, self._whole_since = now, False, "", None
+            self._since, self._begun, self._refusal, self._healthy_since = now, False, "", None
 
     def _settle(self, node: Node, now: float) -> Step:
         """Decide whether the healthy node has stayed healthy for long enough."""
-        self._whole_since = now if self._whole_since is None else self._whole_since
-        if now - self._whole_since < SETTLED_SECONDS:
+        self._healthy_since = now if self._healthy_since is None else self._healthy_since
+        if now - self._healthy_since < SETTLED_SECONDS:
             return Step(Do.WAIT, node, "is back; checking that it stays healthy")
         self._left.discard(node.id)
         self.done.append(node.id)

@@ -28,7 +28,7 @@ async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool) -> Volu
     """Show a move's progress until it ends, across leader changes. Return None after Ctrl-C. Raises CommandFailed."""
     progress, status, shown = ProgressBar(), begun, ""
 
-    async def read(hear: Callable[[], None]) -> bool:
+    async def read(on_message: Callable[[], None]) -> bool:
         nonlocal status, shown
         while is_unfinished(status.move):
             if not quiet and shown != (shown := activity(status)):
@@ -38,7 +38,7 @@ async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool) -> Volu
                 progress.show("", status.progress.seen_bytes, size)
             await asyncio.sleep(POLL)
             answer = await session.moves.ListVolumeMoves(ListVolumeMovesRequest(name=begun.volumes[0]))
-            hear()
+            on_message()
             found = [one for one in answer.moves if one.move.id == begun.move.id]
             if not found:
                 raise CommandFailed("another move has taken the place of this one: see `flota volume moves`")

@@ -38,14 +38,14 @@ _REFUSALS = {
 
 async def submit(session: Session, name: str, reporter: Reporter, call: Callable[[], Awaitable[str]]) -> str:
     """Wait until the stack is unlocked, then make `call`, which returns the ID of the run."""
-    told = False
+    reported = False
 
-    async def wait_for_turn(hear: Callable[[], None]) -> bool:
-        nonlocal told
+    async def wait_for_turn(on_message: Callable[[], None]) -> bool:
+        nonlocal reported
         while holder := (await session.control.GetStack(GetStackRequest(name=name))).locked_by:
-            hear()
-            if not told:
-                told = True
+            on_message()
+            if not reported:
+                reported = True
                 reporter.say(f"Waiting: {holder} is deploying stack {name}")
             await asyncio.sleep(_POLL_SECONDS)
         return True
@@ -90,11 +90,11 @@ class RunWatcher:
         finally:
             await self._end_display(0)
 
-    async def _follow(self, hear: Callable[[], None]) -> bool:
+    async def _follow(self, on_message: Callable[[], None]) -> bool:
         stream = self._session.control.WatchStackRun(WatchStackRunRequest(run_id=self._run_id))
         try:
             async for run in stream:
-                hear()
+                on_message()
                 await self._report(run)
                 if self._wants_rollback and run.release.state in (Release.STATE_ROLLED_BACK, Release.STATE_FAILED):
                     if mix := mix_of(run.release):
