@@ -13,7 +13,8 @@ from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 # protobuf finds an enum's values through `__getattr__`, which is many times slower than a plain attribute. The control
 # loops compare these states for every task on every pass.
 for _enum in (TaskState, NodeState, NodeAvailability):
-    vars(_enum).update(_enum.items())
+    for _name, _value in _enum.items():
+        setattr(_enum, _name, _value)
 
 # Observed states that end a task's life.
 TERMINAL = frozenset(
