@@ -1,4 +1,4 @@
-"""Tasks that nobody awaits: what fails is logged, ends the process, or begins again."""
+"""Background tasks: a failure is logged, exits the process, or restarts the task."""
 
 import asyncio
 import gc
@@ -15,7 +15,7 @@ async def fail(error: BaseException) -> None:
     raise error
 
 
-async def test_an_essential_task_that_fails_ends_the_process_once_with_the_first_reason() -> None:
+async def test_a_failed_essential_task_exits_the_process_once_with_the_first_reason() -> None:
     said: list[str] = []
     watch = Watch(said.append)
     with capture_logs() as logs:
@@ -28,7 +28,7 @@ async def test_an_essential_task_that_fails_ends_the_process_once_with_the_first
     assert [line["what"] for line in logs] == ["part one ended by an error", "part two ended by an error"]
 
 
-async def test_who_cancels_an_essential_task_ends_nothing_else() -> None:
+async def test_cancelling_an_essential_task_does_not_exit_the_process() -> None:
     said: list[str] = []
     Watch(said.append)
     task = essential(asyncio.sleep(1000), "part")
@@ -39,7 +39,7 @@ async def test_who_cancels_an_essential_task_ends_nothing_else() -> None:
     assert said == []
 
 
-async def test_the_error_of_any_task_that_is_forgotten_is_logged() -> None:
+async def test_the_error_of_a_never_awaited_task_is_logged() -> None:
     said: list[str] = []
     Watch(said.append)
     with capture_logs() as logs:
@@ -52,7 +52,7 @@ async def test_the_error_of_any_task_that_is_forgotten_is_logged() -> None:
     assert said == []
 
 
-async def test_a_lasting_part_begins_again_with_growing_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lasting_task_restarts_with_exponential_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
 
     async def sleep(seconds: float) -> None:
@@ -73,7 +73,7 @@ async def test_a_lasting_part_begins_again_with_growing_pauses(monkeypatch: pyte
     assert logs[0]["reason"] == "KeyError: 1"
 
 
-async def test_a_task_goes_on_after_its_group_has_failed() -> None:
+async def test_a_task_continues_after_its_task_group_fails() -> None:
     async def failing() -> None:
         raise ValueError("failed")
 

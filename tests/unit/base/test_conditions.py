@@ -46,7 +46,7 @@ def test_the_cause_of_a_listed_condition_changes_rarely():
     assert node.causes_after(0) == ["third"]
 
 
-def test_a_condition_with_a_ttl_needs_a_repeated_failure_and_ends_by_itself():
+def test_a_condition_with_a_ttl_needs_a_repeated_failure_and_then_expires():
     node = Node()
     node.report(CODE, "a", "once", ttl=60)
     assert node.causes_after(30) == []
@@ -55,7 +55,7 @@ def test_a_condition_with_a_ttl_needs_a_repeated_failure_and_ends_by_itself():
     assert node.causes_after(1) == []
 
 
-def test_a_block_is_listed_only_while_it_takes_too_long():
+def test_a_with_block_is_listed_only_while_it_is_overdue():
     node = Node()
     with node.during(Code.TASK_STUCK, "t", "it does not end", after=30):
         assert node.causes_after(29) == []
@@ -63,7 +63,7 @@ def test_a_block_is_listed_only_while_it_takes_too_long():
     assert node.listed() == []
 
 
-def test_retain_ends_only_other_subjects_of_the_same_code():
+def test_retain_clears_only_other_subjects_of_the_same_code():
     node = Node()
     for code, subject in ((CODE, "a"), (CODE, "b"), (Code.TASK_STUCK, "b")):
         node.report(code, subject, "", after=0)
@@ -71,7 +71,7 @@ def test_retain_ends_only_other_subjects_of_the_same_code():
     assert [(one.code, one.subject) for one in node.listed()] == [(CODE, "a"), (Code.TASK_STUCK, "b")]
 
 
-def test_a_new_worker_lists_the_saved_conditions_until_it_knows_better(tmp_path):
+def test_a_restarted_worker_lists_saved_conditions_until_they_are_rechecked_or_expire(tmp_path):
     old = SavedConditions(tmp_path)
     old.save(NodeDescription(conditions=[NodeCondition(code=CODE, subject=one, cause=one) for one in "abc"]))
     old.close()
@@ -88,7 +88,7 @@ def test_a_new_worker_lists_the_saved_conditions_until_it_knows_better(tmp_path)
     assert node.causes_after(CARRY_OVER - PERSISTENCE) == []
 
 
-def test_nothing_is_saved_once_all_is_well(tmp_path):
+def test_the_file_is_removed_when_no_condition_remains(tmp_path):
     saved = SavedConditions(tmp_path)
     saved.save(NodeDescription(hostname="w1", silent_ports={"t": 80}))
     assert SavedConditions(tmp_path).load() == NodeDescription(silent_ports={"t": 80})
@@ -96,7 +96,7 @@ def test_nothing_is_saved_once_all_is_well(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_many_conditions_of_one_code_do_not_hide_the_daemons():
+def test_many_conditions_of_one_code_do_not_hide_the_daemons_conditions():
     node = Node()
     for number in range(5000):
         node.report(CODE, f"network {number}", "file \udcff\n" + "x" * 9999, after=0)
@@ -130,5 +130,5 @@ def test_a_background_task_that_keeps_raising_is_a_condition(monkeypatch):
 
 
 @pytest.mark.parametrize(("leader_time", "ahead"), [(100.0, 0), (129.0, 0), (95.0, 5), (137.0, -7)])
-def test_a_slow_heartbeat_is_no_clock_skew(leader_time, ahead):
+def test_a_slow_heartbeat_does_not_count_as_clock_skew(leader_time, ahead):
     assert skew(100.0, leader_time, 130.0) == ahead

@@ -1,4 +1,4 @@
-"""/metrics takes one thread, whatever its clients do."""
+"""The /metrics server: formats, limits, and a single thread for all clients."""
 
 import asyncio
 import gzip
@@ -46,7 +46,7 @@ def get(address: tuple[str, int], query: str = "", **headers: str) -> tuple[byte
         return answer.read(), dict(answer.headers)
 
 
-def test_the_page(address: tuple[str, int]) -> None:
+def test_metrics_are_served_as_plain_text_and_gzip(address: tuple[str, int]) -> None:
     body, headers = get(address)
     assert {"one 1.0", "two_total 2.0", 'of_text_total{a="b"} 3', "# TYPE of_text_total counter"} <= set(
         body.decode().splitlines()
@@ -57,7 +57,7 @@ def test_the_page(address: tuple[str, int]) -> None:
     assert b"one 1.0\n" in gzip.decompress(packed)
 
 
-def test_other_formats_and_single_series(address: tuple[str, int]) -> None:
+def test_openmetrics_format_and_name_filter(address: tuple[str, int]) -> None:
     body, headers = get(address, Accept="application/openmetrics-text;version=1.0.0,text/plain;q=0.5")
     assert headers["Content-Type"].startswith("application/openmetrics-text")
     assert "# TYPE of_text counter" in body.decode()
@@ -67,7 +67,7 @@ def test_other_formats_and_single_series(address: tuple[str, int]) -> None:
     assert [line for line in body.decode().splitlines() if line[0] != "#"] == ["one 1.0", 'of_text_total{a="b"} 3']
 
 
-def test_idle_clients_take_no_threads_and_keep_nobody_out(address: tuple[str, int]) -> None:
+def test_idle_clients_use_no_threads_and_do_not_block_other_clients(address: tuple[str, int]) -> None:
     before = set(threading.enumerate())
     held = [socket.create_connection(address) for _ in range(MAX_CLIENTS + 20)]
     for _ in range(3):
@@ -78,7 +78,7 @@ def test_idle_clients_take_no_threads_and_keep_nobody_out(address: tuple[str, in
 
 
 class Watched:
-    """A page whose clock stands still until it is put on; its answer is larger than what the kernel takes of it."""
+    """A metrics server with a manual clock. Its response is larger than the kernel's socket buffers."""
 
     def __init__(self) -> None:
         registry = CollectorRegistry()
@@ -97,7 +97,7 @@ class Watched:
         self._page.close()
 
     def meet(self) -> socket.socket:
-        """A new client, of whom the page knows."""
+        """Connect a new client and let the server accept it."""
         client = socket.socket()
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 12)
         client.settimeout(30)
@@ -106,7 +106,7 @@ class Watched:
         return client
 
     def later(self, seconds: float) -> None:
-        """So much time passes, and what is due is done."""
+        """Advance the clock and run the callbacks that are due."""
 
         async def turns() -> None:
             for _ in range(20):
@@ -120,7 +120,7 @@ ASKED = b"GET /metrics HTTP/1.1\r\n\r\n"
 
 
 def rest(client: socket.socket) -> bytes:
-    """What still comes until the connection ends."""
+    """Read until the connection closes."""
     parts = []
     with client, suppress(ConnectionError):
         while part := client.recv(1 << 16):
@@ -128,7 +128,7 @@ def rest(client: socket.socket) -> bytes:
     return b"".join(parts)
 
 
-def test_5_seconds_to_ask() -> None:
+def test_a_request_times_out_after_5_seconds() -> None:
     with Watched() as page:
         for seconds, answered in ((4.99, True), (5.01, False)):
             client = page.meet()
@@ -139,7 +139,7 @@ def test_5_seconds_to_ask() -> None:
             assert rest(client).startswith(b"HTTP/1.1 200 OK") is answered
 
 
-def test_20_seconds_to_listen() -> None:
+def test_a_response_times_out_after_20_seconds() -> None:
     with Watched() as page:
         for seconds, whole in ((19.99, True), (20.01, False)):
             client = page.meet()
@@ -149,25 +149,25 @@ def test_20_seconds_to_listen() -> None:
             assert rest(client).endswith(b"199999\n") is whole
 
 
-def test_32_clients_at_once() -> None:
+def test_the_33rd_client_evicts_the_oldest() -> None:
     with Watched() as page:
         clients = [page.meet() for _ in range(32)]
         assert not any(map(ready, clients))
         clients.append(page.meet())
-        # Who has been silent for the longest goes.
+        # The client that has been idle longest is disconnected.
         assert [ready(client) for client in clients] == [True] + [False] * 32
         for client in clients:
             client.close()
 
 
 def ready(client: socket.socket) -> bool:
-    """Whether there is something to read, if only the end."""
+    """Whether the socket has data or EOF to read."""
     return bool(select.select([client], [], [], 0)[0])
 
 
 @pytest.mark.parametrize(("size", "answered"), [(16 << 10, True), ((16 << 10) + 1, False), (6_000_000, False)])
-def test_16_kib_to_ask(address: tuple[str, int], size: int, answered: bool) -> None:
-    # The two line ends after it are not counted.
+def test_a_request_is_limited_to_16_kib(address: tuple[str, int], size: int, answered: bool) -> None:
+    # The final two CRLFs do not count towards the limit.
     request = ASKED[:-4] + b"\r\nX: "
     with socket.create_connection(address, timeout=30) as client:
         with suppress(ConnectionError):

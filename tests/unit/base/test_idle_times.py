@@ -1,4 +1,4 @@
-"""How long a connection has been silent."""
+"""The idle time of TCP connections."""
 
 import socket
 
@@ -16,7 +16,9 @@ from flota.base.idle_times import IdleTimes
         ("::1", "::1", "ipv6:%5B::1%5D:{}"),
     ],
 )
-def test_the_kernel_knows_since_when(monkeypatch: pytest.MonkeyPatch, listens: str, calls: str, name: str) -> None:
+def test_idle_time_is_read_from_the_kernel_and_reset_by_traffic(
+    monkeypatch: pytest.MonkeyPatch, listens: str, calls: str, name: str
+) -> None:
     monkeypatch.setattr(idle_times, "_PAUSE", 0)
     family = socket.AF_INET6 if ":" in listens else socket.AF_INET
     polling = IdleTimes()
@@ -30,7 +32,7 @@ def test_the_kernel_knows_since_when(monkeypatch: pytest.MonkeyPatch, listens: s
                 worker.send(b"here")
                 assert accepted.recv(4) == b"here"
                 assert polling.seconds(peer) < 0.05
-                # Looking leaves the socket as it is.
+                # Polling does not disturb the socket.
                 accepted.send(b"there")
                 assert worker.recv(5) == b"there"
         assert polling.seconds(peer) == 0

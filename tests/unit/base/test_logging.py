@@ -1,4 +1,4 @@
-"""Logs never end or block the process that writes them."""
+"""Logging never crashes or blocks the process."""
 
 import json
 import os
@@ -35,7 +35,7 @@ def start(stderr: int) -> "subprocess.Popen[str]":
     )
 
 
-def test_a_full_disk_does_not_end_it() -> None:
+def test_a_full_disk_does_not_crash_the_process() -> None:
     full = os.open("/dev/full", os.O_WRONLY)
     process = start(full)
     os.close(full)
@@ -43,7 +43,7 @@ def test_a_full_disk_does_not_end_it() -> None:
     assert process.returncode == 0
 
 
-def test_a_pipe_that_nobody_holds_does_not_end_it() -> None:
+def test_a_broken_pipe_does_not_crash_the_process() -> None:
     reader, writer = os.pipe()
     os.close(reader)
     process = start(writer)
@@ -52,7 +52,7 @@ def test_a_pipe_that_nobody_holds_does_not_end_it() -> None:
     assert process.returncode == 0
 
 
-def test_a_pipe_that_nobody_reads_does_not_block_it_and_the_reader_learns_what_is_missing() -> None:
+def test_a_full_pipe_does_not_block_the_process_and_dropped_lines_are_counted() -> None:
     reader, writer = os.pipe()
     process = start(writer)
     os.close(writer)
@@ -74,7 +74,7 @@ def test_a_pipe_that_nobody_reads_does_not_block_it_and_the_reader_learns_what_i
     process.stdout.close()
 
 
-def test_it_goes_on_when_there_is_room_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logging_resumes_when_disk_space_is_freed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     room = 10
     write = os.write
 
@@ -103,8 +103,8 @@ def test_it_goes_on_when_there_is_room_again(tmp_path: Path, monkeypatch: pytest
     assert second == "the second is whole"
 
 
-def test_no_secret_is_in_what_is_said_of_an_error() -> None:
-    """Neither the values of variables nor tokens in its words."""
+def test_logged_exceptions_contain_no_secrets() -> None:
+    """Local variables are omitted, and tokens in the message are redacted."""
     program = """
 import structlog
 from flota.base.logging import configure

@@ -1,4 +1,4 @@
-"""A crash of ours leaves nothing of our memory on a disk; one of a container's program may. And what ps says of us."""
+"""Core dumps are disabled for flota but not for its children. flota sets the command line that ps shows."""
 
 import subprocess
 import sys
@@ -14,7 +14,7 @@ subprocess.run([sys.executable, "-c", show], check=True)
 """
 
 
-def test_the_kernel_dumps_programs_that_we_start_but_not_us() -> None:
+def test_core_dumps_are_disabled_for_the_process_but_not_its_children() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.split() == ["1", "0", "1"]
 
@@ -34,9 +34,9 @@ def shown(*arguments: str) -> str:
     return done.stdout.strip()
 
 
-def test_a_command_line_stands_in_place_of_the_former_one() -> None:
+def test_set_command_line_replaces_the_original() -> None:
     assert shown("-", "", "x" * 30) == str([sys.executable, "-m", "flota.manager"])
 
 
-def test_where_there_is_little_room_the_folder_is_left_out() -> None:
+def test_the_directory_is_omitted_when_the_command_line_does_not_fit() -> None:
     assert shown() == str(["python", "-m", "flota.manager"])

@@ -1,4 +1,4 @@
-"""What is read from a package file, and which files are refused."""
+"""Reading metadata from a package file, and refusing invalid files."""
 
 import hashlib
 import os

@@ -1,4 +1,4 @@
-"""A pipe keeps order, is bounded, and ends from either side."""
+"""A pipe preserves order, is bounded, and can be closed from either side."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ import pytest
 from flota.base.pipe import Pipe
 
 
-async def test_what_is_written_is_read_in_order_and_then_it_ends() -> None:
+async def test_items_are_read_in_order_until_the_end() -> None:
     pipe: Pipe[int] = Pipe(2)
 
     async def write() -> None:
@@ -20,7 +20,7 @@ async def test_what_is_written_is_read_in_order_and_then_it_ends() -> None:
     await writing
 
 
-async def test_the_writer_waits_while_it_is_full() -> None:
+async def test_the_writer_waits_while_the_pipe_is_full() -> None:
     pipe: Pipe[int] = Pipe(2)
     await pipe.put(1)
     await pipe.put(2)
@@ -32,7 +32,7 @@ async def test_the_writer_waits_while_it_is_full() -> None:
     assert await third
 
 
-async def test_nobody_waits_for_a_reader_who_has_gone() -> None:
+async def test_closing_the_reader_unblocks_the_writer() -> None:
     pipe: Pipe[int] = Pipe(1)
     await pipe.put(1)
     waiting = asyncio.create_task(pipe.put(2))
@@ -44,7 +44,7 @@ async def test_nobody_waits_for_a_reader_who_has_gone() -> None:
     await closed
 
 
-async def test_what_waits_is_read_before_the_error() -> None:
+async def test_buffered_items_are_read_before_the_error() -> None:
     pipe: Pipe[int] = Pipe()
     await pipe.put(1)
     pipe.end(ValueError("broke"))

@@ -1,4 +1,4 @@
-"""Which process has a port."""
+"""Finding the process that has bound a port."""
 
 import os
 import socket
@@ -7,7 +7,7 @@ from pathlib import Path
 from flota.base.port_holders import holder
 
 
-def test_a_port_of_our_own() -> None:
+def test_holder_names_the_process_that_bound_the_port() -> None:
     name = Path("/proc/self/comm").read_text().strip()
     with (
         socket.create_server(("127.0.0.1", 0)) as server,

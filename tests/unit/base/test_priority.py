@@ -22,7 +22,7 @@ asyncio.run(main())
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may raise a priority")
-def test_children_get_the_former_priority():
+def test_children_get_the_original_priority():
     output = subprocess.run([sys.executable, "-c", PARENT], capture_output=True, check=True, timeout=60).stdout
     former = os.getpriority(os.PRIO_PROCESS, 0)
     assert list(map(int, output.split())) == [former, former, -15]

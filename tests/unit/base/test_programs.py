@@ -1,4 +1,4 @@
-"""Children that a large process starts."""
+"""Running child processes from a large parent process."""
 
 import asyncio
 import os
@@ -29,7 +29,7 @@ def test_endless_output_is_refused(shell) -> None:
         shell("yes >&2")
 
 
-def test_at_the_time_limit_its_children_end_too(shell, tmp_path: Path) -> None:
+def test_a_timeout_also_kills_grandchildren(shell, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "alive")
     with open(os.open(tmp_path / "alive", os.O_RDONLY | os.O_NONBLOCK), "rb") as alive:
         with pytest.raises(TimeoutError):

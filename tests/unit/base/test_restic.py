@@ -1,4 +1,4 @@
-"""What restic is given, and how its end is handled."""
+"""The arguments and environment of restic, and the handling of its failures."""
 
 import asyncio
 import socket
@@ -20,7 +20,7 @@ def test_invalid_urls_are_refused(url: str) -> None:
         parse_url(url)
 
 
-def test_a_password_in_a_url_is_refused_and_not_repeated() -> None:
+def test_a_password_in_a_url_is_refused_and_redacted() -> None:
     with pytest.raises(ResticError, match="ann:…@host"):
         parse_url("sftp://ann:hunter2@host/backups")
 
@@ -50,7 +50,7 @@ def test_no_secret_is_in_the_command_line() -> None:
     assert (environment["AWS_ACCESS_KEY_ID"], environment["AWS_SECRET_ACCESS_KEY"]) == ("id", "hunter3")
 
 
-async def test_a_program_without_progress_is_ended(tmp_path: Path) -> None:
+async def test_a_program_without_progress_is_killed(tmp_path: Path) -> None:
     status = '{"message_type":"status","bytes_done":1}'
     script = f"echo $$ >{tmp_path}/pid; echo retrying >&2; while sleep 0.02; do echo '{status}'; done"
     with pytest.raises(ResticError, match=r"no progress for 1 s: retrying"):

@@ -1,4 +1,4 @@
-"""Sockets are for root, and for a group that somebody made for them."""
+"""Sockets are accessible to root and, if it exists, to flota's group."""
 
 import grp
 import os
@@ -10,7 +10,9 @@ import pytest
 from flota.base import socket_files
 
 
-def test_a_group_of_that_name_may_ask_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_socket_is_shared_with_the_group_only_if_the_group_exists(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "flota.sock"
     with socket.socket(socket.AF_UNIX) as made:
         with socket_files.root_only():

@@ -1,4 +1,4 @@
-"""Threads for blocking calls: what callers get, and what becomes of calls whose callers are gone."""
+"""Threads for blocking calls: results, errors and cancellation."""
 
 import asyncio
 import threading
@@ -16,7 +16,7 @@ def threads():
     made.stop()
 
 
-async def test_results_and_errors_come_back(threads):
+async def test_results_and_errors_reach_the_caller(threads):
     assert await threads.call(partial(pow, 2, 5)) == 32
     with pytest.raises(ZeroDivisionError):
         await threads.finish(lambda: 1 // 0)
@@ -25,7 +25,7 @@ async def test_results_and_errors_come_back(threads):
     assert await threads.call(partial(pow, 2, 3)) == 8
 
 
-async def test_there_are_no_more_threads_than_calls_or_than_allowed(threads):
+async def test_threads_are_created_on_demand_up_to_the_limit(threads):
     names = {await threads.call(lambda: threading.current_thread().name) for _ in range(5)}
     assert names == {"test_0"}
     together = threading.Barrier(2, timeout=10)
@@ -35,7 +35,7 @@ async def test_there_are_no_more_threads_than_calls_or_than_allowed(threads):
     assert await third in ("test_0", "test_1")
 
 
-async def test_a_cancelled_caller_of_finish_waits_for_the_end(threads):
+async def test_a_cancelled_caller_of_finish_waits_for_the_call_to_complete(threads):
     begun, go_on, done = threading.Event(), threading.Event(), []
 
     def work():
@@ -57,7 +57,7 @@ async def test_a_cancelled_caller_of_finish_waits_for_the_end(threads):
     assert done == [True]
 
 
-async def test_a_cancelled_caller_of_call_does_not_wait_and_what_has_not_begun_never_does():
+async def test_cancelling_call_returns_at_once_and_drops_queued_work():
     threads = Threads("test")
     begun, go_on, done = threading.Event(), threading.Event(), []
 
@@ -79,7 +79,7 @@ async def test_a_cancelled_caller_of_call_does_not_wait_and_what_has_not_begun_n
     threads.stop()
 
 
-async def test_a_thread_that_cannot_begin_says_so_to_each_caller():
+async def test_a_thread_initializer_error_reaches_every_caller():
     threads = Threads("test", begin=lambda: 1 // 0)
     for _ in range(2):
         with pytest.raises(ZeroDivisionError):
@@ -87,7 +87,7 @@ async def test_a_thread_that_cannot_begin_says_so_to_each_caller():
     threads.stop()
 
 
-async def test_stop_waits_for_what_has_begun_and_gives_up_the_rest():
+async def test_stop_waits_for_running_calls_and_cancels_queued_ones():
     threads = Threads("test")
     begun, go_on, done = threading.Event(), threading.Event(), []
 
@@ -107,7 +107,7 @@ async def test_stop_waits_for_what_has_begun_and_gives_up_the_rest():
     assert not [thread for thread in threading.enumerate() if thread.name == "test_0"]
 
 
-async def test_a_result_does_not_wait_for_the_end_of_a_call_that_blocks():
+async def test_a_result_is_not_delayed_by_a_later_blocking_call():
     threads = Threads("test")
     for _ in range(2):
         queued, go_on = threading.Event(), threading.Event()
@@ -119,7 +119,7 @@ async def test_a_result_does_not_wait_for_the_end_of_a_call_that_blocks():
     threads.stop()
 
 
-async def test_results_of_queued_calls_come_together_as_soon_as_the_last_is_done(monkeypatch):
+async def test_results_of_queued_calls_are_delivered_in_one_batch(monkeypatch):
     monkeypatch.setattr("flota.base.threads.MAX_BATCH", 3600)
     threads = Threads("test")
     queued, begun, go_on = threading.Event(), threading.Event(), threading.Event()

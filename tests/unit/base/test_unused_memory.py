@@ -1,4 +1,4 @@
-"""base/unused_memory.py; in a process of its own, whose heap no other test uses."""
+"""Releasing unused memory. Each test runs in a separate process, so that no other test uses its heap."""
 
 import subprocess
 import sys

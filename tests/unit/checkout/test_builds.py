@@ -1,4 +1,4 @@
-"""Builds of a commit: what they may not have, and when an earlier image is taken."""
+"""Builds from a Git commit: forbidden options, and the digest that decides whether an image is reused."""
 
 import os
 from dataclasses import replace
@@ -18,13 +18,13 @@ def build_of(folder: Path) -> Build:
     return Build("web", ("web",), str(folder), "", "", "", "", pull=False, no_cache=False)
 
 
-def test_a_repository_names_no_socket_of_the_node(tmp_path: Path) -> None:
+def test_a_repository_cannot_use_an_ssh_agent_socket_of_the_node(tmp_path: Path) -> None:
     checkout = SimpleNamespace(inside=lambda path: path, submodules=())
     with pytest.raises(ComposeError, match="has no ssh"):
         _check(replace(build_of(tmp_path), ssh_agents={"a": str(tmp_path / "agent")}), checkout, True)
 
 
-def test_the_digest_covers_what_the_list_of_a_dockerfile_elsewhere_lets_in(tmp_path: Path) -> None:
+def test_the_digest_follows_the_dockerignore_of_a_dockerfile_outside_the_context(tmp_path: Path) -> None:
     (tmp_path / "app").mkdir()
     for name, text in {"D": "FROM scratch", "D.dockerignore": "", "app/.dockerignore": "f", "app/f": "1"}.items():
         (tmp_path / name).write_text(text)

@@ -8,7 +8,7 @@ from flota.cli.main import COMMANDS, root
 
 
 def commands(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """Every command that is not a group, by the words that name it."""
+    """Yield every command that is not a group, with its path of command names."""
     context = click.Context(group)
     for name in group.list_commands(context):
         command = group.get_command(context, name)
@@ -19,7 +19,7 @@ def commands(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[tuple[t
             yield (*path, name), command
 
 
-# These two are passed on as they are to another program, which has helps of its own.
+# These commands pass their arguments to another program, which has its own help.
 PASSED_ON = ("lab", "daemon")
 
 

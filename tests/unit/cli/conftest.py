@@ -18,7 +18,7 @@ from tests.unit.debs import deb
 
 @dataclass(frozen=True)
 class Ran:
-    """What a command line did."""
+    """The exit status and output of a command."""
 
     status: int
     out: str
@@ -34,7 +34,7 @@ Flota = Callable[..., Ran]
 
 
 def on_terminal(daemon: Daemon, *argv: str, **env: str) -> tuple[int, str, str]:
-    """Run a command line whose standard output is a terminal: exit status, what was shown there, standard error."""
+    """Run a command with a terminal as standard output. Return the exit status, terminal output and standard error."""
     ours, theirs = pty.openpty()
     process = subprocess.Popen(
         [sys.executable, "-m", "flota.cli", "-H", daemon.host, *argv],
@@ -61,7 +61,7 @@ def daemon(tmp_path: Path) -> Iterator[Daemon]:
 
 @pytest.fixture(params=[3, 4], ids=["client-deploys", "leader-deploys"])
 def either_level(daemon: Daemon, request: pytest.FixtureRequest) -> None:
-    """Runs a test of stacks below feature level 4, and at it."""
+    """Run a stack test at feature level 3 and at level 4."""
     daemon.level = request.param
 
 
@@ -74,7 +74,7 @@ def swarm(daemon: Daemon) -> Daemon:
 
 @pytest.fixture
 def working(daemon: Daemon) -> Daemon:
-    """A swarm whose services get tasks, and whose two nodes run them."""
+    """A two-node swarm that creates and runs the tasks of its services."""
     daemon.begin()
     daemon.run(daemon.cluster.add_node("w1"))
     daemon.work()
@@ -83,11 +83,11 @@ def working(daemon: Daemon) -> Daemon:
 
 @pytest.fixture
 def flota(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Flota:
-    """Run a command line; everything it prints is caught. It talks to the daemon of the test, if there is one."""
+    """Run a command and capture its output. The command connects to the test's daemon, if there is one."""
     monkeypatch.setenv("FLOTA_HOST", f"unix://{tmp_path}/flota.sock")
     monkeypatch.delenv("FLOTA_DEBUG", raising=False)
     monkeypatch.setenv("COLUMNS", "200")
-    # No test asks a name server: each host leads to m1, the first node.
+    # Tests never query DNS: every host resolves to m1, the first node.
     monkeypatch.setattr("flota.client.route_hosts.look_up", lambda host: {"10.0.0.1"})
 
     def run(*argv: str) -> Ran:
@@ -101,7 +101,7 @@ def flota(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest
 
 @pytest.fixture
 def made_packages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The command is of release 3.0; the architectures for which it has made a package. See test_packaging.py."""
+    """Make the CLI report release 3.0, and record the architectures it builds packages for. See test_packaging.py."""
     made = []
 
     def make_package(version: str, architecture: str, folder: Path) -> Path:

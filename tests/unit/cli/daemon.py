@@ -1,7 +1,7 @@
-"""A daemon without machines, on a unix socket: the real control API over a store with a consensus of one.
+"""A test daemon on a unix socket: the real control API over a store with single-member consensus.
 
-`Local`, `Logs` and `Agent`, which need machines, answer what a test told them to. The server runs in a thread with an
-event loop of its own, because the command line runs one, too.
+`Local`, `Logs` and `Agent` would need real machines, so they return responses that the test prepares. The server runs
+in a thread with its own event loop, because the CLI also runs an event loop.
 """
 
 import asyncio
@@ -54,7 +54,7 @@ R = TypeVar("R")
 
 
 class Local(local_pb2_grpc.LocalServicer):
-    """Becoming and ceasing to be a node; the requests are kept."""
+    """A fake Local service (init, join, leave) that records its requests."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -81,7 +81,7 @@ class Local(local_pb2_grpc.LocalServicer):
         )
 
     def activate(self) -> None:
-        """This node is the swarm's first manager."""
+        """Make this node the swarm's first manager."""
         stored = self.cluster.store.cluster
         assert stored is not None
         self.info.state = InfoResponse.STATE_ACTIVE
@@ -115,7 +115,10 @@ class Local(local_pb2_grpc.LocalServicer):
 
 
 class Logs(logs_pb2_grpc.LogsServicer):
-    """What a test lays out: messages, then an error, the end, or (when followed) nothing more. Or the real broker."""
+    """A Logs service that sends prepared messages and errors, or delegates to the real broker.
+
+    A stream with `follow` stays open after the last message.
+    """
 
     def __init__(self) -> None:
         self.broker: LogBroker | None = None
@@ -155,12 +158,12 @@ class Agent(local_pb2_grpc.AgentServicer):
         self.options: local_pb2.ImportImageRequest.Options | None = None
         self.built: local_pb2.BuildImageRequest.Options | None = None
         self.pulled: local_pb2.PullImageRequest | None = None
-        # What registries have: image → digest. While it is None the worker cannot ask one.
+        # The registries' contents: image → digest. None simulates an older worker that cannot query registries.
         self.registry: dict[str, str] | None = None
         self.resolved: list[local_pb2.ResolveImageRequest] = []
-        # What every image of a registry is for.
+        # The platforms of every registry image.
         self.platforms: list[Platform] = []
-        # When the node's images got their names, in seconds since 1970.
+        # When the node's images were tagged, as Unix time.
         self.named_at = 0
         self.description = local_pb2.AgentStatusResponse().description
 
@@ -268,7 +271,7 @@ class Agent(local_pb2_grpc.AgentServicer):
 
 
 class NodeVolumes(volumes_pb2_grpc.NodeVolumesServicer):
-    """What workers of other nodes would be asked: in `asked`; the nodes in `silent` are down."""
+    """Records requests for other nodes' workers in `asked`. The nodes in `silent` are down."""
 
     def __init__(self, agent: Agent) -> None:
         self.asked: list[Any] = []
@@ -323,16 +326,16 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
         self.running: dict[str, str] = {}
         self.offered = "2.0"
         self.refusal: FlotaError | None = None
-        # For the next copies, one each.
+        # Errors for the next CopyPackage calls, one per call.
         self.mishaps: list[FlotaError] = []
-        # Called with each order.
+        # Called on every BeginUpgrade request.
         self.told: Callable[[], None] = lambda: None
-        # By hostname; empty for a release that keeps no packages.
+        # By hostname. Empty for a release that does not store packages.
         self.architectures: dict[str, str] = {}
-        # By node id, and how each got its last one.
+        # The stored packages by node ID, and a log of the package transfers.
         self.kept: dict[str, list[Package]] = {}
         self.transfers: list[str] = []
-        # By node id: more of its release, until its next order.
+        # Additional NodeRelease fields by node ID, cleared by the node's next upgrade.
         self.leftovers: dict[str, dict[str, Any]] = {}
 
     async def PutPackage(self, request_iterator: Any, context: Any) -> Package:
@@ -382,9 +385,9 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
 
 
 class Workers:
-    """What runs tasks: agents as in the simulation, but in real time.
+    """Simulated agents that run tasks in real time.
 
-    An image named crash… fails at once, one named once… ends well at once.
+    An image named crash… fails immediately. An image named once… completes immediately.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -392,7 +395,7 @@ class Workers:
         self.faults = Faults(step=(0, 0.002), stop=(0, 0.002))
 
     def lifetime(self, task_id: str) -> float | None:
-        """Seconds a task runs, None for ever."""
+        """Return the task's run time in seconds, or None if it runs forever."""
         task = self.store.tasks.get(task_id)
         if task is None:
             return None
@@ -403,7 +406,7 @@ class Workers:
         return 0.001 if ends else None
 
     def end_of(self, task_id: str) -> "TaskState.ValueType":
-        """How a task ends: jobs complete."""
+        """Return the task's final state: COMPLETE for jobs, otherwise FAILED."""
         task = self.store.tasks.get(task_id)
         job = task is not None and (
             task.desired_state == TaskState.TASK_STATE_COMPLETE or task.spec.container.image.startswith("once")
@@ -411,7 +414,7 @@ class Workers:
         return TaskState.TASK_STATE_COMPLETE if job else TaskState.TASK_STATE_FAILED
 
     async def run(self, node_ids: list[str]) -> None:
-        """The leader's loops and an agent for each node, until cancelled."""
+        """Run the leader's loops and one agent per node until cancelled."""
         async with asyncio.TaskGroup() as group:
             for loop in leader_loops(self.store, self.clock, self.rng):
                 group.create_task(loop.run(), name=loop.name)
@@ -420,7 +423,7 @@ class Workers:
 
 
 class Control(RealControl):
-    """The real one, which also tells a test that somebody watches."""
+    """The real Control service, which also notifies the test when a watch starts."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -436,7 +439,7 @@ class Control(RealControl):
 
 
 class Daemon:
-    """The server; a context manager."""
+    """The test server, used as a context manager."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "flota.sock"
@@ -463,29 +466,29 @@ class Daemon:
         self._thread = threading.Thread(target=self._loop.run_forever, name="daemon", daemon=True)
 
     def run(self, what: Coroutine[Any, Any, R]) -> R:
-        """Run a coroutine where the store lives."""
+        """Run a coroutine in the daemon's event loop and wait for its result."""
         return asyncio.run_coroutine_threadsafe(what, self._loop).result(30)
 
     def begin_soon(self, what: Coroutine[Any, Any, R]) -> "concurrent.futures.Future[R]":
-        """Run a coroutine there while the command line is busy here."""
+        """Start a coroutine in the daemon's event loop without waiting for it."""
         return asyncio.run_coroutine_threadsafe(what, self._loop)
 
     def begin(self) -> None:
-        """Begin a swarm without asking the command line."""
+        """Initialize a swarm without using the CLI."""
         self.run(self.cluster.begin())
         self.local.activate()
         if self.level:
             self.set_level(self.level)
 
     def set_level(self, level: int) -> None:
-        """Give the swarm this feature level."""
+        """Set the swarm's feature level."""
         cluster = copy.deepcopy(self.cluster.store.cluster)
         assert cluster is not None
         cluster.feature_level = level
         self.run(self.cluster.put(cluster))
 
     def until(self, condition: Callable[[], bool]) -> None:
-        """Wait, where the store lives, until a condition holds of it."""
+        """Wait until the condition is true, checking it after each change of the store."""
 
         async def wait() -> None:
             with self.cluster.store.watch() as changes:
@@ -495,12 +498,12 @@ class Daemon:
         self.run(wait())
 
     def until_pending(self, name: str) -> None:
-        """Wait until the scheduler has said why a task of the service has no node."""
+        """Wait until the scheduler has reported why it cannot place a task of the service."""
         service = self.cluster.service(name)
         self.until(lambda: any(task.status.error for task in self.cluster.store.tasks.by("service", service.id)))
 
     def work(self) -> None:
-        """Let the leader's loops make tasks of services, and the nodes there are run them."""
+        """Start the leader's loops, and simulated agents for the existing nodes."""
         nodes = [node.id for node in self.cluster.store.nodes]
         self._work = asyncio.run_coroutine_threadsafe(Workers(self.cluster).run(nodes), self._loop)
 
@@ -521,14 +524,14 @@ class Daemon:
         self.stacks = asyncio.create_task(StackController(self.operations, self.control.warnings).run())
 
     def __enter__(self) -> "Daemon":
-        # The calls' log lines would stand between what the command line prints.
+        # Keep the server's request logs out of the captured CLI output.
         structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
         self._thread.start()
         self.run(self._start())
         return self
 
     async def _end(self) -> None:
-        """What still runs in the loop ends before it does."""
+        """Cancel all remaining tasks before the event loop stops."""
         left = asyncio.all_tasks() - {asyncio.current_task()}
         for task in left:
             task.cancel()

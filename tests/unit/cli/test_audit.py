@@ -10,7 +10,7 @@ from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
 
-def test_who_changed_what(daemon: Daemon, flota: Flota) -> None:
+def test_audit_lists_calls_and_filters_by_user(daemon: Daemon, flota: Flota) -> None:
     daemon.begin()
 
     async def happen() -> None:

@@ -1,4 +1,4 @@
-"""`flota backup`: a file is complete, checked, and says what it holds. `swarm unlock`."""
+"""`flota backup create`, `inspect` and `restore`, and `flota swarm unlock`."""
 
 import io
 import json
@@ -12,7 +12,7 @@ from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
 
-def test_a_backup_is_made_checked_and_restored(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_a_backup_is_created_inspected_and_restored(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = tmp_path / "swarm"
     done = flota("backup", "create", str(file))
     assert done.status == 0, done.err
@@ -45,7 +45,7 @@ def test_a_locked_swarms_backup_is_encrypted(swarm: Daemon, flota: Flota, tmp_pa
     assert swarm.local.requests[-1].unlock_key == key
 
 
-def test_a_damaged_backup_is_refused_before_anything_is_asked(daemon: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_a_corrupt_backup_or_bad_path_fails_before_any_request(daemon: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = tmp_path / "swarm"
     file.write_bytes(b"FLOTA-BACKUP 1\n\x01\x00")
     for command in ("inspect", "restore"):
@@ -60,7 +60,9 @@ def test_a_damaged_backup_is_refused_before_anything_is_asked(daemon: Daemon, fl
     assert (done.status, done.err) == (1, f"flota: cannot write the backup {file}: No such file or directory\n")
 
 
-def test_a_key_is_given_to_a_locked_manager_only(daemon: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_unlock_key_is_sent_only_to_a_locked_manager(
+    daemon: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
+) -> None:
     done = flota("swarm", "unlock")
     assert (done.status, done.err) == (1, "flota: This node is not part of a swarm\n")
     daemon.local.info.state = InfoResponse.STATE_ACTIVE

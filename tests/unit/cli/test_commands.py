@@ -1,4 +1,4 @@
-"""All commands there are: each has help and an example, starts without gRPC, and takes bad input in one line."""
+"""Checks of every command: help with examples, startup without gRPC, one-line errors, and completion."""
 
 import json
 import os
@@ -21,7 +21,7 @@ PATHS = pytest.mark.parametrize("path", sorted(ALL), ids=" ".join)
 
 
 @PATHS
-def test_has_help_examples_and_a_line_in_its_group(path: tuple[str, ...], flota: Flota) -> None:
+def test_every_command_has_help_and_examples_and_is_listed_in_its_group(path: tuple[str, ...], flota: Flota) -> None:
     command = ALL[path]
     assert isinstance(command, Command), "flota.cli.groups.Command prints examples"
     done = flota(*path, "--help")
@@ -80,7 +80,7 @@ LISTS = [path for path, command in ALL.items() if any(each.name == "filters" for
 
 
 @pytest.mark.parametrize("path", sorted(LISTS), ids=" ".join)
-def test_filters_that_are_none(path: tuple[str, ...], swarm: Daemon, flota: Flota) -> None:
+def test_invalid_filters_are_refused(path: tuple[str, ...], swarm: Daemon, flota: Flota) -> None:
     required = ["x" for each in ALL[path].params if isinstance(each, click.Argument) and each.required]
     for text, said in (("nonsense", "KEY=VALUE is needed"), ("nonsense=1", "'nonsense' is not one of ")):
         done = flota(*path, "--filter", text, *required)
@@ -99,7 +99,7 @@ def test_filters_that_are_none(path: tuple[str, ...], swarm: Daemon, flota: Flot
         (["network", "ls"], "type=odd"),
     ],
 )
-def test_values_of_filters_that_are_none(swarm: Daemon, flota: Flota, path: list[str], text: str) -> None:
+def test_invalid_filter_values_are_refused(swarm: Daemon, flota: Flota, path: list[str], text: str) -> None:
     done = flota(*path, "--filter", text)
     assert (done.status, done.out) == (125, "")
     assert done.err.startswith(f"flota: invalid --filter {text!r}: one of ")
@@ -112,14 +112,14 @@ def test_values_of_filters_that_are_none(swarm: Daemon, flota: Flota, path: list
      ["node", "inspect", "self"], ["info"], ["version"], ["swarm", "join-token", "worker"]],
     ids=" ".join,
 )  # fmt: skip
-def test_formats_that_cannot_be_read(swarm: Daemon, flota: Flota, path: list[str]) -> None:
+def test_invalid_format_templates_are_refused(swarm: Daemon, flota: Flota, path: list[str]) -> None:
     flota("service", "create", "-d", "--name", "web", "busybox")
     swarm.run(swarm.cluster.add_task("web", 1, "m1"))
     done = flota(*path, "--format", "{{.ID")
     assert (done.status, done.out, done.err) == (125, "", "flota: invalid --format '{{.ID': unclosed {{\n")
 
 
-def test_a_field_that_there_is_not_is_told_with_the_nearest_one(swarm: Daemon, flota: Flota) -> None:
+def test_an_unknown_format_field_gets_a_suggestion(swarm: Daemon, flota: Flota) -> None:
     done = flota("node", "ls", "--format", "{{.Hostnmae}}")
     assert done.status == 125
     assert done.err == (
@@ -136,7 +136,7 @@ def test_a_field_that_there_is_not_is_told_with_the_nearest_one(swarm: Daemon, f
         (["--nope"], "flota: no such option '--nope'. See 'flota --help'.\n"),
     ],
 )
-def test_unknown_commands(flota: Flota, argv: list[str], said: str) -> None:
+def test_unknown_commands_and_options_are_a_one_line_error(flota: Flota, argv: list[str], said: str) -> None:
     done = flota(*argv)
     assert (done.status, done.out) == (125, "")
     assert done.err.startswith(said)
@@ -144,7 +144,7 @@ def test_unknown_commands(flota: Flota, argv: list[str], said: str) -> None:
 
 
 @pytest.mark.parametrize("argv", [[], ["--help"], ["service"], ["node", "--help"]], ids=" ".join)
-def test_help_is_what_one_gets_without_a_command(argv: list[str], flota: Flota) -> None:
+def test_help_is_printed_without_a_subcommand(argv: list[str], flota: Flota) -> None:
     done = flota(*argv)
     assert (done.status, done.err) == (0, "")
     assert done.out.startswith("Usage: flota")
@@ -159,7 +159,7 @@ def test_help_is_what_one_gets_without_a_command(argv: list[str], flota: Flota) 
         ("stack down", "stack rm"),
     ],
 )
-def test_dockers_other_words_for_commands(alias: str, command: str, flota: Flota) -> None:
+def test_dockers_command_aliases_work_but_are_not_listed(alias: str, command: str, flota: Flota) -> None:
     word, name = alias.split()[1], command.split()[1]
     assert flota(*alias.split(), "--help").out == flota(*command.split(), "--help").out.replace(
         f" {name} [", f" {word} [", 1
@@ -179,7 +179,7 @@ def test_dockers_other_words_for_commands(alias: str, command: str, flota: Flota
     ],
     ids=lambda argv: argv[2],
 )
-def test_dockers_flags_that_do_nothing_here_say_why(argv: list[str], flota: Flota) -> None:
+def test_unsupported_docker_flags_are_refused_with_a_reason(argv: list[str], flota: Flota) -> None:
     done = flota(*argv)
     assert (done.status, done.out) == (125, "")
     assert done.err.startswith(f"flota: {argv[2]} is not supported: ")
@@ -187,7 +187,7 @@ def test_dockers_flags_that_do_nothing_here_say_why(argv: list[str], flota: Flot
 
 
 def test_help_imports_neither_grpc_nor_protobuf() -> None:
-    """In a process of its own: all helps one after the other, and what they imported."""
+    """Print every help text in a separate process, then check which modules it imported."""
     code = """
 import io, json, sys
 from contextlib import redirect_stdout
@@ -206,7 +206,9 @@ print(json.dumps([name for name in heavy if name in sys.modules]))
     assert json.loads(done.stdout) == []
 
 
-def test_a_defect_is_one_line_unless_one_asks(swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_internal_error_is_one_line_unless_flota_debug_is_set(
+    swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def broken(*_: object) -> None:
         raise ZeroDivisionError("a defect")
 
@@ -229,7 +231,7 @@ def test_flags_may_be_written_with_true_and_false(swarm: Daemon, flota: Flota) -
 
 
 def completed(daemon: Daemon | None, line: str, cursor: int | None = None) -> list[str]:
-    """What bash would offer at the end of `line`, as its script asks for it."""
+    """Return bash's completions for the end of `line`, requested as the completion script does."""
     words = line.split(" ")
     done = subprocess.run(
         [sys.executable, "-m", "flota.cli"],
@@ -253,7 +255,7 @@ def test_commands_and_flags_are_completed(flota: Flota) -> None:
     assert completed(None, "flota node update --availability p") == ["pause"]
 
 
-def test_names_are_asked_of_the_daemon(swarm: Daemon, flota: Flota) -> None:
+def test_object_names_are_completed_by_querying_the_daemon(swarm: Daemon, flota: Flota) -> None:
     for name in ("web", "worker"):
         flota("service", "create", "-d", "--name", name, "busybox")
     flota("network", "create", "web-net")
@@ -268,18 +270,18 @@ def test_names_are_asked_of_the_daemon(swarm: Daemon, flota: Flota) -> None:
     assert completed(swarm, f"flota -H {swarm.host} service ps wo") == ["worker"]
 
 
-def test_without_an_answer_there_is_nothing_to_complete() -> None:
+def test_names_are_not_completed_without_a_daemon() -> None:
     assert completed(None, "flota service rm w") == []
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_the_script_for_a_shell(shell: str, flota: Flota) -> None:
+def test_a_completion_script_is_printed_for_each_shell(shell: str, flota: Flota) -> None:
     done = flota("completion", shell)
     assert (done.status, done.err) == (0, "")
     assert f"_FLOTA_COMPLETE={shell}_complete" in done.out
 
 
-def test_bash_takes_the_script(swarm: Daemon, flota: Flota) -> None:
+def test_the_completion_script_works_in_bash(swarm: Daemon, flota: Flota) -> None:
     flota("service", "create", "-d", "--name", "web", "busybox")
     script = f"""
 PATH={os.path.dirname(sys.executable)}:$PATH
@@ -311,7 +313,7 @@ echo "${COMPREPLY[@]}"
 """
 FISH = "flota completion fish | source; complete -C 'flota service rm w'"
 
-# Instead of zsh's own, a compadd that prints what it is given.
+# The script replaces zsh's compadd with a function that prints the candidates.
 ZSH = """
 compdef() { }
 compadd() { print -r -- ${(P)@[-1]} }

@@ -1,4 +1,4 @@
-"""From another machine: a manager's real port with TLS, on loopback, beside the daemon's socket."""
+"""Remote access through contexts, against a manager's real TLS port on loopback."""
 
 import asyncio
 import datetime
@@ -113,7 +113,7 @@ def role_of(flota, context):
     return (done.out + done.err).strip()
 
 
-def test_an_invitation_works_once_and_a_dead_manager_goes_unnoticed(flota: Flota, port: Port, monkeypatch) -> None:
+def test_an_invitation_is_single_use_and_works_despite_a_dead_manager(flota: Flota, port: Port, monkeypatch) -> None:
     line = invited(flota, port)
     assert line.partition("@")[0][-25:].encode() not in port.cluster.SerializeToString()
     assert flota("user", "ls", "--format", "{{.Expires}}").lines == ["invited"]
@@ -133,7 +133,7 @@ def test_an_invitation_works_once_and_a_dead_manager_goes_unnoticed(flota: Flota
     assert contexts.current() == "default"
 
 
-def test_a_manager_that_is_cut_off_is_used_only_without_another(flota: Flota, port: Port, monkeypatch) -> None:
+def test_a_partitioned_manager_is_the_last_resort(flota: Flota, port: Port, monkeypatch) -> None:
     knows_user = True
 
     class CutOff(control_pb2_grpc.ControlServicer):
@@ -173,7 +173,7 @@ def test_a_manager_that_is_cut_off_is_used_only_without_another(flota: Flota, po
         knows_user = False
         contexts.save(contexts.Context("ann", (f"tcp://{cut_off}", f"tcp://{port.address}")))
         assert flota("-c", "ann", "network", "ls", "-q") == flota("network", "ls", "-q")
-        # A dead manager does not refuse an invitation; one that has a leader does.
+        # Only a manager with a leader can refuse an invitation, so the error here is the lost quorum.
         monkeypatch.setattr("flota.client.invitations._TIMEOUT", 1.0)
         start_of = invited(flota, port, "ben").partition("@")[0]
         assert "no quorum" in flota("context", "add", "ben", f"{start_of}@{cut_off},{free_address()}").err
@@ -181,7 +181,7 @@ def test_a_manager_that_is_cut_off_is_used_only_without_another(flota: Flota, po
         port.daemon.run(server.stop(0))
 
 
-def test_an_invitation_expires_and_admits_to_nothing_else(flota: Flota, port: Port) -> None:
+def test_an_invitation_expires_and_authorizes_no_other_call(flota: Flota, port: Port) -> None:
     from flota.client.invitations import Invitation
     from flota.rpc.auth.tokens import JoinToken, joiner_certificate
     from flota.rpc.channels import join_channel
@@ -207,7 +207,7 @@ def test_an_invitation_expires_and_admits_to_nothing_else(flota: Flota, port: Po
     assert flota("context", "add", "prod", line).status == 0
 
 
-def test_rights_change_with_the_same_certificate(flota: Flota, port: Port) -> None:
+def test_permission_changes_apply_without_a_new_certificate(flota: Flota, port: Port) -> None:
     joined(flota, port)
     assert "may change all stacks already" in flota("user", "update", "ann", "--stack-add", "shop").err
     assert flota("user", "update", "ann", "--stack", "shop").status == 0
@@ -224,7 +224,7 @@ def test_rights_change_with_the_same_certificate(flota: Flota, port: Port) -> No
     assert "user ann was removed" in role_of(flota, "ann")
 
 
-def test_a_certificate_is_renewed_in_use_but_not_after_its_end(flota: Flota, port: Port) -> None:
+def test_a_certificate_is_renewed_on_use_but_not_after_expiry(flota: Flota, port: Port) -> None:
     place = joined(flota, port)
     file, csr, serial = (
         place / "cert.pem",
@@ -276,7 +276,7 @@ def test_commands_for_machines_check_the_role_before_any_ssh(flota: Flota, port:
     assert "cannot run ssh" in flota("-c", "ann", "node", "add", "root@w1.invalid").err
 
 
-def test_a_chosen_end_is_not_renewed_away(flota: Flota, port: Port, tmp_path: Path) -> None:
+def test_a_certificate_with_an_explicit_expiry_is_not_renewed(flota: Flota, port: Port, tmp_path: Path) -> None:
     flota("user", "create", "guest", str(tmp_path / "guest"), "--role", "viewer", "--expires", "3h")
     flota("context", "add", "guest", "--cert-path", str(tmp_path / "guest"), f"tcp://{port.address}")
     place = contexts.load("guest").directory
@@ -295,7 +295,9 @@ def test_a_chosen_end_is_not_renewed_away(flota: Flota, port: Port, tmp_path: Pa
     asyncio.run(renew())
 
 
-def test_users_outlast_rotations_but_the_former_root_certifies_nobody(flota: Flota, port: Port, tmp_path: Path) -> None:
+def test_users_survive_ca_rotations_but_new_certificates_from_the_old_root_are_refused(
+    flota: Flota, port: Port, tmp_path: Path
+) -> None:
     joined(flota, port)
     former = deepcopy(port.cluster.root_ca)
     port.rotate()
@@ -308,7 +310,7 @@ def test_users_outlast_rotations_but_the_former_root_certifies_nobody(flota: Flo
     assert role_of(flota, "ann") == "ann operator []"
 
 
-def test_a_command_that_runs_on_outlasts_rotations(flota: Flota, port: Port, monkeypatch) -> None:
+def test_a_long_running_command_survives_ca_rotations(flota: Flota, port: Port, monkeypatch) -> None:
     joined(flota, port)
     monkeypatch.setattr("flota.client.session._RENEWAL_PAUSE", 0.01)
 
@@ -346,7 +348,7 @@ def test_a_failed_handshake_is_one_line(flota: Flota, port: Port) -> None:
     assert "root was replaced twice" in line
 
 
-def test_ci_needs_one_variable(flota: Flota, port: Port, monkeypatch, tmp_path: Path) -> None:
+def test_flota_credentials_alone_authenticates_a_ci_job(flota: Flota, port: Port, monkeypatch, tmp_path: Path) -> None:
     [value] = flota("user", "create", "ci", "--role", "operator", "--ci", "--manager", port.address).lines
     assert port.cluster.users["ci"].expires_at.ToDatetime(datetime.UTC) > now() + 364 * DAY
     monkeypatch.delenv("FLOTA_HOST")
@@ -365,7 +367,7 @@ def test_ci_needs_one_variable(flota: Flota, port: Port, monkeypatch, tmp_path: 
     assert (cut.status, value[20:40] in cut.err) == (125, False)
 
 
-def test_commands_work_or_say_that_they_are_for_a_node(flota: Flota, port: Port, tmp_path: Path) -> None:
+def test_commands_work_remotely_or_explain_that_they_need_a_node(flota: Flota, port: Port, tmp_path: Path) -> None:
     flota("user", "create", "ann", str(tmp_path / "ann"), "--role", "admin")
     assert flota("context", "add", "prod", "--cert-path", str(tmp_path / "ann"), f"tcp://{port.address}").status == 0
     assert flota("-c", "prod", "info", "--format", "{{.Name}} {{.Swarm.Nodes}}").lines == ["m1 1"]
@@ -386,7 +388,7 @@ def test_commands_work_or_say_that_they_are_for_a_node(flota: Flota, port: Port,
         assert (done.status, way in done.err) == (1, True), done.err
 
 
-def test_a_role_that_is_too_low_is_said_once_for_all_nodes(swarm: Daemon) -> None:
+def test_an_insufficient_role_is_reported_once_for_all_nodes(swarm: Daemon) -> None:
     swarm.run(swarm.cluster.add_node("w1"))
 
     async def refuse(node_id):
@@ -400,7 +402,7 @@ def test_a_role_that_is_too_low_is_said_once_for_all_nodes(swarm: Daemon) -> Non
         asyncio.run(ask())
 
 
-def test_a_remote_command_loads_nothing_of_linux(flota: Flota, port: Port) -> None:
+def test_a_remote_command_needs_no_linux_specific_modules(flota: Flota, port: Port) -> None:
     joined(flota, port)
     code = """
 import ctypes, os, select, socket, sys
@@ -426,12 +428,12 @@ assert not [name for name in sys.modules if name.startswith(packages)], sorted(s
 
 
 @pytest.mark.parametrize("host", ["ssh://-oProxyCommand=x", "ssh://a b", "tcp://a,ssh://b", "tcp://a:70000", "tcp://"])
-def test_hosts_that_are_none(flota: Flota, host: str) -> None:
+def test_invalid_hosts_are_refused(flota: Flota, host: str) -> None:
     done = flota("-H", host, "node", "ls")
     assert (done.status, done.err.count("\n")) == (125, 1)
 
 
-def test_status_says_what_needs_attention(swarm: Daemon, flota: Flota) -> None:
+def test_status_lists_problems(swarm: Daemon, flota: Flota) -> None:
     assert flota("status").lines[-1].endswith("Nothing needs attention.")
     flota("service", "create", "-d", "--name", "web", "--notify", "off", "busybox")
     swarm.run(swarm.cluster.add_task("web", 1, "m1", TaskState.TASK_STATE_FAILED, error="exit code 3"))
@@ -447,7 +449,7 @@ def test_status_advises_against_two_managers(swarm: Daemon, flota: Flota) -> Non
     assert lines[-1].endswith("Nothing needs attention.")
 
 
-def test_a_mistyped_name_gets_the_nearest_one(swarm: Daemon, flota: Flota) -> None:
+def test_a_mistyped_name_gets_a_suggestion(swarm: Daemon, flota: Flota) -> None:
     flota("service", "create", "-d", "--name", "shop_web", "--label", "com.docker.stack.namespace=shop", "busybox")
     flota("user", "invite", "anna", "--role", "viewer")
     for command, near in {
@@ -486,7 +488,7 @@ def test_a_stack_is_found_although_ids_begin_with_its_name(swarm: Daemon, flota:
     assert flota("logs", "a").status == 0
 
 
-def test_the_successor_of_a_crash_is_not_just_ready(working: Daemon, flota: Flota, capfd) -> None:
+def test_the_replacement_of_a_crashed_task_is_shown_as_restarting(working: Daemon, flota: Flota, capfd) -> None:
     from flota.client.summaries import state_word_of, waiting_note
 
     flota("service", "create", "-d", "--name", "bad", "--restart-delay", "1h", "crash")

@@ -1,4 +1,4 @@
-"""`flota daemon` becomes another program: with these words, and one line when they are wrong."""
+"""`flota daemon` execs the node process with its flags, and reports invalid flags in one line."""
 
 import os
 import subprocess
@@ -10,7 +10,7 @@ import pytest
 from tests.unit.cli.conftest import Flota
 
 
-def test_the_flags_are_handed_on(flota: Flota, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_flags_are_passed_to_the_node_process(flota: Flota, monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[list[str]] = []
 
     def become(path: str, argv: list[str]) -> None:

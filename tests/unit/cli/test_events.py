@@ -22,7 +22,7 @@ from tests.unit.cli.daemon import Daemon
 NOW = ("--since", "1h", "--until", "0s")
 
 
-def test_the_past_is_told_and_filtered(swarm: Daemon, flota: Flota) -> None:
+def test_past_events_are_listed_and_filtered(swarm: Daemon, flota: Flota) -> None:
     flota("service", "create", "-d", "--name", "web", "--label", "com.docker.stack.namespace=shop", "nginx:1")
     flota("service", "scale", "-d", "web=3")
     flota("secret", "create", "key", "/etc/hostname")
@@ -50,7 +50,7 @@ def test_the_past_is_told_and_filtered(swarm: Daemon, flota: Flota) -> None:
     assert event["timeNano"] // 10**9 == event["time"]
 
 
-def test_what_is_asked_wrongly(swarm: Daemon, flota: Flota) -> None:
+def test_invalid_flags_are_refused(swarm: Daemon, flota: Flota) -> None:
     for argv, said in (
         (["--since", "yesterday"], "flota: invalid --since 'yesterday': a duration such as 10m"),
         (["--filter", "type=pod"], "flota: invalid --filter 'type=pod': one of service, task, node"),
@@ -63,7 +63,7 @@ def test_what_is_asked_wrongly(swarm: Daemon, flota: Flota) -> None:
         assert done.err.startswith(said)
 
 
-def test_it_goes_on_as_things_happen(working: Daemon, flota: Flota) -> None:
+def test_new_events_are_streamed(working: Daemon, flota: Flota) -> None:
     process = subprocess.Popen(
         [sys.executable, "-m", "flota.cli", "-H", working.host, "events", "--since", "1h", "--filter", "type=task"],
         stdout=subprocess.PIPE, text=True, env=os.environ | {"PYTHONUNBUFFERED": "1"},
@@ -79,7 +79,7 @@ def test_it_goes_on_as_things_happen(working: Daemon, flota: Flota) -> None:
         process.wait(30)
 
 
-def test_another_leader_goes_on_where_the_last_one_was(swarm: Daemon, flota: Flota) -> None:
+def test_the_stream_resumes_without_duplicates_after_a_leader_change(swarm: Daemon, flota: Flota) -> None:
     argv = ["events", "--since", "1h", "--filter", "type=secret", "--format", "{{.Actor.Attributes.name}}"]
     process = subprocess.Popen(
         [sys.executable, "-m", "flota.cli", "-H", swarm.host, *argv],
@@ -97,7 +97,7 @@ def test_another_leader_goes_on_where_the_last_one_was(swarm: Daemon, flota: Flo
 
 
 async def lose_leadership(daemon: Daemon) -> None:
-    """What the control API does when another manager leads: streams end."""
+    """Simulate a leader change, which closes the control API's streams."""
     leading = asyncio.ensure_future(daemon.control.run())
     await asyncio.sleep(0)
     leading.cancel()
@@ -135,11 +135,11 @@ async def test_a_reconnect_brings_the_events_of_a_leader_whose_clock_is_behind()
     assert [event.id for event in printed] == ["a", "b"]
 
 
-def test_every_type_of_event_can_be_filtered_for():
+def test_every_event_type_is_a_valid_filter():
     assert set(command._KINDS) == {kind.event_type or kind.word for kind in KINDS.values() if kind.summary}
 
 
-async def test_a_stream_that_was_quiet_from_the_start_is_reopened(monkeypatch) -> None:
+async def test_a_stream_that_fails_before_its_first_event_is_reopened(monkeypatch) -> None:
     monkeypatch.setattr("flota.client.reconnect.RECONNECT_SECONDS", 0.01)
     printed = []
 

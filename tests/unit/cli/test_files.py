@@ -45,7 +45,7 @@ def test_create_ls_and_rm(swarm: Daemon, flota: Flota, file: str, kind: str) -> 
 
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
-def test_a_name_is_taken_once(swarm: Daemon, flota: Flota, file: str, kind: str) -> None:
+def test_a_duplicate_name_is_refused(swarm: Daemon, flota: Flota, file: str, kind: str) -> None:
     made = flota(kind, "create", "settings", file).out.strip()
     done = flota(kind, "create", "settings", file)
     assert (done.status, done.out) == (1, "")
@@ -53,14 +53,16 @@ def test_a_name_is_taken_once(swarm: Daemon, flota: Flota, file: str, kind: str)
 
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
-def test_standard_input_is_a_file_too(swarm: Daemon, flota: Flota, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_is_read_from_standard_input(
+    swarm: Daemon, flota: Flota, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"from a pipe")))
     assert flota(kind, "create", "piped", "-").status == 0
     assert stored_data(swarm, kind, "piped") == b"from a pipe"
 
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
-def test_a_mark_of_an_editor_or_shell_is_kept_and_told(swarm: Daemon, flota: Flota, tmp_path: Path, kind: str) -> None:
+def test_a_byte_order_mark_is_kept_with_a_warning(swarm: Daemon, flota: Flota, tmp_path: Path, kind: str) -> None:
     file = tmp_path / "password.txt"
     file.write_text("secret", "utf-16")
     done = flota(kind, "create", "settings", str(file))
@@ -73,7 +75,9 @@ def test_a_mark_of_an_editor_or_shell_is_kept_and_told(swarm: Daemon, flota: Flo
 
 
 @pytest.mark.parametrize(("kind", "limit"), [("secret", "512,000"), ("config", "1,024,000")])
-def test_what_cannot_be_read_or_has_no_end(swarm: Daemon, flota: Flota, tmp_path: Path, kind: str, limit: str) -> None:
+def test_missing_oversized_and_empty_files_are_refused(
+    swarm: Daemon, flota: Flota, tmp_path: Path, kind: str, limit: str
+) -> None:
     done = flota(kind, "create", "x", str(tmp_path / "nope"))
     assert (done.status, done.err) == (1, f"flota: cannot read {tmp_path / 'nope'}: No such file or directory\n")
     done = flota(kind, "create", "x", "/dev/zero")
@@ -106,7 +110,7 @@ def test_a_configs_data_is_shown_and_a_secrets_is_not(swarm: Daemon, flota: Flot
 
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
-def test_what_a_service_uses_stays(swarm: Daemon, flota: Flota, file: str, kind: str) -> None:
+def test_a_secret_or_config_in_use_cannot_be_removed(swarm: Daemon, flota: Flota, file: str, kind: str) -> None:
     flota(kind, "create", "settings", file)
     assert flota("service", "create", "-d", "--name", "web", f"--{kind}", "settings", "busybox").status == 0
     done = flota(kind, "rm", "settings")

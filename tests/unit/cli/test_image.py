@@ -1,4 +1,4 @@
-"""`flota image`: what goes to the node's worker, and what comes back."""
+"""`flota image`: requests to the node's worker, and the printed output."""
 
 import base64
 import io
@@ -49,7 +49,7 @@ def test_ls_has_a_row_for_each_name(daemon: Daemon, images: list[Image], flota: 
     ]  # fmt: skip
 
 
-def test_pull_shows_how_it_goes(
+def test_pull_prints_progress_and_sends_credentials(
     daemon: Daemon, images: list[Image], flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
@@ -81,7 +81,9 @@ def test_load_streams_the_archive(daemon: Daemon, flota: Flota, tmp_path: Path) 
     assert flota("image", "load", "-i", str(archive), "--format", "{{.References}}").lines == ["[shop/web:1.1]", "[]"]
 
 
-def test_load_says_what_is_wrong(daemon: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_reports_unreadable_and_invalid_archives(
+    daemon: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     done = flota("image", "load", "-i", str(tmp_path / "nope.tar"))
     assert (done.status, done.err) == (1, f"flota: cannot read {tmp_path / 'nope.tar'}: No such file or directory\n")
     done = flota("image", "load", "-i", str(tmp_path))
@@ -111,7 +113,7 @@ def test_import_sends_options_then_data(daemon: Daemon, flota: Flota, tmp_path: 
     )
 
 
-def test_rm_tells_what_has_gone(daemon: Daemon, images: list[Image], flota: Flota) -> None:
+def test_rm_prints_untagged_and_deleted_images(daemon: Daemon, images: list[Image], flota: Flota) -> None:
     done = flota("image", "rm", "shop/web:1.1", "nope:1")
     assert (done.status, done.err) == (1, "flota: no such image: nope:1\n")
     assert done.out == f"Untagged: shop/web:1.1\nDeleted: {images[0].id}\n"
@@ -143,7 +145,7 @@ def test_save_leaves_a_whole_file_or_none(daemon: Daemon, flota: Flota, tmp_path
     assert done.err == f"flota: cannot write {tmp_path / 'no/where'}: No such file or directory\n"
 
 
-def test_prune_says_what_has_gone(daemon: Daemon, flota: Flota) -> None:
+def test_prune_sends_filters_and_prints_removed_images(daemon: Daemon, flota: Flota) -> None:
     done = flota("image", "prune", "--all", "--force", "--filter", "until=24h", "--filter", "label=a=b")
     assert done.lines == ["untagged: web:1", "deleted: sha256:1", "Total reclaimed space: 5MB"]
     asked = daemon.agent.pruned_images
@@ -156,7 +158,9 @@ def test_prune_says_what_has_gone(daemon: Daemon, flota: Flota) -> None:
     )
 
 
-def test_a_bar_shows_how_a_pull_goes(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pull_shows_a_progress_bar_on_a_terminal(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     progress = ProgressBar()
     progress.show("Pulling from shop/web")

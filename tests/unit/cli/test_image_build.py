@@ -1,4 +1,4 @@
-"""`flota image build`: what of a directory goes to the node."""
+"""`flota image build`: the build context and options that are sent to the node."""
 
 import io
 import os
@@ -28,13 +28,13 @@ from tests.unit.cli.daemon import Daemon
         ([" ! kept ", "*", "! /kept/ "], ["a"], ["kept", "kept/b"]),
     ],
 )
-def test_patterns(lines: list[str], left_out: list[str], kept: list[str]) -> None:
+def test_dockerignore_patterns(lines: list[str], left_out: list[str], kept: list[str]) -> None:
     ignored = Ignored(lines)
     assert [path for path in left_out + kept if path in ignored] == left_out
 
 
 @pytest.mark.parametrize("line", ["!", "[", "a[", "[z-a]", "[-x]", "[]", "x\\"])
-def test_what_is_no_pattern(line: str) -> None:
+def test_invalid_patterns_are_refused(line: str) -> None:
     with pytest.raises(ValueError, match="invalid pattern "):
         Ignored([line])
 
@@ -50,7 +50,7 @@ def project(tmp_path: Path) -> Path:
     return project
 
 
-def test_the_context_is_a_tar_without_what_is_ignored(project: Path) -> None:
+def test_the_context_is_a_tar_without_ignored_files(project: Path) -> None:
     with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "Dockerfile")))) as tar:
         assert sorted(tar.getnames()) == [
             ".dockerignore", "Dockerfile", "empty", "link", "secrets", "secrets/public", "src", "src/main",
@@ -61,8 +61,9 @@ def test_the_context_is_a_tar_without_what_is_ignored(project: Path) -> None:
         assert tar.getmember("link").linkname == "src/main"
 
 
-def test_a_dockerfile_has_its_own_list(project: Path) -> None:
-    (project / ".dockerignore").write_text("src\r\nsecrets\r\n", "utf-16")  # PowerShell's >
+def test_a_dockerfile_specific_ignore_file_takes_precedence(project: Path) -> None:
+    # The encoding of PowerShell's `>` redirection.
+    (project / ".dockerignore").write_text("src\r\nsecrets\r\n", "utf-16")
     with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "Dockerfile")))) as tar:
         assert not {"src/main", "secrets/public"} & set(tar.getnames())
     (project / "Dockerfile.dockerignore").write_bytes(b"\xef\xbb\xbfsrc\r\nsecrets\r\n*\xff\r\n")
@@ -97,7 +98,9 @@ def test_an_error_while_sending_ends_the_build_with_one_line(daemon: Daemon, flo
     assert (done.status, done.err) == (1, "flota: invalid pattern '[' in .dockerignore\n")
 
 
-def test_build(daemon: Daemon, flota: Flota, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_build_sends_the_context_arguments_and_secrets(
+    daemon: Daemon, flota: Flota, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("DOCKER_CONFIG", str(project))
     monkeypatch.setenv("HERE", "yes")
     (project / "Dockerfile").write_text("FROM busybox")
@@ -119,7 +122,7 @@ def test_build(daemon: Daemon, flota: Flota, project: Path, monkeypatch: pytest.
     assert (built.no_cache, built.platform) == (True, "linux/amd64")
 
 
-def test_a_dockerfile_may_be_elsewhere(daemon: Daemon, flota: Flota, project: Path) -> None:
+def test_a_dockerfile_may_be_outside_the_context(daemon: Daemon, flota: Flota, project: Path) -> None:
     (project.parent / "Other").write_text("FROM other")
     assert flota("image", "build", "-f", str(project.parent / "Other"), str(project)).status == 0
     assert (daemon.agent.built.dockerfile, daemon.agent.built.dockerfile_text) == ("", b"FROM other")
@@ -130,7 +133,9 @@ def test_a_dockerfile_may_be_elsewhere(daemon: Daemon, flota: Flota, project: Pa
 
 
 @pytest.mark.parametrize("linked", [False, True])
-def test_a_dockerfile_elsewhere_has_its_own_list(daemon: Daemon, flota: Flota, project: Path, linked: bool) -> None:
+def test_a_dockerfile_outside_the_context_uses_its_own_ignore_file(
+    daemon: Daemon, flota: Flota, project: Path, linked: bool
+) -> None:
     file = project.parent / "Other"
     file.write_text("FROM other")
     if linked:
@@ -143,16 +148,18 @@ def test_a_dockerfile_elsewhere_has_its_own_list(daemon: Daemon, flota: Flota, p
         assert tar.getnames() == ["empty"]
 
 
-def test_a_dockerfile_in_lower_case(daemon: Daemon, flota: Flota, project: Path) -> None:
+def test_a_lower_case_dockerfile_is_found(daemon: Daemon, flota: Flota, project: Path) -> None:
     (project / "Dockerfile").rename(project / "dockerfile")
     assert flota("image", "build", str(project)).status == 0
     assert daemon.agent.built.dockerfile == "dockerfile"
 
 
-def test_files_keep_what_docker_keeps(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_context_preserves_modes_and_capabilities_as_docker_does(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (project / "secrets").chmod(0o700)
     os.mknod(project / "socket", stat.S_IFSOCK | 0o600)
-    # Only root could set it.
+    # Fake the file capability, because only root can set it.
     monkeypatch.setattr(os, "getxattr", lambda path, name, follow_symlinks: b"\x01\xff")
     with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "")))) as tar:
         assert tar.getmember("secrets").mode == 0o700
@@ -160,7 +167,9 @@ def test_files_keep_what_docker_keeps(project: Path, monkeypatch: pytest.MonkeyP
         assert tar.getmember("src/main").pax_headers["SCHILY.xattr.security.capability"] == "\x01\udcff"
 
 
-def test_ssh_agents(daemon: Daemon, flota: Flota, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ssh_agent_sockets_are_checked_and_sent(
+    daemon: Daemon, flota: Flota, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     agent = project.parent / "agent"
     os.mknod(agent, stat.S_IFSOCK | 0o600)
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
@@ -171,7 +180,7 @@ def test_ssh_agents(daemon: Daemon, flota: Flota, project: Path, monkeypatch: py
     assert dict(daemon.agent.built.ssh_agents) == {"default": str(agent), "a": str(agent)}
 
 
-def test_bad_input(daemon: Daemon, flota: Flota, project: Path) -> None:
+def test_invalid_arguments_are_a_one_line_error(daemon: Daemon, flota: Flota, project: Path) -> None:
     for arguments, said in (
         ((str(project / "nope"),), "it is not a directory"),
         ((str(project / "src"),), "there is no such file (--file names another one)"),

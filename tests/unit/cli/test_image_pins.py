@@ -1,4 +1,4 @@
-"""Tags become digests when a service is made; without a registry there is a warning, and no change of what runs."""
+"""Image tags are pinned to digests. An unreachable registry causes a warning and keeps the current image."""
 
 from pathlib import Path
 
@@ -16,7 +16,7 @@ WARNING = "could not be accessed on a registry to record its digest: each node w
 
 @pytest.fixture
 def registry(swarm: Daemon) -> dict[str, str]:
-    """What registries have, for the worker of the daemon of the test."""
+    """The registry contents (image → digest) that the test daemon's worker sees."""
     swarm.agent.registry = {"web": ONE, "web:2": TWO}
     return swarm.agent.registry
 
@@ -40,7 +40,9 @@ def test_a_new_service_and_an_update_are_pinned(swarm: Daemon, flota: Flota, reg
     assert len(swarm.agent.resolved) == 2
 
 
-def test_tasks_go_where_their_image_runs(swarm: Daemon, flota: Flota, registry: dict[str, str], tmp_path: Path) -> None:
+def test_placement_platforms_come_from_the_image_unless_the_file_sets_one(
+    swarm: Daemon, flota: Flota, registry: dict[str, str], tmp_path: Path
+) -> None:
     amd, arm = Platform(os="linux", architecture="amd64"), Platform(os="linux", architecture="arm64")
     swarm.agent.platforms = [arm, arm]
     flota("service", "create", "-d", "--name", "web", "--replicas", "0", "web")
@@ -57,14 +59,16 @@ def test_tasks_go_where_their_image_runs(swarm: Daemon, flota: Flota, registry: 
 
 
 @pytest.mark.parametrize("image", ["web:2", f"web@{ONE}"])
-def test_what_is_not_to_be_resolved_stays(swarm: Daemon, flota: Flota, registry: dict[str, str], image: str) -> None:
+def test_a_digest_or_no_resolve_image_skips_resolution(
+    swarm: Daemon, flota: Flota, registry: dict[str, str], image: str
+) -> None:
     flag = [] if "@" in image else ["--no-resolve-image"]
     assert flota("service", "create", "-d", "--name", "web", "--replicas", "0", *flag, image).err == ""
     assert image_of(swarm, "web") == image
     assert swarm.agent.resolved == []
 
 
-def test_what_was_loaded_by_hand_is_called_by_its_id(swarm: Daemon, flota: Flota, registry: dict[str, str]) -> None:
+def test_a_locally_loaded_image_is_pinned_to_its_id(swarm: Daemon, flota: Flota, registry: dict[str, str]) -> None:
     swarm.agent.images = [Image(id=ONE, references=["web:2"])]
     assert flota("service", "create", "-d", "--name", "web", "--replicas", "0", "web:2").err == ""
     assert image_of(swarm, "web") == f"web:2@{ONE}"
@@ -73,7 +77,7 @@ def test_what_was_loaded_by_hand_is_called_by_its_id(swarm: Daemon, flota: Flota
     assert image_of(swarm, "web") == f"web:2@{TWO}", "what was pulled may be newer there"
 
 
-def test_without_a_registry_there_is_a_warning(swarm: Daemon, flota: Flota, registry: dict[str, str]) -> None:
+def test_an_unreachable_registry_causes_a_warning(swarm: Daemon, flota: Flota, registry: dict[str, str]) -> None:
     done = flota("service", "create", "-d", "--name", "web", "--replicas", "0", "nope:1")
     assert done.status == 0
     assert f"Warning: image nope:1 {WARNING}" in done.err
@@ -87,7 +91,9 @@ def deploy(flota: Flota, file: Path, *flags: str) -> str:
     return done.err
 
 
-def test_a_stack_is_pinned_and_stays_so(swarm: Daemon, flota: Flota, registry: dict[str, str], tmp_path: Path) -> None:
+def test_a_stack_is_pinned_according_to_resolve_image(
+    swarm: Daemon, flota: Flota, registry: dict[str, str], tmp_path: Path
+) -> None:
     file = write(tmp_path, "services: {a: {image: web, deploy: {replicas: 0}}, b: {image: web, deploy: {replicas: 0}}}")
     assert deploy(flota, file) == ""
     assert {image_of(swarm, name) for name in ("shop_a", "shop_b")} == {f"web:latest@{ONE}"}
@@ -104,9 +110,7 @@ def test_a_stack_is_pinned_and_stays_so(swarm: Daemon, flota: Flota, registry: d
     assert image_of(swarm, "shop_a") == f"web:latest@{TWO}"
 
 
-def test_what_was_exported_changes_nothing(
-    swarm: Daemon, flota: Flota, registry: dict[str, str], tmp_path: Path
-) -> None:
+def test_an_exported_stack_shows_no_diff(swarm: Daemon, flota: Flota, registry: dict[str, str], tmp_path: Path) -> None:
     swarm.agent.platforms = [Platform(os="linux", architecture="amd64")]
     deploy(flota, write(tmp_path, "services: {a: {image: web, deploy: {replicas: 0}}}"))
     exported = write(tmp_path, flota("stack", "export", "shop").out)
@@ -115,7 +119,7 @@ def test_what_was_exported_changes_nothing(
     assert (done.status, done.out) == (0, "No changes: stack shop is what the files say.\n")
 
 
-def test_a_registry_that_is_away_changes_nothing(
+def test_an_unreachable_registry_keeps_the_pinned_digest(
     swarm: Daemon, flota: Flota, registry: dict[str, str], tmp_path: Path
 ) -> None:
     file = write(tmp_path, "services: {a: {image: web, deploy: {replicas: 0}}}")
@@ -127,7 +131,7 @@ def test_a_registry_that_is_away_changes_nothing(
     assert swarm.cluster.service("shop_a").meta.version.index == before
 
 
-def test_never_leaves_the_tags_of_new_services(
+def test_resolve_image_never_keeps_the_tags_of_new_services(
     swarm: Daemon, flota: Flota, registry: dict[str, str], tmp_path: Path
 ) -> None:
     file = write(tmp_path, "services: {a: {image: web, deploy: {replicas: 0}}}")

@@ -1,4 +1,4 @@
-"""`flota login` and `logout`: what is tried, and what is written where."""
+"""`flota login` and `logout`: checking and storing registry credentials."""
 
 import base64
 import io
@@ -27,10 +27,10 @@ def typed(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO(text))
 
 
-def test_what_the_registry_takes_is_remembered_and_forgotten(
+def test_login_stores_valid_credentials_and_logout_removes_them(
     daemon: Daemon, flota: Flota, config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    typed(monkeypatch, "\ufeffsecret\r\n")  # As PowerShell sends it.
+    typed(monkeypatch, "\ufeffsecret\r\n")  # PowerShell sends a byte-order mark and CRLF.
     done = flota("login", "--username", "me", "--password-stdin", "registry:5000")
     assert (done.status, done.out) == (0, "Login Succeeded\n")
     assert "stored unencrypted" in done.err
@@ -43,7 +43,7 @@ def test_what_the_registry_takes_is_remembered_and_forgotten(
     assert flota("logout", "registry:5000").out == "Not logged in to registry:5000\n"
 
 
-def test_what_the_registry_does_not_take_is_not_remembered(
+def test_rejected_credentials_are_not_stored(
     daemon: Daemon, flota: Flota, config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     typed(monkeypatch, "wrong")
@@ -52,7 +52,7 @@ def test_what_the_registry_does_not_take_is_not_remembered(
     assert not config.exists()
 
 
-def test_a_helper_keeps_it(
+def test_a_credential_helper_stores_and_erases_the_credentials(
     daemon: Daemon, flota: Flota, config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     helper = tmp_path / "docker-credential-safe"
@@ -82,6 +82,6 @@ def test_a_helper_keeps_it(
         (["-u", "me", "-p", "x", "https://registry"], "invalid registry 'https://registry': HOST[:PORT] is needed"),
     ],
 )
-def test_what_is_wrong_is_said(daemon: Daemon, flota: Flota, words: list[str], why: str) -> None:
+def test_invalid_arguments_are_refused(daemon: Daemon, flota: Flota, words: list[str], why: str) -> None:
     done = flota("login", *words)
     assert (done.status, done.err) == (125, f"flota: {why}\n")

@@ -1,4 +1,4 @@
-"""`flota service logs`: who wrote what, in whole lines, also when the stream breaks."""
+"""`flota service logs`: line prefixes, partial lines, and reconnects."""
 
 import asyncio
 import os
@@ -44,7 +44,7 @@ def message(
 
 @pytest.fixture
 def tasks(swarm: Daemon, flota: Flota) -> list[Task]:
-    """web.1 and web.10, of ten."""
+    """Tasks web.1 and web.10 of a service with ten replicas."""
     create = flota("service", "create", "-d", "--name", "web", "--replicas", "10", "--env", "A=1", "--env", "B=2", "x")
     assert create.status == 0
     service = swarm.cluster.service("web")
@@ -71,7 +71,7 @@ def test_each_line_says_which_task_on_which_node_wrote_it(swarm: Daemon, tasks: 
     )
 
 
-def test_what_is_asked_is_what_was_said(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
+def test_flags_and_the_target_are_passed_in_the_request(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
     flota("service", "logs", "--tail", "7", "--since", "1700000000.25", "web")
     flota("service", "logs", tasks[1].id[:6])
     by_service, by_task = swarm.logs.requests
@@ -94,7 +94,7 @@ def test_parts_of_a_line_stay_together(swarm: Daemon, tasks: list[Task], flota: 
     assert flota("service", "logs", "--raw", "web").out == "a long other\nline\nno end"
 
 
-def test_warnings_are_told_once_and_refusals_fail(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
+def test_warnings_are_printed_once_and_refusals_fail(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
     warning = SubscribeLogsMessage(warnings=["node w1 is down: its lines are missing"])
     swarm.logs.answers = [[warning, message(tasks[0], "hello\n"), warning], [FailedPrecondition("no logs of that")]]
     done = flota("service", "logs", "web")
@@ -104,7 +104,7 @@ def test_warnings_are_told_once_and_refusals_fail(swarm: Daemon, tasks: list[Tas
     assert (done.status, done.err) == (1, "flota: Error response from daemon: no logs of that\n")
 
 
-def test_a_stream_that_breaks_is_opened_where_it_broke_off(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
+def test_a_broken_stream_resumes_without_gaps_or_duplicates(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
     one, ten = tasks
     start = 1_700_000_000.0
     lines = [message(one, f"{number}\n", start + number) for number in range(4)]
@@ -121,7 +121,7 @@ def test_a_stream_that_breaks_is_opened_where_it_broke_off(swarm: Daemon, tasks:
     assert (again.since.seconds, again.HasField("tail"), again.follow) == (1_700_000_000, False, True)
 
 
-def test_the_first_failure_is_told_at_once(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
+def test_a_failure_of_the_first_request_is_not_retried(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
     swarm.logs.answers = [[Unavailable("there is no leader at the moment")]]
     done = flota("service", "logs", "--follow", "web")
     assert (done.status, done.err) == (1, "flota: Error response from daemon: there is no leader at the moment\n")
@@ -129,7 +129,7 @@ def test_the_first_failure_is_told_at_once(swarm: Daemon, tasks: list[Task], flo
 
 @pytest.fixture
 def following(swarm: Daemon, tasks: list[Task]) -> Iterator[subprocess.Popen[str]]:
-    """`service logs --follow` in a process of its own, waiting for more."""
+    """A separate process that runs `service logs --follow`."""
     swarm.logs.answers = [[message(tasks[0], "hello\n")]]
     process = subprocess.Popen(
         [sys.executable, "-m", "flota.cli", "-H", swarm.host, "service", "logs", "-f", "--raw", "web"],
@@ -140,7 +140,7 @@ def following(swarm: Daemon, tasks: list[Task]) -> Iterator[subprocess.Popen[str
     process.communicate()
 
 
-def test_ctrl_c_ends_it_without_a_word(swarm: Daemon, following: "subprocess.Popen[str]") -> None:
+def test_ctrl_c_exits_without_a_message(swarm: Daemon, following: "subprocess.Popen[str]") -> None:
     assert following.stdout is not None
     assert following.stdout.readline() == "hello\n"
     assert swarm.logs.subscribed.wait(30)
@@ -149,7 +149,7 @@ def test_ctrl_c_ends_it_without_a_word(swarm: Daemon, following: "subprocess.Pop
     assert (following.returncode, out, err) == (130, "", "")
 
 
-def test_a_reader_that_has_enough_is_no_error(swarm: Daemon, tasks: list[Task]) -> None:
+def test_a_closed_output_pipe_is_not_an_error(swarm: Daemon, tasks: list[Task]) -> None:
     many = SubscribeLogsMessage()
     for _ in range(20_000):
         many.messages.extend(message(tasks[0], "hello\n").messages)
@@ -166,7 +166,7 @@ def test_a_reader_that_has_enough_is_no_error(swarm: Daemon, tasks: list[Task]) 
     assert (process.returncode, err) == (0, "")
 
 
-def test_on_a_terminal_each_task_has_its_colour_unless_one_wants_none(swarm: Daemon, tasks: list[Task]) -> None:
+def test_each_task_has_its_own_colour_on_a_terminal_unless_disabled(swarm: Daemon, tasks: list[Task]) -> None:
     one, ten = tasks
     answer = [message(one, "hello\n"), message(ten, "hello\n"), message(one, "bye\n")]
     swarm.logs.answers = [answer, answer, answer]
@@ -182,23 +182,23 @@ def test_on_a_terminal_each_task_has_its_colour_unless_one_wants_none(swarm: Dae
 
 
 class Worker:
-    """A node's worker: sends a line for each of its tasks to whoever asks, through the real broker."""
+    """A fake worker that answers each subscription of the real broker with one line per task."""
 
     def __init__(self, broker: LogBroker, tasks: list[Task]) -> None:
         self.broker, self.tasks = broker, tasks
 
     async def send_initial_metadata(self, _: object) -> None:
-        """What the broker asks of the call's context."""
+        """The broker uses this object as the gRPC context and calls this method."""
 
     async def run(self) -> None:
-        """Listens until cancelled."""
+        """Answer subscriptions until cancelled."""
         set_caller(Caller(Kind.CALLER_WORKER, self.tasks[0].node_id))
         async for asked in self.broker.ListenSubscriptions(ListenSubscriptionsRequest(), self):
             if not asked.close:
                 await self.broker.PublishLogs(self.lines(asked), None)
 
     async def lines(self, asked: SubscriptionMessage) -> AsyncIterator[PublishLogsMessage]:
-        """What is selected, then the end."""
+        """Yield one line per selected task, then the close message."""
         selected = {*asked.selector.service_ids, *asked.selector.task_ids}
         for task in self.tasks:
             if not selected & {task.id, task.service_id}:
@@ -209,7 +209,7 @@ class Worker:
 
 
 async def broker_with_worker(daemon: Daemon, tasks: list[Task]) -> list["asyncio.Task[None]"]:
-    """Begin both, and return once the worker is heard of."""
+    """Start the broker and a worker. Return once the worker is listening."""
     broker = daemon.logs.broker = LogBroker(daemon.cluster.store)
     begun = [asyncio.create_task(broker.run())]
     await asyncio.sleep(0)
@@ -224,7 +224,7 @@ async def end(tasks: list["asyncio.Task[None]"]) -> None:
         await asyncio.gather(task, return_exceptions=True)
 
 
-def test_through_the_real_broker(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
+def test_logs_are_delivered_through_the_real_broker(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
     begun = swarm.run(broker_with_worker(swarm, tasks))
     try:
         done = flota("service", "logs", "--no-task-ids", "web")
@@ -248,12 +248,12 @@ def test_through_the_real_broker(swarm: Daemon, tasks: list[Task], flota: Flota)
         ("2026-01-31t14:45+01:00", 1_769_867_100, 0),
     ],
 )
-def test_since_is_read_as_people_write_it(text: str, seconds: int, nanos: int) -> None:
+def test_since_accepts_durations_unix_times_and_dates(text: str, seconds: int, nanos: int) -> None:
     read = parse_since(text, 1_700_000_000.0)
     assert (read.seconds, read.nanos) == (seconds, nanos)
 
 
-def test_a_time_without_a_zone_is_this_machines(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_time_without_a_zone_is_local_time(monkeypatch: pytest.MonkeyPatch) -> None:
     import time
 
     monkeypatch.setenv("TZ", "UTC-2")
@@ -267,7 +267,7 @@ def test_a_time_without_a_zone_is_this_machines(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("text", ["", "yesterday", "10", "2026-13-01", "10 minutes", "-5m", "2026-01-31T25:00:00Z"])
-def test_since_that_cannot_be_read(text: str) -> None:
+def test_invalid_since_values_are_refused(text: str) -> None:
     if text == "10":
         assert parse_since(text, 0).seconds == 10
         return
@@ -295,7 +295,7 @@ def test_a_search_selects_the_archive_by_name(swarm: Daemon, tasks: list[Task], 
     assert parse_since("2d", 1_700_000_000.0).seconds == 1_700_000_000 - 2 * 86400
 
 
-def test_lines_of_a_removed_service_have_its_name(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
+def test_lines_of_a_removed_service_are_prefixed_with_its_name(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
     line = message(Task(id="t" * 25, node_id=tasks[0].node_id), "cause\n")
     line.messages[0].context.service_name, line.messages[0].context.slot = "gone", 2
     swarm.logs.answers = [[line]]
@@ -303,7 +303,7 @@ def test_lines_of_a_removed_service_have_its_name(swarm: Daemon, tasks: list[Tas
     assert flota("logs", "never").err == "flota: no such service, stack or task: never\n"
 
 
-def test_a_leader_that_would_ignore_the_text_is_not_asked(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
+def test_grep_is_refused_below_feature_level_5(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
     swarm.set_level(4)
     assert "needs feature level 5" in flota("logs", "--grep", "error", "web").err
     assert swarm.logs.requests == []

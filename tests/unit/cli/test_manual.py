@@ -1,4 +1,4 @@
-"""Manual pages: one for each command, with what its help says, in words that troff leaves alone."""
+"""Manual pages: one per command, with the text of its help, escaped for troff."""
 
 import re
 import subprocess
@@ -21,7 +21,7 @@ def test_every_command_has_a_page(pages: dict[str, str]) -> None:
     assert {"flota.1", "flota-service.1"} <= set(pages)
 
 
-def test_a_page_says_what_the_help_says(pages: dict[str, str]) -> None:
+def test_a_page_contains_the_commands_help(pages: dict[str, str]) -> None:
     page = pages["flota-stack-rollback.1"]
     assert "flota\\-stack\\-rollback \\- Roll STACK back to an earlier revision" in page
     assert "\\fB\\-\\-to REVISION\\fR" in page
@@ -39,7 +39,7 @@ def test_only_macros_begin_with_a_dot(pages: dict[str, str]) -> None:
 
 
 @pytest.mark.needs("groff")
-def test_groff_has_nothing_to_say(pages: dict[str, str], tmp_path: Path) -> None:
+def test_groff_reports_no_warnings(pages: dict[str, str], tmp_path: Path) -> None:
     for name, page in pages.items():
         (tmp_path / name).write_text(page)
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""Stacks with `build:` in a swarm of amd64 and arm64 nodes: what is built where, and what each node gets."""
+"""Stacks with `build:` in a swarm of amd64 and arm64 nodes: per-architecture builds and placement."""
 
 import copy
 
@@ -29,7 +29,7 @@ def node(architecture, state=NodeState.NODE_STATE_READY):
 
 
 AMD, ARM = node("x86_64"), node("aarch64")
-# The last node has not described itself yet.
+# The last node has not reported its platform yet.
 MIXED = Swarm("amd64", [AMD, ARM, node("")])
 
 
@@ -92,18 +92,18 @@ async def test_a_node_gets_its_own_images_and_no_variants():
         assert not for_node(task, one).spec.container.image_variants
 
 
-async def test_a_base_is_built_for_the_architectures_of_what_is_built_on_it():
+async def test_a_base_image_is_built_for_the_architectures_of_its_dependents():
     ran, _ = await build(stack_of(api=inline("FROM shop-core"), core=f"{BUILD}, platform: linux/amd64"))
     assert [ran["api", one].image_ids["shop-core"] for one in BOTH] == ["core-amd64", "core-arm64"]
 
 
-async def test_a_step_is_built_for_the_architectures_of_its_service():
+async def test_a_pre_start_image_is_built_for_the_architectures_of_its_service():
     stack = stack_of(core=f"{BUILD}, platform: linux/amd64", front=WITH_STEP)
     await build(stack)
     assert images_of(for_node(Task(spec=stack.services[1].task), ARM).spec) == ["nginx", "shop-core@core-arm64"]
 
 
-async def test_a_built_step_keeps_its_service_off_an_architecture_that_joins_later():
+async def test_a_built_pre_start_image_restricts_its_service_to_the_built_architectures():
     stack = stack_of(core=BUILD, front=WITH_STEP)
 
     async def run(one, options):
@@ -117,14 +117,14 @@ async def test_a_built_step_keeps_its_service_off_an_architecture_that_joins_lat
 async def test_a_deploy_without_builds_adds_no_architecture_that_a_mount_or_step_lacks(front):
     built, later = (stack_of(core=BUILD, front=front) for _ in range(2))
     await build(built, fails={("core", "arm64")})
-    # As the registry says of nginx.
+    # The platforms that the registry reports for nginx.
     later.services[1].task.placement.platforms.extend(Platform(os="linux", architecture=one) for one in BOTH)
     keep_mounts_pinned(later.services, {spec.annotations.name: Service(spec=spec) for spec in built.services})
     assert architectures(later.services[1]) == ["amd64"]
 
 
 @pytest.mark.parametrize("front", [WITH_MOUNT, WITH_STEP])
-async def test_services_stay_on_the_architecture_that_their_images_have_and_say_so(front):
+async def test_a_failed_build_restricts_dependent_services_to_the_other_architecture_with_a_warning(front):
     stack = stack_of(api=inline("FROM shop-core"), core=BUILD, front=front)
     _, warnings = await build(stack, fails={("core", "arm64")})
     assert [architectures(spec) for spec in stack.services] == [["amd64"]] * 3
@@ -143,13 +143,13 @@ async def test_services_stay_on_the_architecture_that_their_images_have_and_say_
         (BUILD, Swarm("amd64", [AMD, ARM], has_variants=False), "a build for arm64 needs feature level 5"),
     ],
 )
-async def test_an_architecture_that_is_not_built_is_named(service, swarm, reason):
+async def test_an_architecture_that_is_not_built_causes_a_warning(service, swarm, reason):
     ran, [warning] = await build(stack_of(web=service), swarm)
     assert list(ran) == [("web", "amd64")]
     assert warning.startswith(f"service shop_web runs only on amd64: {reason}")
 
 
-async def test_a_failed_build_takes_no_service_off_its_active_nodes():
+async def test_a_failed_build_is_an_error_if_it_would_remove_a_service_from_active_nodes():
     before = {"shop_web": Placement(platforms=[Platform(os="linux", architecture=one) for one in BOTH])}
     with pytest.raises(ClientError, match="it broke"):
         await build(stack_of(web=BUILD), Swarm("amd64", [AMD, ARM], before), fails={("web", "arm64")})
@@ -165,7 +165,7 @@ async def test_a_service_is_not_moved_off_its_platform():
 
 @pytest.fixture
 def deploy(swarm, flota, tmp_path):
-    """Deploys a stack of services that share one image."""
+    """Return a function that deploys a stack whose services share one image."""
     swarm.agent.description.platform.CopyFrom(Platform(os="linux", architecture="amd64"))
     (tmp_path / "Dockerfile").write_text("FROM busybox")
 
@@ -205,7 +205,7 @@ def test_the_next_build_includes_a_new_architecture_and_a_rollback_takes_it_away
 def test_a_deploy_without_builds_keeps_the_images_of_all_architectures(swarm, flota, deploy):
     add_arm(swarm)
     deploy("--build")
-    # As when the arm64 node is down: the name leads only to this node's image.
+    # Simulate the arm64 node being down: the name resolves only to this node's image.
     swarm.agent.registry, swarm.agent.images = {}, [Image(id=BUILT, references=["app"])]
     swarm.agent.platforms, swarm.agent.named_at = [Platform(os="linux", architecture="amd64")], 1
     assert "shop_web keeps its images for several architectures" in deploy(services=("web", "new")).err

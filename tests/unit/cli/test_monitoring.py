@@ -1,4 +1,4 @@
-"""`flota monitoring export`: what it writes is what Prometheus takes, and what the example in the tree is."""
+"""`flota monitoring export`: the output is valid for Prometheus and matches the checked-in example."""
 
 import json
 import re
@@ -33,7 +33,7 @@ def test_the_example_is_current(flota: Flota, tmp_path: Path) -> None:
     assert written(EXAMPLE) == written(tmp_path), "flota monitoring export --force stacks/examples/monitoring"
 
 
-def test_nodes_as_they_are_now(daemon: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_file_discovery_lists_the_current_nodes(daemon: Daemon, flota: Flota, tmp_path: Path) -> None:
     daemon.begin()
     assert flota("monitoring", "export", "--discovery", "file", str(tmp_path)).status == 0
     (manager,) = json.loads((tmp_path / "managers.json").read_text())
@@ -45,7 +45,7 @@ def test_nodes_as_they_are_now(daemon: Daemon, flota: Flota, tmp_path: Path) -> 
         promtool("check", "config", "prometheus.yml", folder=tmp_path)
 
 
-def test_what_somebody_changed_stays(flota: Flota, tmp_path: Path) -> None:
+def test_modified_files_are_overwritten_only_with_force(flota: Flota, tmp_path: Path) -> None:
     assert flota("monitoring", "export", str(tmp_path)).status == 0
     assert flota("monitoring", "export", str(tmp_path)).status == 0
     (tmp_path / "rules.yml").write_text("groups: []\n")
@@ -59,7 +59,7 @@ def test_what_somebody_changed_stays(flota: Flota, tmp_path: Path) -> None:
 
 
 @needs_promtool
-def test_prometheus_takes_it() -> None:
+def test_promtool_accepts_the_configuration() -> None:
     promtool("check", "config", "prometheus.yml", folder=EXAMPLE)
 
 
@@ -71,7 +71,9 @@ def test_every_alert_fires_when_it_should(tmp_path: Path) -> None:
     assert set(re.findall(r"alert: (\w+)", RULES)) == set(re.findall(r"alertname: (\w+)", ALERTS.read_text()))
 
 
-def test_whoever_scraped_nodes_from_elsewhere_learns_the_flag(daemon: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_metrics_host_is_suggested_when_metrics_listen_on_loopback(
+    daemon: Daemon, flota: Flota, tmp_path: Path
+) -> None:
     told = "flota daemon --metrics-host ADDRESS"
     for address, closed in (("127.0.0.1:9324", True), ("10.0.0.7:9324", False)):
         daemon.local.info.metrics_addresses[:] = [address]

@@ -9,7 +9,7 @@ from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
 
-def test_create_prints_the_id_and_stores_what_was_asked(swarm: Daemon, flota: Flota) -> None:
+def test_create_prints_the_id_and_stores_the_spec(swarm: Daemon, flota: Flota) -> None:
     done = flota(
         "network", "create", "--subnet", "10.9.0.0/24", "--subnet", "10.10.0.0/24", "--gateway", "10.10.0.254",
         "--ip-range", "10.9.0.128/25", "--aux-address", "router=10.9.0.2", "--label", "team=shop",
@@ -52,7 +52,7 @@ def test_ls_and_rm(swarm: Daemon, flota: Flota) -> None:
     )
 
 
-def test_the_ingress_network_goes_after_a_question(
+def test_the_ingress_network_is_removed_after_confirmation_and_can_be_recreated(
     swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
@@ -85,7 +85,7 @@ def test_the_ingress_network_goes_after_a_question(
     )
 
 
-def test_who_is_on_a_network(working: Daemon, flota: Flota) -> None:
+def test_verbose_inspect_lists_attached_services_and_tasks(working: Daemon, flota: Flota) -> None:
     flota("network", "create", "backend")
     flota(
         "service",
@@ -109,12 +109,12 @@ def test_who_is_on_a_network(working: Daemon, flota: Flota) -> None:
     assert all(task["EndpointIP"].count(".") == 3 for task in tasks)
 
 
-def test_a_network_that_need_not_be_there(swarm: Daemon, flota: Flota) -> None:
+def test_rm_force_ignores_a_missing_network(swarm: Daemon, flota: Flota) -> None:
     assert flota("network", "rm", "--force", "nope").status == 0
     assert flota("network", "rm", "nope").status == 1
 
 
-def test_a_network_in_use_stays(swarm: Daemon, flota: Flota) -> None:
+def test_a_network_in_use_cannot_be_removed(swarm: Daemon, flota: Flota) -> None:
     flota("network", "create", "backend")
     flota("service", "create", "-d", "--name", "web", "--network", "backend", "busybox")
     done = flota("network", "rm", "backend")
@@ -122,7 +122,7 @@ def test_a_network_in_use_stays(swarm: Daemon, flota: Flota) -> None:
     assert done.err == "flota: Error response from daemon: network backend is in use by service web\n"
 
 
-def test_prune_leaves_what_is_in_use(swarm: Daemon, flota: Flota) -> None:
+def test_prune_keeps_networks_in_use(swarm: Daemon, flota: Flota) -> None:
     for name in ("back10", "back9", "front", "kept"):
         flota("network", "create", *(["--label", "gone"] if "back" in name else []), name)
     flota("service", "create", "-d", "--name", "web", "--network", "front", "--endpoint-mode", "dnsrr", "busybox")
@@ -157,7 +157,7 @@ def test_bad_flags_are_one_line(swarm: Daemon, flota: Flota, flags: list[str], s
     assert done.err.count("\n") == 1
 
 
-def test_what_the_daemon_does_not_take_is_told_in_its_words(swarm: Daemon, flota: Flota) -> None:
+def test_daemon_errors_are_printed_verbatim(swarm: Daemon, flota: Flota) -> None:
     flota("network", "create", "--subnet", "10.9.0.0/24", "backend")
     done = flota("network", "create", "--subnet", "10.9.0.0/25", "other")
     assert done.err == (

@@ -1,4 +1,4 @@
-"""`flota node`: Docker's words, from the real control API."""
+"""`flota node` prints Docker's output formats. The tests use the real control API."""
 
 import copy
 import json
@@ -47,7 +47,7 @@ def test_promote_and_demote_say_what_they_did(swarm: Daemon, flota: Flota) -> No
     )
 
 
-def test_a_drain_warns_of_a_bound_directory_that_stays_behind(swarm: Daemon, flota: Flota) -> None:
+def test_a_drain_warns_that_a_bind_backed_volume_does_not_move(swarm: Daemon, flota: Flota) -> None:
     swarm.run(swarm.cluster.add_node("w1"))
     node = copy.deepcopy(swarm.cluster.node("w1"))
     for name in ("db", "unused"):
@@ -62,7 +62,7 @@ def test_a_drain_warns_of_a_bound_directory_that_stays_behind(swarm: Daemon, flo
     assert "volume db does not move: unless /srv/db is shared" in warning
 
 
-def test_node_update_changes_what_is_named_and_nothing_else(swarm: Daemon, flota: Flota) -> None:
+def test_node_update_changes_only_the_given_fields(swarm: Daemon, flota: Flota) -> None:
     swarm.run(swarm.cluster.add_node("w1"))
     done = flota("node", "update", "--availability", "drain", "--label-add", "disk=ssd", "--label-add", "b", "w1")
     assert (done.status, done.out) == (0, "w1\n")
@@ -77,7 +77,7 @@ def test_node_update_changes_what_is_named_and_nothing_else(swarm: Daemon, flota
     assert (done.status, done.err) == (1, "flota: node w1 has no label 'b'\n")
 
 
-def test_node_rm_wants_nodes_to_be_down_or_force(swarm: Daemon, flota: Flota) -> None:
+def test_node_rm_requires_a_down_node_or_force(swarm: Daemon, flota: Flota) -> None:
     swarm.run(swarm.cluster.add_node("w1"))
     swarm.run(swarm.cluster.add_node("w2", state=NodeState.NODE_STATE_DOWN))
     done = flota("node", "rm", "w1", "w2")
@@ -89,7 +89,7 @@ def test_node_rm_wants_nodes_to_be_down_or_force(swarm: Daemon, flota: Flota) ->
     assert [node.description.hostname for node in swarm.cluster.store.nodes] == ["m1"]
 
 
-def test_node_ps_is_about_this_node_unless_others_are_named(swarm: Daemon, flota: Flota) -> None:
+def test_node_ps_defaults_to_the_local_node(swarm: Daemon, flota: Flota) -> None:
     swarm.run(swarm.cluster.add_node("w1"))
     assert flota("service", "create", "-d", "--name", "web", "--replicas", "2", "busybox").status == 0
     swarm.run(swarm.cluster.add_task("web", 1, "m1"))
@@ -101,7 +101,7 @@ def test_node_ps_is_about_this_node_unless_others_are_named(swarm: Daemon, flota
     assert flota("node", "ps", "nope").err == "flota: no such node: nope\n"
 
 
-def test_node_inspect_in_dockers_shape_and_for_people(swarm: Daemon, flota: Flota) -> None:
+def test_node_inspect_prints_dockers_json_and_pretty_output(swarm: Daemon, flota: Flota) -> None:
     (shape,) = json.loads(flota("node", "inspect", "self").out)
     assert shape["Description"]["Hostname"] == "m1"
     assert shape["ManagerStatus"] == {"Leader": True, "Reachability": "reachable", "Addr": "10.0.0.1:2377"}

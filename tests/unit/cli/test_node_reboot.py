@@ -10,7 +10,7 @@ from flota.rpc.errors import FailedPrecondition
 
 
 class Machines:
-    """Boot at once when they are told to, unless their command fails."""
+    """Fake machines that reboot instantly on request, except those in `failing`."""
 
     def __init__(self, daemon):
         self.daemon, self.cluster, self.failing, self.told = daemon, daemon.cluster, set(), []
@@ -52,11 +52,11 @@ def machines(swarm, monkeypatch):
     return machines
 
 
-def test_it_succeeds_when_all_nodes_are_back(machines, flota):
+def test_reboot_succeeds_only_when_all_nodes_are_back(machines, flota):
     machines.obey()
     ran = flota("node", "reboot", "w2", "w1", "w2")
     assert (ran.status, machines.told, ran.lines[-1]) == (0, ["w1", "w2"], "w2: rebooted, and back in service")
-    # The result of the last request is not taken for this one's.
+    # The previous request's result must not be mistaken for the result of this request.
     machines.failing.add("w1")
     ran = flota("node", "reboot", "w1", "w2")
     assert ran.status == 1
@@ -67,7 +67,7 @@ def test_it_succeeds_when_all_nodes_are_back(machines, flota):
     assert flota("node", "reboot", "w2").status == 0
 
 
-def test_needed_reboots_what_it_can_and_fails_for_the_rest(machines, flota):
+def test_needed_reboots_eligible_nodes_and_fails_for_the_rest(machines, flota):
     machines.obey()
     assert "REBOOT" not in flota("node", "ls").out
     assert flota("node", "reboot", "--needed").lines == ["No node reports that it requires a reboot."]

@@ -19,7 +19,7 @@ from flota.worker.runtime.container import Exit
         ({"status": {"state": "TASK_STATE_RUNNING"}, "desired_state": "TASK_STATE_REMOVE"}, "removed"),
     ],
 )
-def test_an_exit_code_of_0_is_no_success_for_a_task_that_did_not_complete(fields, said):
+def test_exit_code_0_is_not_success_for_a_task_that_did_not_complete(fields, said):
     with pytest.raises(CommandFailed, match=said):
         exit_status(Task(**fields))
 

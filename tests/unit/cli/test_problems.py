@@ -39,7 +39,7 @@ def test_check_counts_only_active_problems(swarm, flota):
     assert check(flota) == (0, f"FLOTA OK - 1 pending, 1 acknowledged {data.format(0, 0, 1, 1)}")
 
 
-def test_a_swarm_that_cannot_be_asked_is_critical(flota):
+def test_an_unreachable_swarm_is_critical(flota):
     status, line = check(flota)
     assert (status, line.startswith("FLOTA CRITICAL - the swarm cannot be asked: Cannot connect")) == (2, True)
 
@@ -68,14 +68,14 @@ def test_an_acknowledged_problem_stays_listed_until_it_is_withdrawn(swarm, flota
         (("--reason", "a\x1b[2J", "node-disk-full"), "invalid reason"),
     ],
 )
-def test_a_bad_acknowledgement_gets_one_line(swarm, flota, words, said):
+def test_an_invalid_acknowledgement_is_a_one_line_error(swarm, flota, words, said):
     fill_disk(swarm)
     done = flota(*ACK, *words)
     assert (bool(done.status), done.err.count("\n"), said in done.err) == (True, 1, True), done.err
     assert not len(swarm.cluster.store.problems)
 
 
-def test_a_role_limits_what_is_seen_and_acknowledged(swarm, flota, monkeypatch):
+def test_a_role_limits_which_problems_are_visible_and_can_be_acknowledged(swarm, flota, monkeypatch):
     fill_disk(swarm)
     for stack in ("shop", "blog"):
         flota("service", "create", "-d", "--name", stack, "--label", f"com.docker.stack.namespace={stack}", "busybox")

@@ -1,4 +1,4 @@
-"""The commands that people wait for most load little, and answer as they do the long way."""
+"""The most latency-sensitive commands use a fast path with few imports, and give the same output."""
 
 import os
 import subprocess
@@ -37,7 +37,7 @@ def loaded(code: str, *heavy: str, **variables: str) -> str:
     return done.stdout
 
 
-def test_reading_loads_neither_grpc_nor_asyncio(filled: Daemon) -> None:
+def test_read_commands_import_neither_grpc_nor_asyncio(filled: Daemon) -> None:
     commands = ["service ls", "service ps site", "service inspect site", "service inspect --pretty site", "node ls"]
     commands += [
         "node ps",
@@ -60,7 +60,7 @@ def test_completing_a_name_loads_neither_click_nor_protobuf(filled: Daemon) -> N
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_quick_completions_are_those_of_click(shell: str, filled: Daemon, monkeypatch, capfd) -> None:
+def test_quick_completions_match_clicks(shell: str, filled: Daemon, monkeypatch, capfd) -> None:
     monkeypatch.setenv("FLOTA_COMPLETION_SECONDS", "60")
     monkeypatch.setenv("_FLOTA_COMPLETE", f"{shell}_complete")
     lines = [f"flota {command} s" for command in quick_completion.ARGUMENTS if shell == "bash"]
@@ -80,7 +80,9 @@ def test_quick_completions_are_those_of_click(shell: str, filled: Daemon, monkey
         assert quick == capfd.readouterr().out != "\n", line
 
 
-def test_a_direct_read_takes_large_answers_and_only_success(swarm: Daemon, flota: Flota, tmp_path) -> None:
+def test_a_blocking_read_handles_large_responses_and_returns_none_on_errors(
+    swarm: Daemon, flota: Flota, tmp_path
+) -> None:
     (tmp_path / "large").write_bytes(content := os.urandom(400_000))
     flota("config", "create", "large", str(tmp_path / "large"))
     request = GetConfigRequest(config_id="large").SerializeToString()
@@ -91,7 +93,7 @@ def test_a_direct_read_takes_large_answers_and_only_success(swarm: Daemon, flota
     assert blocking_read.read(str(tmp_path / "none"), "/flota.v1.Control/ListServices", b"") is None
 
 
-def test_a_stale_answer_is_still_warned_of(swarm: Daemon, flota: Flota, monkeypatch) -> None:
+def test_a_stale_response_still_causes_a_warning(swarm: Daemon, flota: Flota, monkeypatch) -> None:
     async def stale():
         mark_stale("no leader")
         return swarm.cluster.store

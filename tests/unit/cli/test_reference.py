@@ -1,4 +1,4 @@
-"""The reference of commands is what the commands say."""
+"""The command reference matches the commands' help."""
 
 from pathlib import Path
 

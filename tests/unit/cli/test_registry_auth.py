@@ -1,4 +1,4 @@
-"""Registry credentials of the person: found where Docker's tools put them, sent only when one says so."""
+"""The user's registry credentials are read from Docker's configuration and sent only on request."""
 
 import base64
 import json
@@ -42,7 +42,7 @@ def basic(user: str, password: str) -> dict[str, str]:
         ("reg:5000/team/app@sha256:00", "reg:5000"),
     ],
 )
-def test_the_registry_is_what_looks_like_a_host(image: str, registry: str) -> None:
+def test_the_registry_is_the_first_component_if_it_looks_like_a_host(image: str, registry: str) -> None:
     assert registry_of(image) == registry
 
 
@@ -66,9 +66,7 @@ def test_stored_credentials(config: Path) -> None:
     ],
 )
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_credentials_as_older_logins_and_other_tools_write_them(
-    config: Path, key: str, image: str, encoding: str
-) -> None:
+def test_legacy_and_third_party_credential_formats_are_read(config: Path, key: str, image: str, encoding: str) -> None:
     for entry in (basic("me", "secret"), {"username": "me", "password": "secret"}):
         config.write_text(json.dumps({"auths": {"other.example.com": None, key: entry}}), encoding)
         found = read(credentials_for(image))
@@ -93,7 +91,7 @@ def test_credential_helpers(config: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert credentials_for("other:1/app") == ""
     with pytest.raises(ClientError, match=r"^credential helper docker-credential-mine: its answer is not JSON$"):
         credentials_for("odd:1/app")
-    # Docker's client does not look into the file when there is a helper: what stands there may be older.
+    # Docker's client ignores `auths` when a helper is configured, so that entry may be stale.
     config.write_text(json.dumps({"credsStore": "mine", "auths": {"good:1": basic("me", "old")}}))
     assert read(credentials_for("good:1/app"))["password"] == "s"
     config.write_text(json.dumps({"credsStore": "elsewhere", "auths": {"good:1": basic("me", "copied")}}))
@@ -103,7 +101,7 @@ def test_credential_helpers(config: Path, monkeypatch: pytest.MonkeyPatch) -> No
         credentials_for("good:1/app")
 
 
-def test_credentials_of_a_ci_system_come_first(
+def test_docker_auth_config_takes_precedence_over_the_file(
     config: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config.write_text(json.dumps({"auths": {"reg:5000": basic("me", "mine"), "other:1": basic("me", "other")}}))
@@ -117,7 +115,7 @@ def test_credentials_of_a_ci_system_come_first(
         assert capsys.readouterr().err.startswith("Warning: DOCKER_AUTH_CONFIG is ignored: ")
 
 
-def test_no_file_is_no_credentials_and_a_broken_one_is_told(config: Path) -> None:
+def test_a_missing_file_means_no_credentials_and_a_corrupt_file_is_an_error(config: Path) -> None:
     assert credentials_for("reg:5000/app") == ""
     for broken in ("{", "[]", '{"auths": {"reg:5000": {"auth": "abc"}}}', '{"auths": {"reg:5000": "x"}}'):
         config.write_text(broken)
@@ -125,7 +123,7 @@ def test_no_file_is_no_credentials_and_a_broken_one_is_told(config: Path) -> Non
             credentials_for("reg:5000/app")
 
 
-def test_they_are_sent_only_when_one_says_so(swarm: Daemon, flota: Flota, config: Path) -> None:
+def test_credentials_are_sent_only_with_the_with_registry_auth_flag(swarm: Daemon, flota: Flota, config: Path) -> None:
     config.write_text(json.dumps({"auths": {"reg:5000": basic("me", "x")}}))
     for name, flags in (("without", []), ("with", ["--with-registry-auth"])):
         assert flota("service", "create", "-d", "--name", name, *flags, "reg:5000/app").status == 0

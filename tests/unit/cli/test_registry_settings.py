@@ -1,4 +1,4 @@
-"""Mirrors and insecure registries of the swarm: set by flags, or taken over from Docker."""
+"""The swarm's registry mirrors and insecure registries: set by flags, or migrated from Docker."""
 
 import json
 

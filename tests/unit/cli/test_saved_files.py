@@ -1,4 +1,4 @@
-"""Files as Windows, editors and shells really save them: none is misread."""
+"""Input files are read correctly with the encodings and line endings of Windows, editors and shells."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -31,7 +31,7 @@ WAYS: dict[str, Callable[[str], bytes]] = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_stack_s_files_mean_the_same_however_they_were_saved(flota: Flota, tmp_path: Path, way: str) -> None:
+def test_stack_files_are_read_in_any_encoding_and_line_ending(flota: Flota, tmp_path: Path, way: str) -> None:
     for name, text in (("compose.yml", COMPOSE), ("shop.env", ENVIRONMENT), (".env", DOTENV)):
         (tmp_path / name).write_bytes(WAYS[way](text))
     done = flota("stack", "config", "-c", str(tmp_path / "compose.yml"))
@@ -41,14 +41,14 @@ def test_a_stack_s_files_mean_the_same_however_they_were_saved(flota: Flota, tmp
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_so_do_files_of_variables(tmp_path: Path, way: str) -> None:
+def test_env_files_are_read_in_any_encoding_and_line_ending(tmp_path: Path, way: str) -> None:
     path = tmp_path / "shop.env"
     path.write_bytes(WAYS[way](ENVIRONMENT))
     with path.open("rb") as file:
         assert read_environment([file], [], {}) == ["NAME=shop", "CITY=Zürich, 世界"]
 
 
-def test_what_a_file_of_variables_has_wrong_is_named_by_its_line(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_env_file_errors_include_the_line_number(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = tmp_path / "shop.env"
     file.write_text('NAME="shop"\n\nTWO WORDS=x\n')
     done = flota("service", "create", "-d", "--env-file", str(file), "busybox")

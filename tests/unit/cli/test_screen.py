@@ -1,4 +1,4 @@
-"""No order to a terminal comes through in what others have named."""
+"""Escape sequences in untrusted names never reach the terminal."""
 
 import io
 import sys
@@ -27,7 +27,7 @@ def on_terminal() -> Iterator[Terminal]:
         yield made
 
 
-def test_names_give_a_terminal_no_orders() -> None:
+def test_escape_sequences_in_names_are_replaced() -> None:
     with on_terminal() as terminal, guarded():
         print_rows([Column("Hostname", "HOSTNAME")], [{"Hostname": NAME}])
         print(NAME, file=sys.stderr)
@@ -37,7 +37,7 @@ def test_names_give_a_terminal_no_orders() -> None:
     assert terminal.getvalue() == f"HOSTNAME\n{said}{said}\x1b[31mred\x1b[0m\tü\n\x1b[H"
 
 
-def test_every_command_is_run_so() -> None:
+def test_main_filters_escape_sequences_from_its_output() -> None:
     with on_terminal() as terminal:
         assert main(["config", "inspect", "--host", "unix:///\x1b]0;title\x07"]) != 0
         assert main(["--host", "unix:///\x1b]0;title\x07", "info"]) != 0
@@ -45,7 +45,7 @@ def test_every_command_is_run_so() -> None:
     assert "\x1b" not in terminal.getvalue()
 
 
-def test_what_is_piped_stays_as_it_is(capsys: pytest.CaptureFixture[str]) -> None:
+def test_piped_output_is_not_filtered(capsys: pytest.CaptureFixture[str]) -> None:
     with guarded():
         print(NAME)
     assert capsys.readouterr().out == f"{NAME}\n"

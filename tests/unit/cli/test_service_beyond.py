@@ -1,5 +1,8 @@
-"""`service explain`, `history`, `diff`, `rollback --to`, `restart`, `stop`, `start`, `rebalance`, `node update --wait`:
-what Docker's command line has not, against orchestrators, scheduler and agents that really act."""
+"""Commands that Docker lacks, tested with the real orchestrators and scheduler and with simulated agents.
+
+They are `service explain`, `history`, `diff`, `rollback --to`, `restart`, `stop`, `start`, `rebalance`, and `node
+update --wait`.
+"""
 
 import re
 
@@ -17,14 +20,14 @@ def create(flota: Flota, *argv: str) -> Ran:
 
 
 def running(daemon: Daemon, name: str) -> list[str]:
-    """Images of the service's tasks that run and shall."""
+    """Return the images of the service's tasks whose current and desired states are RUNNING."""
     service = daemon.cluster.service(name)
     tasks = daemon.cluster.store.tasks.by("service", service.id)
     state = TaskState.TASK_STATE_RUNNING
     return [task.spec.container.image for task in tasks if task.status.state == task.desired_state == state]
 
 
-def test_explain_says_why_tasks_are_where_they_are(working: Daemon, flota: Flota) -> None:
+def test_explain_shows_the_placement_decisions(working: Daemon, flota: Flota) -> None:
     create(flota, "--name", "web", "--replicas", "2", "busybox:1")
     done = flota("service", "explain", "web")
     assert (done.status, done.err, done.lines[0]) == (0, "", "web: replicated")
@@ -85,7 +88,7 @@ def test_history_diff_and_rollback_to_any_kept_revision(working: Daemon, flota: 
     assert done.err == "flota: service web has no revision 9: kept are 1 to 3\n"
 
 
-def test_restart_replaces_the_tasks_of_the_same_spec(working: Daemon, flota: Flota) -> None:
+def test_restart_replaces_the_tasks_without_changing_the_image(working: Daemon, flota: Flota) -> None:
     create(flota, "--name", "web", "--replicas", "2", "busybox:1")
     service = working.cluster.service("web")
     before = {task.id for task in working.cluster.store.tasks.by("service", service.id)}
@@ -110,7 +113,7 @@ def test_stop_and_start_keep_the_service_and_its_replicas(working: Daemon, flota
     assert running(working, "web") == ["busybox:2"] * 2
 
 
-def test_a_rebalance_is_shown_before_it_is_done(working: Daemon, flota: Flota) -> None:
+def test_rebalance_dry_run_lists_the_moves_and_rebalance_performs_them(working: Daemon, flota: Flota) -> None:
     w1 = working.cluster.node("w1")
     assert flota("node", "update", "--availability", "pause", "w1").status == 0
     create(flota, "--name", "web", "--replicas", "4", "busybox:1")
@@ -125,7 +128,7 @@ def test_a_rebalance_is_shown_before_it_is_done(working: Daemon, flota: Flota) -
     working.until(lambda: len(working.cluster.store.tasks.by("node", w1.id)) == 2)
 
 
-def test_a_drain_that_waits_ends_when_nothing_runs_there(working: Daemon, flota: Flota) -> None:
+def test_drain_wait_returns_when_the_node_runs_no_tasks(working: Daemon, flota: Flota) -> None:
     create(flota, "--name", "web", "--replicas", "4", "--update-order", "start-first", "busybox:1")
     done = flota("node", "update", "--availability", "drain", "--wait", "w1")
     assert (done.status, done.err) == (0, "")
@@ -138,7 +141,7 @@ def test_a_drain_that_waits_ends_when_nothing_runs_there(working: Daemon, flota:
     assert (done.status, done.err) == (125, "flota: --wait goes with --availability drain only\n")
 
 
-def test_a_drain_that_cannot_end_says_what_is_left_and_why(working: Daemon, flota: Flota) -> None:
+def test_a_drain_timeout_lists_the_remaining_tasks_with_the_reason(working: Daemon, flota: Flota) -> None:
     create(
         flota, "--name", "web", "--update-order", "start-first", "--constraint", "node.hostname==w1", "busybox:1"
     )  # fmt: skip

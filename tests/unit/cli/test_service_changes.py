@@ -1,4 +1,4 @@
-"""`service create`, `update`, `scale`, `rollback`, `rm` against orchestrators, scheduler and agents that really act."""
+"""`service create`, `update`, `scale`, `rollback` and `rm`, with the real control loops and simulated agents."""
 
 import asyncio
 import json
@@ -64,7 +64,7 @@ def test_quiet_and_formatted_output_have_no_progress(working: Daemon, flota: Flo
     ],
     ids=lambda command: command[0],
 )
-def test_a_wait_in_which_nothing_moves_ends(working: Daemon, flota: Flota, command: list[str]) -> None:
+def test_a_wait_without_progress_times_out(working: Daemon, flota: Flota, command: list[str]) -> None:
     nowhere = ["--constraint", "node.id==nope", "--update-monitor", "0s", "--rollback-monitor", "0s"]
     done = create(flota, "--name", "web", "--timeout", "200ms", *nowhere, "busybox")
     assert done.status == 1
@@ -88,14 +88,14 @@ def test_a_service_that_crashes_does_not_converge(working: Daemon, flota: Flota)
     )
 
 
-def test_jobs_are_waited_for_to_their_end(working: Daemon, flota: Flota) -> None:
+def test_create_waits_for_a_job_to_complete(working: Daemon, flota: Flota) -> None:
     done = flota("service", "create", "--name", "job", "--mode", "replicated-job", "--replicas", "4", "busybox")
     assert (done.status, done.err) == (0, "")
     assert "overall progress: 4 out of 4 job tasks" in done.lines
     assert flota("service", "ls", "--format", "{{.Replicas}}").out == "0/0 (4/4 completed)\n"
 
 
-def test_scale_checks_all_before_it_changes_any(working: Daemon, flota: Flota) -> None:
+def test_scale_validates_all_services_before_changing_any(working: Daemon, flota: Flota) -> None:
     create(flota, "--name", "web", "-q", "busybox")
     create(flota, "--name", "agent", "-q", "--mode", "global", "busybox")
     done = flota("service", "scale", "web=3")
@@ -110,7 +110,7 @@ def test_scale_checks_all_before_it_changes_any(working: Daemon, flota: Flota) -
 
 
 @pytest.mark.parametrize("text", ["web", "web=", "web=-1", "=3", "web=x", "web=1.5"])
-def test_scales_that_are_none(working: Daemon, flota: Flota, text: str) -> None:
+def test_invalid_scale_arguments_are_refused(working: Daemon, flota: Flota, text: str) -> None:
     done = flota("service", "scale", text)
     assert (done.status, done.out) == (125, "")
     assert done.err == f"flota: invalid scale {text!r}: SERVICE=REPLICAS is needed, such as web=3\n"
@@ -144,7 +144,9 @@ def test_an_update_that_pauses_is_a_failure(working: Daemon, flota: Flota) -> No
     assert done.err.endswith("To go back: flota service rollback web\n")
 
 
-def test_an_update_of_constraints_that_the_running_task_fits_is_done_at_once(working: Daemon, flota: Flota) -> None:
+def test_a_constraint_update_that_the_running_task_satisfies_converges_without_a_restart(
+    working: Daemon, flota: Flota
+) -> None:
     create(flota, "--name", "web", "-q", "--constraint", "node.hostname!=nosuch", "busybox:1")
     [before] = working.cluster.store.tasks
     for change in ("--constraint-rm", "--constraint-add"):
@@ -153,7 +155,7 @@ def test_an_update_of_constraints_that_the_running_task_fits_is_done_at_once(wor
     assert [task.id for task in working.cluster.store.tasks] == [before.id]
 
 
-def test_a_service_that_does_its_work_once_is_done_when_it_has(working: Daemon, flota: Flota) -> None:
+def test_a_run_once_service_converges_when_its_task_completes(working: Daemon, flota: Flota) -> None:
     done = create(flota, "--name", "migrate", "--restart-condition", "on-failure", "--timeout", "5s", "once")
     assert (done.status, done.err, done.lines[-1]) == (0, "", "verify: Service migrate converged")
     done = flota("service", "update", "--timeout", "5s", "--env-add", "A=1", "migrate")
@@ -161,7 +163,7 @@ def test_a_service_that_does_its_work_once_is_done_when_it_has(working: Daemon, 
     assert flota("service", "ls", "--format", "{{.Replicas}}").out == "0/1\n"
 
 
-def test_restart_attempts_that_are_used_up_are_told_everywhere(working: Daemon, flota: Flota) -> None:
+def test_exhausted_restart_attempts_are_shown_by_ls_ps_and_explain(working: Daemon, flota: Flota) -> None:
     # A monitor time that the task cannot outlive, however late its crash is reported.
     limits = ("--restart-max-attempts", "1", "--update-monitor", "20s", "--timeout", "30s")
     done = create(flota, "--name", "web", *limits, "crash")
@@ -174,7 +176,7 @@ def test_restart_attempts_that_are_used_up_are_told_everywhere(working: Daemon, 
     assert "given up" not in before
     for command in (("ps", "--why", "--no-trunc"), ("explain",)):
         assert "given up: its restart attempts are used up (1)" in flota("service", *command, "web").out
-    # Also a change of something else says so, and not after ten minutes.
+    # An unrelated update reports the failure too, without waiting for the ten-minute timeout.
     done = flota("service", "update", "--label-add", "a=b", "web")
     assert done.err == "flota: service web does not converge: task web.1 has ended and will not be restarted: ended\n"
 
@@ -203,14 +205,14 @@ def test_update_of_networks_secrets_and_ports_by_name(working: Daemon, flota: Fl
     assert (done.status, done.err) == (1, "flota: no such secret: nope\n")
 
 
-def test_rm_prints_what_has_gone(working: Daemon, flota: Flota) -> None:
+def test_rm_prints_the_removed_services(working: Daemon, flota: Flota) -> None:
     create(flota, "--name", "web", "-q", "busybox")
     done = flota("service", "rm", "web", "nope")
     assert (done.status, done.out, done.err) == (1, "web\n", "flota: no such service: nope\n")
     assert flota("service", "ls", "-q").out == ""
 
 
-def test_a_service_that_is_removed_is_not_waited_for(swarm: Daemon, flota: Flota) -> None:
+def test_the_wait_fails_if_the_service_is_removed(swarm: Daemon, flota: Flota) -> None:
     async def remove() -> None:
         with swarm.cluster.store.watch("service") as changes:
             (created,) = await changes.next()
@@ -223,7 +225,7 @@ def test_a_service_that_is_removed_is_not_waited_for(swarm: Daemon, flota: Flota
     removal.result(30)
 
 
-def test_a_service_that_was_removed_before_the_wait_began(
+def test_the_wait_fails_if_the_service_was_removed_before_it_began(
     swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from flota.client.waiting import Waiter
@@ -240,13 +242,13 @@ def test_a_service_that_was_removed_before_the_wait_began(
     assert (done.status, done.err) == (1, "flota: service web was removed\n")
 
 
-def test_the_wait_goes_on_when_another_manager_leads(swarm: Daemon, flota: Flota) -> None:
+def test_the_wait_continues_after_a_leader_change(swarm: Daemon, flota: Flota) -> None:
     async def change_leader() -> None:
         leading = asyncio.create_task(swarm.control.run())
         await swarm.control.watches.get()
         leading.cancel()
         await asyncio.gather(leading, return_exceptions=True)
-        # Nothing runs yet: only a stream that was opened again can see what comes now.
+        # Tasks start only now, so only a reopened stream can see them.
         await swarm.control.watches.get()
         swarm.work()
 
@@ -256,7 +258,7 @@ def test_the_wait_goes_on_when_another_manager_leads(swarm: Daemon, flota: Flota
     change.result(30)
 
 
-def test_a_global_service_without_a_node_is_told_of_and_not_waited_for(
+def test_a_global_service_without_an_eligible_node_is_reported_and_not_waited_for(
     working: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("flota.specs.services.stability._NO_NODE_SECONDS", 0.2)
@@ -276,7 +278,7 @@ def test_on_a_terminal_there_is_a_bar_for_each_task(working: Daemon) -> None:
     assert any(line.startswith("verify: Service web converged") for line in last)
 
 
-def test_ctrl_c_ends_the_wait_and_not_the_work(working: Daemon) -> None:
+def test_ctrl_c_stops_waiting_while_the_operation_continues(working: Daemon) -> None:
     process = subprocess.Popen(
         [
             *(sys.executable, "-m", "flota.cli", "-H", working.host, "service", "create"),

@@ -1,4 +1,4 @@
-"""Flags of services in their corners are read as Docker's client reads them."""
+"""Edge cases of service flags are parsed as Docker's client parses them."""
 
 import shlex
 
@@ -41,12 +41,12 @@ def test_removing_a_host_keeps_the_other_names_of_its_line() -> None:
     assert after.task.container.hosts == ["10.0.0.1 cache", "10.0.0.3 mail web", "10.0.0.4 db"]
 
 
-def test_blanks_that_do_not_count() -> None:
+def test_whitespace_around_values_is_ignored() -> None:
     flags = "--dns ' 10.0.0.1 ' --dns-search ' lan ' -l ' a=b ' --mount ' target=/a ' --network 'name= n , alias=A'"
     assert _made(flags) == _made("--dns 10.0.0.1 --dns-search lan -l 'a=b ' --mount target=/a --network name=n,alias=a")
 
 
-def test_variables_and_removals() -> None:
+def test_unset_and_duplicate_variables_and_removal_flags() -> None:
     assert read_environment((), ["UNSET", "a b=c", "MINE"], {"MINE": "1"}) == ["UNSET", "a b=c", "MINE=1"]
     assert _made("-e A=1 -e B=2 -e A=3").task.container.env == ["B=2", "A=3"]
     assert _made("--group a", "--group-add b --group-rm b").task.container.groups == ["a"]
@@ -91,7 +91,9 @@ READ_ONLY = "--mount type=bind,src=/a,dst=/a,ro"
         ("-e UNSET_HERE=1", "--env-rm UNSET_HERE --env-add UNSET_HERE", "-e UNSET_HERE", "it is unset"),
     ],
 )
-def test_what_earlier_releases_accepted_still_works(create: str, update: str, same_as: str, warning: str) -> None:
+def test_flag_values_accepted_by_earlier_releases_still_work(
+    create: str, update: str, same_as: str, warning: str
+) -> None:
     warnings: list[str] = []
     spec = updated(created(*shlex.split(create), warn=warnings.append), *shlex.split(update), warn=warnings.append)
     assert spec == created(*shlex.split(same_as))
@@ -107,6 +109,6 @@ def test_what_earlier_releases_accepted_still_works(create: str, update: str, sa
         (f"{READ_ONLY},bind-recursive=readonly,bind-propagation=rslave", "needs bind-propagation"),
     ],
 )
-def test_refusals(create: str, words: str) -> None:
+def test_invalid_values_are_refused(create: str, words: str) -> None:
     with pytest.raises(BadFlag, match=words):
         _made(create)

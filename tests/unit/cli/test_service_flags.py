@@ -1,4 +1,4 @@
-"""Flags of `service create` and `update`: what each one writes into the spec, and what it refuses. No daemon needed."""
+"""Flags of `service create` and `update`: the resulting specs and the validation errors. No daemon is needed."""
 
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ ONE = "replicated { replicas: 1 }"
 
 
 def spec(text: str, mode: str = ONE) -> ServiceSpec:
-    """busybox, with what `text` (protobuf's text form) says."""
+    """Return a busybox spec merged with `text`, which is in protobuf text format."""
     made = ServiceSpec()
     text_format.Merge(f'{mode} task {{ container {{ image: "busybox" }} }}', made)
     text_format.Merge(text, made)
@@ -226,7 +226,7 @@ CREATE: list[tuple[str, str]] = [
 
 
 @pytest.mark.parametrize(("argv", "text"), CREATE)
-def test_create_writes_what_was_said(argv: str, text: str) -> None:
+def test_each_create_flag_sets_its_spec_field(argv: str, text: str) -> None:
     assert created(*argv.split()) == spec(text)
 
 
@@ -237,7 +237,7 @@ def test_every_flag_of_create_is_tested() -> None:
         for option in create.params
         if isinstance(option, click.Option) and not option.hidden and not any(flag in said for flag in option.opts)
     }
-    # Modes have a test of their own; the others say how to work, not what the service shall be.
+    # Modes have their own test. The flags in `manners` control the command, not the service's spec.
     manners = {
         "--detach", "--timeout", "--quiet", "--format", "--with-registry-auth", "--no-resolve-image", "--isolation",
     }  # fmt: skip
@@ -265,13 +265,15 @@ def test_modes(argv: str, mode: str) -> None:
     assert created(*argv.split()) == spec("", mode)
 
 
-def test_arguments_of_the_container_are_its_own() -> None:
+def test_flags_after_the_image_are_container_arguments() -> None:
     flags = create.make_context("create", ["--name", "web", "busybox", "ls", "--name", "-l", "--", "-x"]).params
     assert flags["arguments"] == ("ls", "--name", "-l", "--", "-x")
     assert flags["name"] == "web"
 
 
-def test_env_files_come_before_env_and_take_what_is_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_env_overrides_env_files_and_bare_names_inherit_from_the_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("MINE", "yes")
     monkeypatch.delenv("NOT_MINE", raising=False)
     file = tmp_path / "env"
@@ -296,7 +298,9 @@ def test_env_files_come_before_env_and_take_what_is_there(tmp_path: Path, monkey
         ("80-82:8080", [("", 80, 8080), ("", 81, 8080), ("", 82, 8080)]),
     ],
 )
-def test_ports_on_one_address_and_several_to_one(text: str, ports: list[tuple[str, int, int]]) -> None:
+def test_publish_accepts_a_host_address_and_a_range_with_one_target(
+    text: str, ports: list[tuple[str, int, int]]
+) -> None:
     made = created("-p", text).endpoint.ports
     assert [(port.host_address, port.published_port, port.target_port) for port in made] == ports
 
@@ -370,7 +374,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("argv", "said"), BAD)
-def test_a_bad_value_is_one_line_with_flag_value_and_what_is_allowed(argv: str, said: str) -> None:
+def test_an_invalid_value_is_one_line_with_flag_value_and_allowed_values(argv: str, said: str) -> None:
     with pytest.raises(InvalidInput) as caught:
         created(*argv.split())
     assert str(caught.value).startswith(said)
@@ -379,19 +383,19 @@ def test_a_bad_value_is_one_line_with_flag_value_and_what_is_allowed(argv: str, 
 
 
 @pytest.mark.parametrize("flag", ["--replicas", "--gpus"])
-def test_numbers_that_no_field_can_hold_are_the_users_error(flag: str) -> None:
+def test_an_integer_overflow_is_a_usage_error(flag: str) -> None:
     with pytest.raises(ValueError) as caught:  # noqa: PT011
         created(flag, "99999999999999999999")
     assert describe(caught.value) == ("flota: the number 99999999999999999999 is too large or too small", 125)
 
 
-def test_an_argument_that_is_not_utf8_is_the_users_error() -> None:
+def test_an_argument_that_is_not_utf8_is_a_usage_error() -> None:
     with pytest.raises(UnicodeEncodeError) as caught:
         created("--env", "A=\udcff")
     assert describe(caught.value) == ("flota: an argument, a variable or a file name is not valid UTF-8", 125)
 
 
-def test_a_setting_that_cannot_hold_a_number_names_its_flag() -> None:
+def test_an_overflow_error_names_the_flag() -> None:
     with pytest.raises(InvalidInput, match=r"invalid --health-retries \d+: the number is too large"):
         created("--health-retries", "99999999999999999999")
 
@@ -401,7 +405,7 @@ def test_labels_have_no_blanks_in_their_keys() -> None:
         created("--label", "a b=1")
 
 
-def test_hosts_and_sysctls_go_by_their_names() -> None:
+def test_hosts_and_sysctls_are_removed_by_name() -> None:
     text = """
     task { container {
       hosts: "10.0.0.5 db" hosts: "10.0.0.6 db" hosts: "host-gateway node" sysctls { key: "a.b" value: "1" }
@@ -470,7 +474,7 @@ task {
         ("--no-new-privileges", lambda s: s.task.container.no_new_privileges),
     ],
 )
-def test_update_changes_what_is_named(argv: str, read: Any) -> None:
+def test_each_update_flag_changes_its_spec_field(argv: str, read: Any) -> None:
     import shlex
 
     before = spec(BEFORE)
@@ -480,7 +484,9 @@ def test_update_changes_what_is_named(argv: str, read: Any) -> None:
     assert before.SerializeToString(deterministic=True) == kept, "the spec that was read is not changed"
 
 
-def test_a_binds_source_may_be_relative_to_the_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bind_source_may_be_relative_to_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     for typed, source in ((".", tmp_path), ("./data", tmp_path / "data"), ("../data", tmp_path.parent / "data")):
         mounts = created("--mount", f"type=bind,source={typed},target=/data").task.container.mounts
@@ -500,12 +506,12 @@ def test_update_without_flags_changes_nothing() -> None:
         ("--replicas=-1", "invalid number of replicas -1: it cannot be negative"),
     ],
 )
-def test_updates_that_cannot_be(argv: str, said: str) -> None:
+def test_invalid_updates_are_refused(argv: str, said: str) -> None:
     with pytest.raises(InvalidInput, match=f"^{said}$"):
         updated(spec(BEFORE), *argv.split())
 
 
-def test_another_log_driver_begins_without_the_options_of_the_one_before() -> None:
+def test_changing_the_log_driver_drops_the_old_options() -> None:
     before = spec(in_task('log_driver { name: "loki" options { key: "loki-url" value: "http://h" } }'))
     after = updated(before, "--log-driver", "gelf", "--log-opt", "gelf-address=udp://h:1").task.log_driver
     assert (after.name, dict(after.options)) == ("gelf", {"gelf-address": "udp://h:1"})

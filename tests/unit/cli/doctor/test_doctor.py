@@ -1,4 +1,4 @@
-"""`flota doctor`: what it says of machines and swarms, good ones and bad ones."""
+"""`flota doctor`: findings for healthy and faulty machines and swarms."""
 
 import asyncio
 import datetime
@@ -23,7 +23,7 @@ TCP = "  sl  local_address rem_address   st\n   0: 00000000:0949 00000000:0000 0
 
 
 def made_up(root: Path, broken: str = "", synchronised: bool = True, **files: str) -> Machine:
-    """A machine on which everything is well, but for what is `broken` and what `files` say."""
+    """Return a healthy fake machine. Commands that contain `broken` fail, and `files` override its files."""
     usual = {
         "proc/sys/kernel/osrelease": "6.1.0\n",
         "proc/filesystems": "nodev\toverlay\n",
@@ -47,7 +47,7 @@ def wrong(findings: Sequence[Finding]) -> list[tuple[str, str, str]]:
     return [(each.verdict, each.area, each.what) for each in findings if each.verdict != "ok"]
 
 
-def test_a_machine_on_which_all_is_well(tmp_path: Path) -> None:
+def test_a_healthy_machine_has_no_findings(tmp_path: Path) -> None:
     found = [each for each in machine.checks(made_up(tmp_path)) if each.area != "disk"]
     assert wrong(found) == []
     assert {each.area for each in found} == {"versions", "kernel", "cgroups", "memory", "clock", "ports"}
@@ -69,18 +69,20 @@ def test_a_machine_on_which_all_is_well(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_a_machine_lacks(tmp_path: Path, broken: str, expected: tuple[str, str, str]) -> None:
+def test_missing_programs_and_kernel_features_are_reported(
+    tmp_path: Path, broken: str, expected: tuple[str, str, str]
+) -> None:
     found = machine.checks(made_up(tmp_path, broken))
     assert [each for each in wrong(found) if each[1] != "disk"] == [expected]
     assert all(each.advice for each in found if each.verdict != "ok")
 
 
-def test_a_kernel_without_apparmor_is_told_of(tmp_path: Path) -> None:
+def test_a_kernel_without_apparmor_is_a_warning(tmp_path: Path) -> None:
     without = made_up(tmp_path, sys__module__apparmor__parameters__enabled="N\n")
     assert wrong(list(machine.kernel(without))) == [("warning", "kernel", "AppArmor is not enabled")]
 
 
-def test_files_that_say_what_is_wrong(tmp_path: Path) -> None:
+def test_cgroup_memory_clock_and_port_problems_are_reported(tmp_path: Path) -> None:
     bad = made_up(
         tmp_path,
         synchronised=False,
@@ -99,7 +101,7 @@ def test_files_that_say_what_is_wrong(tmp_path: Path) -> None:
     assert list(machine.ports(bad)) == []
 
 
-def test_the_port_of_the_own_worker_is_no_conflict(tmp_path: Path) -> None:
+def test_a_port_bound_by_the_local_worker_is_not_a_conflict(tmp_path: Path) -> None:
     listening = "header\n0: 00000000:246C 00000000:0000 0A 0 0 0 0 0 77\n"
     (tmp_path / "proc/3/fd").mkdir(parents=True)
     (tmp_path / "proc/3/fd/5").symlink_to("socket:[77]")
@@ -109,7 +111,7 @@ def test_the_port_of_the_own_worker_is_no_conflict(tmp_path: Path) -> None:
         assert [one.verdict for one in machine.ports(here)] == [verdict]
 
 
-def test_control_groups_of_old_machines(tmp_path: Path) -> None:
+def test_cgroup_v1_is_a_warning_and_missing_controllers_a_failure(tmp_path: Path) -> None:
     old = made_up(tmp_path)
     (tmp_path / "sys/fs/cgroup/cgroup.controllers").unlink()
     assert wrong(list(machine.control_groups(old))) == [("failure", "cgroups", "version 1, without cpu, memory, pids")]
@@ -118,7 +120,7 @@ def test_control_groups_of_old_machines(tmp_path: Path) -> None:
     assert wrong(list(machine.control_groups(old))) == [("warning", "cgroups", "version 1")]
 
 
-def test_a_certificate_that_is_not_renewed(tmp_path: Path) -> None:
+def test_an_expiring_or_invalid_certificate_is_reported(tmp_path: Path) -> None:
     identity, _ = first_identity()
     from flota.rpc.auth import x509_facts
     from flota.rpc.auth.identity import Identity
@@ -139,13 +141,13 @@ def test_a_certificate_that_is_not_renewed(tmp_path: Path) -> None:
     assert list(swarm.certificate(tmp_path / "nowhere", end)) == []
 
 
-def test_managers_that_cannot_be_reached(unused_tcp_port: int) -> None:
+def test_an_unreachable_manager_is_a_failure(unused_tcp_port: int) -> None:
     (found,) = asyncio.run(swarm.managers_reached([f"127.0.0.1:{unused_tcp_port}"]))
     assert (found.verdict, found.area) == ("failure", "managers")
     assert found.what.startswith(f"127.0.0.1:{unused_tcp_port} cannot be reached: ")
 
 
-def test_the_command_asks_machine_daemon_and_swarm(
+def test_doctor_checks_the_machine_the_daemon_and_the_swarm(
     swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(machine, "Machine", lambda: made_up(tmp_path / "root"))
@@ -166,14 +168,14 @@ def test_the_command_asks_machine_daemon_and_swarm(
     assert flota("doctor", "--format", "yamll").status != 0
 
 
-def test_without_a_daemon(flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_fails_without_a_daemon(flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "Machine", lambda: made_up(tmp_path / "root"))
     done = flota("doctor")
     assert done.status == 1
     assert "✗ daemon    Cannot connect to the flota daemon" in done.out
 
 
-def test_colours_are_for_terminals(swarm: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_colours_are_used_only_on_terminals(swarm: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     status, shown, _ = on_terminal(swarm, "doctor", NO_COLOR="", TERM="xterm")
     assert status in (0, 1)
     assert "\x1b[3" in shown

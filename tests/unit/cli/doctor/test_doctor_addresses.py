@@ -21,7 +21,7 @@ def test_the_node_with_the_other_ip_version_is_named() -> None:
     assert (found.verdict, found.what.partition(" and ")[0]) == ("failure", "overlay traffic uses IPv4 on n1")
 
 
-def test_the_ip_version_of_the_managers_is_the_right_one() -> None:
+def test_the_ip_version_of_the_managers_takes_precedence() -> None:
     manager, *workers = nodes("fd00::1", "10.0.0.1", "10.0.0.2")
     manager.role, manager.meta.created_at.seconds = NODE_ROLE_MANAGER, 9
     [found] = mixed_versions([manager, *workers])

@@ -1,4 +1,4 @@
-"""What `flota doctor` says of a machine's firewalls: each obstacle in one line, with the command that mends it."""
+"""Firewall findings of `flota doctor`: one line per problem, with the command that fixes it."""
 
 import json
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ def rule(interface: str) -> dict[str, object]:
 
 
 def made_up(state: Path, answers: dict[str, str]) -> Machine:
-    """A machine of a swarm, where only the programs in `answers` are."""
+    """Return a fake swarm member on which only the programs in `answers` are installed."""
 
     def run(command: Sequence[str]) -> tuple[int, str]:
         return (0, answers[command[0]]) if command[0] in answers else (127, "")
@@ -40,14 +40,14 @@ def advised(machine: Machine) -> list[str]:
 
 
 @pytest.mark.parametrize(("is_manager", "expected"), [(False, []), (True, ["ufw allow 2377/tcp"])])
-def test_ufw_keeps_ports_from_other_nodes(tmp_path: Path, is_manager: bool, expected: list[str]) -> None:
+def test_ports_blocked_by_ufw_are_reported(tmp_path: Path, is_manager: bool, expected: list[str]) -> None:
     if is_manager:
         (tmp_path / "raft").mkdir()
     ufw = made_up(tmp_path, {"iptables": UFW, "iptables-nft": UFW})
     assert advised(ufw) == [*expected, "ufw allow 7946/tcp", "ufw allow 7954:7961/tcp", "ufw allow 4789/udp"]
 
 
-def test_ports_that_the_swarm_began_with(tmp_path: Path) -> None:
+def test_custom_swarm_ports_are_checked(tmp_path: Path) -> None:
     (tmp_path / "raft").mkdir()
     (tmp_path / "node.json").write_text(json.dumps({"listenAddress": "0.0.0.0:2378", "dataPathPort": 4790}))
     assert advised(made_up(tmp_path, {"iptables": UFW})) == [
@@ -58,8 +58,7 @@ def test_ports_that_the_swarm_began_with(tmp_path: Path) -> None:
     ]
 
 
-def test_a_chain_that_somebody_wrote(tmp_path: Path) -> None:
-    """Until it lets networks through."""
+def test_a_custom_forward_chain_is_reported_until_it_accepts_flota_interfaces(tmp_path: Path) -> None:
 
     def listing(*interfaces: str) -> dict[str, str]:
         return {"nft": json.dumps({"nftables": [{"chain": FORWARD}, *({"rule": rule(name)} for name in interfaces)]})}
@@ -69,15 +68,16 @@ def test_a_chain_that_somebody_wrote(tmp_path: Path) -> None:
     assert advised(made_up(tmp_path, listing("docker0", "fl-*"))) == []
 
 
-def test_docker_drops_what_is_forwarded(tmp_path: Path) -> None:
-    """And flota's own way through is not there."""
+def test_dockers_forward_drop_policy_is_reported_without_flotas_chain(tmp_path: Path) -> None:
     docker = made_up(tmp_path, {"iptables-nft": "-P FORWARD DROP\n-N DOCKER\n"})
     assert advised(docker) == ["iptables-nft -I FORWARD -i fl-+ -j ACCEPT; iptables-nft -I FORWARD -o fl-+ -j ACCEPT"]
 
 
 @pytest.mark.parametrize(("interface", "zone"), [("eth1", "internal"), ("eth0", "public")])
-def test_firewalld_keeps_ports_in_the_zone_of_the_nodes_interface(tmp_path: Path, interface: str, zone: str) -> None:
-    """An interface without a zone is in the default one."""
+def test_firewalld_ports_are_checked_in_the_zone_of_the_nodes_interface(
+    tmp_path: Path, interface: str, zone: str
+) -> None:
+    """An interface without a zone belongs to the default zone."""
 
     def run(command: Sequence[str]) -> tuple[int, str]:
         match command[1:]:
@@ -99,8 +99,8 @@ def test_firewalld_keeps_ports_in_the_zone_of_the_nodes_interface(tmp_path: Path
     ]
 
 
-def test_firewalld_trusts_the_nodes_interface(tmp_path: Path) -> None:
-    """Each port is open there, though none is on its list."""
+def test_the_trusted_firewalld_zone_has_no_findings(tmp_path: Path) -> None:
+    """The trusted zone accepts all ports, although it lists none."""
     zones = {"--state": "running", "--get-default-zone": "trusted\n"}
     trusting = Machine(
         tmp_path, tmp_path, True, lambda command: (int(command[1] not in zones), zones.get(command[1], ""))
@@ -109,7 +109,7 @@ def test_firewalld_trusts_the_nodes_interface(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("address", "needs_port"), [("203.0.113.1", True), ("192.168.1.10", False)])
-def test_what_is_in_the_way_of_tunnels(tmp_path: Path, address: str, needs_port: bool) -> None:
+def test_rules_that_block_wireguard_tunnels_are_reported(tmp_path: Path, address: str, needs_port: bool) -> None:
     (tmp_path / "node.json").write_text(json.dumps({"dataPathAddress": address}))
     chain = FORWARD | {"name": "input", "hook": "input"}
     machine = made_up(tmp_path, {"iptables": UFW, "nft": json.dumps({"nftables": [{"chain": chain}]})})

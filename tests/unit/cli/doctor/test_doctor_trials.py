@@ -1,4 +1,4 @@
-"""What `doctor` makes of trial networks, published ports, subnets, and managers that fall behind."""
+"""`doctor` findings for trial networks, published ports and subnet collisions."""
 
 import pytest
 
@@ -39,13 +39,13 @@ def node(name: str, address: str = "", *ranges: str) -> Node:
         ({"error": "no VXLAN"}, False, "failure", "run flota doctor there"),
     ],
 )
-def test_trials(trial, encrypts, verdict, advice) -> None:
+def test_trial_results_map_to_verdicts_and_advice(trial, encrypts, verdict, advice) -> None:
     report = NetworkReport(node_id="a", trials=[CheckedTrial(node_id="b", mtu=1450, **trial)])
     [found] = connectivity.trials([report], NAMES, encrypts)
     assert (found.verdict, found.advice[: len(advice)]) == (verdict, advice)
 
 
-def test_a_handshake_that_came_too_late_for_one_end_is_no_fault() -> None:
+def test_a_handshake_that_is_late_on_one_side_is_not_a_failure() -> None:
     reports = [
         NetworkReport(node_id=here, trials=[CheckedTrial(node_id=there, encrypted=True, mtu=1366, passes=passes)])
         for here, there, passes in (("a", "b", 0), ("b", "a", 1366))
@@ -53,20 +53,20 @@ def test_a_handshake_that_came_too_late_for_one_end_is_no_fault() -> None:
     assert [one.verdict for one in connectivity.trials(reports, NAMES, True)] == ["ok"]
 
 
-def test_a_node_that_was_not_tried_is_never_well() -> None:
+def test_an_untested_node_is_a_warning() -> None:
     [found] = connectivity.trials([NetworkReport(node_id="b", untried="no such method")], NAMES, False)
     assert (found.verdict, found.area) == ("warning", "node w1")
 
 
 @pytest.mark.parametrize(("passes", "failures"), [(1450, 0), (0, 1)])
-def test_dropped_pings_are_no_fault_where_networks_work(passes, failures) -> None:
+def test_dropped_pings_are_not_a_failure_if_the_trial_network_works(passes, failures) -> None:
     report = NetworkReport(
         node_id="a", ways=[CheckedWay(node_id="b")], trials=[CheckedTrial(node_id="b", passes=passes)]
     )
     assert len(list(network.ways(connectivity.without_filtered_pings([report]), NAMES))) == failures
 
 
-def test_ports() -> None:
+def test_published_port_results_map_to_verdicts() -> None:
     def tried(answer) -> list[tuple[str, str]]:
         port = CheckedPort(node_id="b", port=8080, service="web", answer=answer)
         return said(connectivity.ports([NetworkReport(node_id="a", ports=[port])], NAMES))
@@ -84,7 +84,7 @@ def test_ports() -> None:
         ({"nodes_left_out": 30}, "networks between a node and up to 30 of the others"),
     ],
 )
-def test_what_was_not_tried_is_not_called_well(told, line, capsys) -> None:
+def test_skipped_checks_are_reported_as_not_tried(told, line, capsys) -> None:
     reports = [NetworkReport(node_id="a", **told)]
     print_report([*connectivity.ports(reports, NAMES), *connectivity.trials(reports, NAMES, False)], None)
     first, *_, last = capsys.readouterr().out.splitlines()
@@ -93,7 +93,7 @@ def test_what_was_not_tried_is_not_called_well(told, line, capsys) -> None:
 
 
 @pytest.mark.parametrize(("round_trip", "is_named"), [(0.0, True), (0.001, False)])
-def test_a_moved_worker_of_an_earlier_release(round_trip, is_named) -> None:
+def test_an_older_worker_with_a_changed_address_is_reported_only_if_unreachable(round_trip, is_named) -> None:
     moved = node("b", "10.0.0.9")
     moved.description.data_path_address = "10.0.0.2"
     reports = [NetworkReport(node_id="a", ways=[CheckedWay(node_id="b", round_trip_seconds=round_trip)])]
@@ -120,13 +120,13 @@ def test_subnets_before_and_after_renumbering() -> None:
     assert [one.verdict for one in subnets.subnets(Cluster(), [ingress], nodes, [])] == ["ok"]
 
 
-def test_an_earlier_leader_that_tries_nothing_is_never_well() -> None:
+def test_an_older_leader_that_runs_no_trials_is_a_warning() -> None:
     [found] = connectivity.trials([NetworkReport(node_id="a"), NetworkReport(node_id="b")], NAMES, False)
     assert (found.verdict, found.advice) == ("warning", "upgrade flota on the leader")
 
 
 @pytest.mark.parametrize(("name", "used", "count"), [("bridge", (), 0), ("bridge", ("n",), 1), ("mine", (), 1)])
-def test_networks_of_one_node_that_collide(name, used, count) -> None:
+def test_colliding_local_networks_are_reported_except_an_unused_default_bridge(name, used, count) -> None:
     local = Network(id="n")
     local.spec.annotations.name = name
     local.ipam.add(subnet="172.17.0.0/16")

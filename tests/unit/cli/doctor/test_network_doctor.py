@@ -1,4 +1,4 @@
-"""What `network doctor` makes of what the nodes have found."""
+"""`network doctor`: findings derived from the nodes' reports."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def reports(*ways: tuple[str, CheckedWay]) -> list[NetworkReport]:
     return [NetworkReport(node_id=node, ways=[way]) for node, way in ways]
 
 
-def test_a_way_that_works_both_ways_is_one_line() -> None:
+def test_a_link_that_works_in_both_directions_is_one_finding() -> None:
     there = CheckedWay(node_id="b", address="192.0.2.2", **FINE)
     back = CheckedWay(node_id="a", address="192.0.2.1", **FINE | {"round_trip_seconds": 0.003})
     [found] = network.ways(reports(("a", there), ("b", back)), NAMES)
@@ -38,7 +38,7 @@ def test_a_way_that_works_both_ways_is_one_line() -> None:
         ({"error": "Operation not permitted"}, ["failure"], "192.0.2.2: Operation not permitted"),
     ],
 )  # fmt: skip
-def test_a_way_that_works_one_way_only_is_told_by_its_direction(
+def test_a_link_that_fails_in_one_direction_is_reported_per_direction(
     way: dict[str, float], verdicts: list[str], said: str
 ) -> None:
     bad = CheckedWay(node_id="b", address="192.0.2.2", **way)  # type: ignore[arg-type]
@@ -50,7 +50,7 @@ def test_a_way_that_works_one_way_only_is_told_by_its_direction(
     assert (other.area, other.verdict) == ("w1 → m1", "ok")
 
 
-def test_tunnels() -> None:
+def test_a_missing_or_stale_wireguard_handshake_is_a_failure() -> None:
     ages = {"192.0.2.2": 10.0, "192.0.2.3": -1.0, "192.0.2.4": 500.0}
     told = [CheckedTunnel(address=address, ports=[51821], handshake_age_seconds=age) for address, age in ages.items()]
     found = {one.area: one for one in network.tunnels([NetworkReport(node_id="a", tunnels=told)], NAMES)}
@@ -61,7 +61,7 @@ def test_tunnels() -> None:
     }
 
 
-def test_tasks_that_do_not_reach_each_other_over_a_network() -> None:
+def test_an_unreachable_task_address_is_a_failure() -> None:
     found = [
         CheckedPath(network_id="n10", node_id="b", address="10.0.1.5", round_trip_seconds=0.001),
         CheckedPath(network_id="n10", node_id="c", address="10.0.1.6"),
@@ -72,7 +72,7 @@ def test_tasks_that_do_not_reach_each_other_over_a_network() -> None:
     assert bad.area == good.area == "network back"
 
 
-def test_clocks() -> None:
+def test_clock_skew_is_a_warning() -> None:
     aheads = [NetworkReport(node_id=node, clock_ahead_seconds=ahead) for node, ahead in (("a", 0.0), ("b", -7.2))]
     [found] = network.clocks(aheads, NAMES)
     assert (found.verdict, found.what) == ("warning", "node w1 is 7 s behind the leader")
@@ -80,7 +80,7 @@ def test_clocks() -> None:
     assert fine.verdict == "ok"
 
 
-def test_addresses_run_out() -> None:
+def test_address_exhaustion_is_reported() -> None:
     use = [NetworkUse(network_id=f"n{used}", used=used, size=100) for used in (10, 90, 100)]
     found = list(network.addresses([*use, NetworkUse(network_id="new")], NAMES))
     assert [one.verdict for one in found] == ["ok", "warning", "failure", "warning"]
@@ -95,7 +95,7 @@ def a_task(id: str, address: str, state: "TaskState.ValueType" = TaskState.TASK_
     return task
 
 
-def test_names_are_held_against_the_cluster() -> None:
+def test_dns_answers_are_compared_with_the_running_tasks() -> None:
     sick = a_task("sick", "10.0.1.5")
     sick.status.container.unhealthy = True
     own = a_task("own", "10.0.1.2")
@@ -115,12 +115,12 @@ def test_names_are_held_against_the_cluster() -> None:
     assert told("10.0.1.3", "10.0.1.2")[0] == "failure", "by IPv6 it leads to nobody"
     assert told()[1].startswith("tasks.web resolves to no address on w1")
     assert told(error="timed out") == ("failure", "its task own on w1 cannot ask its DNS server: timed out")
-    # Of a task that has ended meanwhile nothing is said.
+    # A task that has stopped in the meantime produces no finding.
     gone = NetworkReport(node_id="b", names=[CheckedName(task_id="gone", addresses=["10.0.1.9"])])
     assert list(network.names_right([gone], tasks, NAMES)) == []
 
 
-def test_a_name_rightly_leaves_out_the_tasks_of_a_node_that_is_down() -> None:
+def test_dns_answers_are_expected_to_omit_the_tasks_of_a_down_node() -> None:
     own, lost = a_task("own", "10.0.1.2"), a_task("lost", "10.0.1.3")
     lost.node_id = "c"
     down = Node(id="c", status={"state": NodeState.NODE_STATE_DOWN})
@@ -130,7 +130,7 @@ def test_a_name_rightly_leaves_out_the_tasks_of_a_node_that_is_down() -> None:
         assert found.verdict == verdict
 
 
-def test_nodes_that_did_not_check_are_named() -> None:
+def test_unchecked_nodes_are_reported() -> None:
     nodes = [Node(id=id) for id in ("a", "b", "c")]
     nodes[2].status.state = NodeState.NODE_STATE_DOWN
     down, unreachable = network.unchecked_nodes(

@@ -1,4 +1,4 @@
-"""The Debian package that the command makes, with real uv and pip and an index of one small library."""
+"""Building the Debian package, with real uv and pip and an index of one small library."""
 
 import hashlib
 import io
@@ -23,7 +23,7 @@ UV = ROOT / ".cache/uv/bin/uv"
 
 @pytest.fixture
 def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder of wheels, which the user's configuration names as the only index."""
+    """A folder of wheels, configured as the only package index."""
     (folder := tmp_path / "index").mkdir()
     hashes = ""
     for python, processor in itertools.product(("311", "312", "313"), ("x86_64", "aarch64")):
@@ -45,7 +45,7 @@ def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    """PATH has one installer, and no dpkg."""
+    """Return a function that leaves only the given installer on PATH, without dpkg."""
 
     def use(program: str) -> None:
         if not UV.with_name(program).exists():
@@ -64,7 +64,7 @@ def members(package: Path) -> dict[str, tarfile.TarInfo]:
         return {one.name.removeprefix("./"): one for one in tar}
 
 
-def test_a_package_for_another_architecture(index: Path, only, tmp_path: Path) -> None:
+def test_a_package_for_another_architecture_is_complete_and_reproducible(index: Path, only, tmp_path: Path) -> None:
     only("uv")
     made = make_package("1.2+3", "arm64", tmp_path / "first")
     assert (describe(made).version, describe(made).architecture) == ("1.2+3", "arm64")
@@ -95,7 +95,7 @@ def test_a_wheel_with_another_hash_is_refused(index: Path, only, tmp_path: Path,
     assert not (tmp_path / "3.12/tiny").exists()
 
 
-def test_the_libraries_are_those_that_uv_reads_from_the_lock() -> None:
+def test_the_requirements_match_uv_export() -> None:
     export = [UV, "export", "--frozen", "--no-dev", "--no-emit-project", "--project", ROOT]
     exported = subprocess.run(export, capture_output=True, text=True, check=True).stdout
     ours = libraries.requirements()
@@ -107,7 +107,7 @@ def test_the_libraries_are_those_that_uv_reads_from_the_lock() -> None:
 @pytest.mark.parametrize(
     ("version", "architecture"), [("one", "amd64"), ("1-", "amd64"), ("1.0:2", "amd64"), ("1", "mips")]
 )
-def test_bad_input(tmp_path: Path, version: str, architecture: str) -> None:
+def test_an_invalid_version_or_architecture_is_refused(tmp_path: Path, version: str, architecture: str) -> None:
     with pytest.raises(BadPackage, match="invalid"):
         make_package(version, architecture, tmp_path)
 

@@ -1,4 +1,4 @@
-"""From what nodes have tried to the rules that `flota node add` prints."""
+"""The firewall rules that `flota node add` derives from the nodes' connectivity checks."""
 
 import pytest
 
@@ -31,7 +31,7 @@ def closed(
     return {(one.host.name, one.port, one.source) for one in closed_ports(reports, nodes, 4790)}
 
 
-def test_which_ports_are_closed() -> None:
+def test_closed_ports_are_derived_from_failed_checks() -> None:
     assert closed() == closed(encrypted=(0, 1366)) == set()
     assert closed(plain=(0, 0)) == {
         (host, port, source) for host, source in (("a", "10.0.0.2"), ("b", "10.0.0.1")) for port in (4790, 51820, 51821)
@@ -89,7 +89,7 @@ def test_nodes_with_a_tunnel_need_only_the_ports_of_wireguard() -> None:
         ),
     ],
 )
-def test_commands(firewall: str, commands: list[str]) -> None:
+def test_instructions_use_the_syntax_of_each_firewall(firewall: str, commands: list[str]) -> None:
     host = Host("a", "2001:db8::1")
     openings = [Opening(host, "udp", port, "2001:db8::2") for port in (4789, 51820, 51821)]
     openings += [firewall_rules.tunnel(host), firewall_rules.manager(Host("b", ""), 2377)]

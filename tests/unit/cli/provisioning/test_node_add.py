@@ -1,6 +1,6 @@
-"""`flota node add` and `node rm --uninstall` up to their first change. Whole machines: `make vm-test STORY=add`.
+"""The preflight checks of `flota node add` and `node rm --uninstall`. `make vm-test STORY=add` tests the rest.
 
-The ssh of these tests is a script that answers with prepared facts, and notes every other command.
+In these tests, ssh is a script that returns prepared facts and records every other command.
 """
 
 import json
@@ -65,7 +65,7 @@ def member(node_id: str, state: str = "active") -> dict[str, str]:
     return {"member": "yes", "swarm": json.dumps({"LocalNodeState": state, "NodeID": node_id})}
 
 
-def test_one_obstacle_keeps_all_machines_unchanged(machine, flota: Flota, tmp_path: Path) -> None:
+def test_one_failed_preflight_check_leaves_all_machines_unchanged(machine, flota: Flota, tmp_path: Path) -> None:
     cases = {
         machine("a", system="fedora 42", system_name="Fedora 42"): "it runs Fedora 42: Debian 12,",
         machine("b", architecture="riscv64"): "its architecture is riscv64",
@@ -90,7 +90,7 @@ def test_one_obstacle_keeps_all_machines_unchanged(machine, flota: Flota, tmp_pa
     assert contexts.names() == []
 
 
-def test_a_failed_installation_begins_no_swarm(machine, flota: Flota, tmp_path: Path) -> None:
+def test_a_failed_installation_creates_no_swarm(machine, flota: Flota, tmp_path: Path) -> None:
     add = ("node", "add", "--init", "--package", str(deb(tmp_path / "f.deb", "1")), machine("a", listens="tcp 0050"))
     done = flota(*add, "root@off")
     assert done.err.splitlines()[0] == "flota: root@off: ssh: connect to host off port 22: No route to host"
@@ -101,12 +101,12 @@ def test_a_failed_installation_begins_no_swarm(machine, flota: Flota, tmp_path: 
     assert contexts.names() == []
     contexts.save(contexts.Context("a", ("ssh://root@production",)))
     assert "context a exists, for other machines" in flota(*add).err
-    # The machine was installed anew; the rest of its former swarm may still run.
+    # The machine was reinstalled, and the rest of its former swarm may still be running.
     contexts.save(contexts.Context("a", ("ssh://root@a", "ssh://root@production")))
     assert "context a exists, for other machines" in flota(*add).err
 
 
-def test_a_name_of_the_swarm_and_a_closed_port_are_obstacles(
+def test_a_duplicate_hostname_a_closed_port_or_a_missing_ip_version_fails_preflight(
     swarm: Daemon, machine, flota: Flota, tmp_path: Path
 ) -> None:
     file = str(deb(tmp_path / "f.deb", "1"))
@@ -129,9 +129,7 @@ def test_a_colliding_subnet_is_named_before_the_installation(
     assert "Warning: root@a: subnet 10.77.0.0/24 of network back collides with 10.77.0.0/16" in done.err
 
 
-def test_uninstall_touches_only_the_machine_that_is_the_node(
-    swarm: Daemon, machine, flota: Flota, tmp_path: Path
-) -> None:
+def test_uninstall_refuses_a_machine_that_is_not_the_node(swarm: Daemon, machine, flota: Flota, tmp_path: Path) -> None:
     swarm.run(swarm.cluster.add_node("w1"))
     for facts in (member("another"), {}, {"hostname": "w1"}):
         done = flota("node", "rm", "--uninstall", "--force", "--ssh", machine("a", **facts), "w1")
@@ -189,7 +187,7 @@ def test_init_adds_no_machine_to_a_swarm_with_other_nodes(
     assert not (tmp_path / "changed").exists()
 
 
-def test_several_machines_do_not_advertise_one_name(machine, flota: Flota, tmp_path: Path) -> None:
+def test_several_machines_cannot_share_an_advertise_address(machine, flota: Flota, tmp_path: Path) -> None:
     add = ("node", "add", "--init", "--package", str(deb(tmp_path / "f.deb", "1")), "--advertise-addr")
     machines = machine("a", interface="eth1"), machine("b", interface="eth1")
     assert "root@b: it has no interface a.example.com" in flota(*add, "a.example.com", *machines).err
@@ -197,7 +195,7 @@ def test_several_machines_do_not_advertise_one_name(machine, flota: Flota, tmp_p
     assert "root@b: checked b" in flota(*add, "eth1", *machines).out
 
 
-def test_no_worker_gives_a_package_to_a_new_machine(swarm: Daemon, machine, flota: Flota) -> None:
+def test_a_new_machine_never_gets_its_package_from_a_worker(swarm: Daemon, machine, flota: Flota) -> None:
     swarm.run(swarm.cluster.add_node("w1"))
     swarm.upgrades.architectures = {"w1": "arm64"}
     done = flota("node", "add", "--manager", machine("a", architecture="arm64", reaches="10.0.0.1 2377"))
@@ -205,7 +203,7 @@ def test_no_worker_gives_a_package_to_a_new_machine(swarm: Daemon, machine, flot
     assert swarm.upgrades.transfers == []
 
 
-def test_the_command_makes_each_package_once_and_none_for_a_flota_that_may_stay(
+def test_each_package_is_built_once_and_a_newer_or_pip_installation_is_kept(
     machine, flota: Flota, made_packages: list[str]
 ) -> None:
     machines = (
@@ -218,7 +216,7 @@ def test_the_command_makes_each_package_once_and_none_for_a_flota_that_may_stay(
     assert (made_packages, copied) == (["arm64"], ["root@a: copying flota 3.0", "root@b: copying flota 3.0"])
 
 
-def test_another_architecture_gets_the_commands_package_only_if_that_is_the_swarms_release(
+def test_a_package_for_another_architecture_is_built_only_if_cli_and_swarm_versions_match(
     swarm: Daemon, machine, flota: Flota, made_packages: list[str]
 ) -> None:
     add = ("node", "add", machine("a", architecture="arm64", reaches="10.0.0.1 2377"))
@@ -228,7 +226,7 @@ def test_another_architecture_gets_the_commands_package_only_if_that_is_the_swar
     assert "root@a: copying flota 3.0" in flota(*add).out
 
 
-def test_host_keys_have_remedies(machine, flota: Flota, tmp_path: Path) -> None:
+def test_host_key_errors_say_how_to_fix_them(machine, flota: Flota, tmp_path: Path) -> None:
     failed = "Host key verification failed.\r\n"
     (tmp_path / "a.refuses").write_text(failed)
     (tmp_path / "b.refuses").write_text(f"@ WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED! @\r\n{failed}")
@@ -237,7 +235,9 @@ def test_host_keys_have_remedies(machine, flota: Flota, tmp_path: Path) -> None:
     assert changed.endswith("its host key has changed: if the machine was reinstalled, run ssh-keygen -R b")
 
 
-async def test_no_password_is_asked_for_in_vain(machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_sudo_password_is_not_requested_if_the_command_would_fail_anyway(
+    machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     prompts = []
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("getpass.getpass", lambda prompt: prompts.append(prompt) or "secret")
@@ -252,7 +252,7 @@ async def test_no_password_is_asked_for_in_vain(machine, tmp_path: Path, monkeyp
         assert prompts == ["root@b: password for sudo: "]
 
 
-def test_the_ip_version_follows_from_what_the_machines_have(machine, flota: Flota, tmp_path: Path) -> None:
+def test_the_ip_version_is_chosen_from_the_addresses_of_all_machines(machine, flota: Flota, tmp_path: Path) -> None:
     both = Facts(
         ssh_address="2001:db8::1",
         addresses=[("docker0", "172.17.0.1"), ("eth0", "2001:db8::7"), ("eth0", "2001:db8::1"), ("eth0", "192.0.2.1")],
@@ -280,10 +280,10 @@ def test_the_ip_version_follows_from_what_the_machines_have(machine, flota: Flot
         ["rm", "--ssh", "a", "w1"],
     ],
 )
-def test_bad_input(machine, flota: Flota, words: list[str]) -> None:
+def test_invalid_arguments_are_a_one_line_error(machine, flota: Flota, words: list[str]) -> None:
     done = flota("node", *words)
     assert (done.status, len(done.err.splitlines())) == (125, 1)
 
 
-def test_a_slow_connection_is_no_clock_offset() -> None:
+def test_a_slow_connection_does_not_count_as_clock_offset() -> None:
     assert [clock_offset(theirs, 100.5, 130.0) for theirs in (100, 130, 200, 39)] == [0, 0, 70, -60.5]

@@ -1,6 +1,6 @@
-"""A command goes to the swarm that the user means, or nowhere.
+"""A command reaches the intended swarm or fails.
 
-The ssh of these tests is a script that runs `flota dial-stdio` for the daemon in the folder of the host's name.
+In these tests, ssh is a script that runs `flota dial-stdio` against the daemon in the folder named after the host.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ def laptop(flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.fixture
 def managers(tmp_path: Path) -> Iterator[tuple[Daemon, Daemon]]:
-    """They are called a and b, and say that they are of the swarm `production`."""
+    """Two managers, a and b, that report the swarm ID `production`."""
     for name in "ab":
         (tmp_path / name).mkdir()
         (tmp_path / name / "manager.sock").symlink_to("flota.sock")
@@ -70,7 +70,7 @@ def test_a_machine_that_moved_to_another_swarm_is_refused(flota: Flota, managers
     assert (done.status, "b: it is in another swarm now, staging" in done.err) == (1, True)
 
 
-def test_a_context_without_a_swarm_keeps_the_first(flota: Flota, managers) -> None:
+def test_a_context_without_a_swarm_id_records_the_first_one_it_sees(flota: Flota, managers) -> None:
     contexts.save(contexts.Context("prod", ("ssh://a",)))
     assert flota("-c", "prod", "whoami").status == 0
     assert contexts.load("prod").swarm == "production"
@@ -84,7 +84,7 @@ def test_a_new_swarm_does_not_inherit_the_managers_of_its_context() -> None:
     assert contexts.load("a") == contexts.Context("a", ("ssh://a",), swarm="staging")
 
 
-def test_a_variable_that_overrides_the_context_is_named(flota: Flota) -> None:
+def test_a_variable_that_overrides_the_context_causes_a_warning(flota: Flota) -> None:
     contexts.save(contexts.Context("prod", ("ssh://a",)))
     assert "Warning: FLOTA_HOST is set, and overrides the current context" in flota("context", "use", "prod").err
     listed = flota("context", "ls")
@@ -105,7 +105,7 @@ def cut_off(manager: Daemon, monkeypatch) -> None:
     monkeypatch.setattr(manager.control, "_fresh", stale)
 
 
-def test_a_manager_without_a_leader_is_used_only_without_another(flota: Flota, managers, monkeypatch) -> None:
+def test_a_manager_without_a_leader_is_the_last_resort(flota: Flota, managers, monkeypatch) -> None:
     cut_off(managers[0], monkeypatch)
     monkeypatch.setattr(ssh, "_HANDICAP", 60.0)
     assert flota("-H", "ssh://a,b", "whoami", "--format", "{{.Host}}") == Ran(0, "ssh://b\n", "")
@@ -113,7 +113,7 @@ def test_a_manager_without_a_leader_is_used_only_without_another(flota: Flota, m
     assert done == Ran(0, "ssh://a\n", "flota: warning: this may be old: no leader\n")
 
 
-def test_a_session_leaves_a_manager_that_gets_cut_off(managers, monkeypatch) -> None:
+def test_a_session_fails_over_from_a_partitioned_manager(managers, monkeypatch) -> None:
     monkeypatch.setattr("flota.client.session._SEARCH_PAUSE", 0.0)
     monkeypatch.setattr(ssh, "_HEAD_START", 60.0)
 
@@ -132,7 +132,7 @@ def test_a_session_leaves_a_manager_that_gets_cut_off(managers, monkeypatch) -> 
 
 
 def test_a_stalled_connection_is_abandoned_although_ssh_keeps_it_open(managers, tmp_path: Path, monkeypatch) -> None:
-    """A master connection that was opened without ServerAliveInterval does."""
+    """An ssh master connection without ServerAliveInterval stays open when it stalls."""
 
     async def work() -> None:
         async with asyncio.timeout(60), connect("ssh://a,b") as session:
@@ -151,8 +151,8 @@ def test_a_stalled_connection_is_abandoned_although_ssh_keeps_it_open(managers, 
     asyncio.run(work())
 
 
-def test_a_machine_is_left_when_its_manager_stops(managers, tmp_path: Path, monkeypatch) -> None:
-    """As after a demotion: its daemon goes on answering."""
+def test_a_session_fails_over_when_the_manager_process_stops(managers, tmp_path: Path, monkeypatch) -> None:
+    """This happens after a demotion: the machine's daemon still answers."""
     monkeypatch.setattr(ssh, "_HEAD_START", 60.0)
 
     async def work() -> None:
@@ -184,7 +184,7 @@ async def test_a_process_counts_as_hung_only_when_it_does_not_answer(tmp_path: P
         await busy.start()
         watching = threads.submit(watch, "busy")
         try:
-            # These block the loop of the busy one.
+            # These calls block the busy server's event loop.
             for _ in range(3):
                 with pytest.raises(TimeoutError):
                     watch("frozen")
@@ -205,13 +205,13 @@ def test_a_killed_command_leaves_no_files(managers, tmp_path: Path) -> None:
     assert (done.returncode, list(temporary.iterdir())) == (-signal.SIGKILL, [])
 
 
-def test_other_systems_get_a_socket_with_a_name(flota: Flota, managers, monkeypatch) -> None:
+def test_ssh_works_on_systems_without_o_path(flota: Flota, managers, monkeypatch) -> None:
     monkeypatch.delattr(os, "O_PATH")
     assert flota("-H", "ssh://a", "whoami").status == 0
 
 
 @pytest.mark.needs("ssh")
-def test_the_users_configuration_does_not_keep_ssh_from_being_a_pipe(tmp_path: Path) -> None:
+def test_ssh_options_override_user_settings_that_would_break_the_pipe(tmp_path: Path) -> None:
     (tmp_path / "own").write_text(
         "IgnoreUnknown UseKeychain\nUseKeychain yes\nStdinNull yes\nSessionType none\nForkAfterAuthentication yes\n"
     )
@@ -220,7 +220,7 @@ def test_the_users_configuration_does_not_keep_ssh_from_being_a_pipe(tmp_path: P
     assert {"stdinnull no", "sessiontype default", "forkafterauthentication no"} <= set(settings)
 
 
-def test_a_login_without_an_end_is_given_up(flota: Flota, tmp_path: Path, monkeypatch) -> None:
+def test_a_hanging_ssh_login_times_out(flota: Flota, tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "ssh").write_text("#!/bin/sh\nexec cat\n")
     monkeypatch.setattr(ssh, "_ASKING_LOGIN", 0.1)
     done = flota("-H", "ssh://a", "whoami")
@@ -228,7 +228,7 @@ def test_a_login_without_an_end_is_given_up(flota: Flota, tmp_path: Path, monkey
 
 
 async def test_only_asyncio_reaps_ssh(monkeypatch) -> None:
-    """Else it prints "Unknown child process" now and then."""
+    """Otherwise asyncio occasionally prints "Unknown child process"."""
     link = await ssh._Link.start("a", ["sleep", "60"])
     polls = []
     monkeypatch.setattr(subprocess.Popen, "poll", lambda process: polls.append(process))
@@ -240,7 +240,7 @@ async def test_only_asyncio_reaps_ssh(monkeypatch) -> None:
 
 
 def test_pipes_that_outlive_ssh_are_closed(managers, tmp_path: Path) -> None:
-    """With ControlPersist the process that keeps the connection holds them."""
+    """With ControlPersist, the ssh master process keeps the pipes open."""
     os.mkfifo(end := tmp_path / "end")
     script = tmp_path / "ssh"
     script.write_text(script.read_text().replace("exec ", f"cat {end} &\nexec "))
@@ -250,7 +250,7 @@ def test_pipes_that_outlive_ssh_are_closed(managers, tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_an_empty_choice_does_not_fall_back(flota: Flota, managers, monkeypatch) -> None:
+def test_an_empty_context_or_credentials_value_is_an_error(flota: Flota, managers, monkeypatch) -> None:
     monkeypatch.delenv("FLOTA_HOST")
     contexts.save(contexts.Context("prod", ("ssh://a",)))
     contexts.use("prod")
@@ -261,7 +261,7 @@ def test_an_empty_choice_does_not_fall_back(flota: Flota, managers, monkeypatch)
 
 
 @pytest.mark.parametrize("variables", [{}, {"FLOTA_CONTEXT": "prod"}, {"FLOTA_CREDENTIALS": "FLTCRD-1-x"}])
-def test_a_labs_machine_talks_to_its_own_daemon(variables: dict[str, str], monkeypatch) -> None:
+def test_a_lab_machine_ignores_contexts_and_uses_its_local_daemon(variables: dict[str, str], monkeypatch) -> None:
     monkeypatch.delenv("FLOTA_IN_LAB")
     contexts.save(contexts.Context("prod", ("ssh://a",)))
     contexts.use("prod")

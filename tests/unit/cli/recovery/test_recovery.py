@@ -24,7 +24,7 @@ def backup(id, at, **fields):
 
 
 def pair(at):
-    """A set of the volumes `data` and `wal`."""
+    """Return a backup set of the volumes `data` and `wal`."""
     return (
         backup(f"d{at}", at, set_id=str(at), other_volumes=["wal"]),
         backup(f"w{at}", at, set_id=str(at), other_volumes=["data"]),
@@ -32,7 +32,7 @@ def pair(at):
 
 
 def chosen(backups, asked=None, errors=None, **fields):
-    """The id of each volume's backup, or its problem."""
+    """Return, for each volume, the ID of the chosen backup or the problem."""
     recovery, catalog = Recovery(), Catalog(errors=errors or {})
     for name, snapshots in backups.items():
         recovery.volumes.add(volume={"name": name}, service_ids=["db"], **fields)
@@ -49,7 +49,7 @@ def test_the_newest_state_is_chosen_after_a_clock_was_set_back():
     assert chosen({"data": [backup("new", 1, generation=2), backup("old", 2, generation=1)]}) == ["new"]
 
 
-def test_a_set_that_was_written_only_in_part_is_passed_over():
+def test_an_incomplete_backup_set_is_skipped():
     (d1, w1), (d2, _) = pair(1), pair(2)
     assert chosen({"data": [d1, d2], "wal": [w1]}) == ["d1", "w1"]
 
@@ -134,12 +134,12 @@ def test_nodes_are_mapped_by_flag_then_by_hostname():
             node_mapping(recovery, [bad], [])
 
 
-def test_the_plan_knows_that_a_mapped_node_also_replaces_the_lost_node_of_its_hostname():
+def test_a_mapped_node_also_replaces_the_lost_node_with_its_hostname():
     recovery = Recovery(nodes=[{"id": name.upper(), "hostname": name} for name in ("m1", "w1", "w2", "w3")])
     assert planned_mapping(recovery, ["w2=w1", "w3=w2"], "m1") == {"M1": "m1", "W1": "w1", "W2": "w1", "W3": "w2"}
 
 
-async def test_a_backup_that_arrives_during_the_recovery_is_warned_of(monkeypatch, capsys):
+async def test_a_backup_that_arrives_during_the_recovery_causes_a_warning(monkeypatch, capsys):
     before = Contents([backup("a", 1, node="m1")])
 
     async def read_contents(access):
@@ -151,7 +151,7 @@ async def test_a_backup_that_arrives_during_the_recovery_is_warned_of(monkeypatc
 
 
 @pytest.mark.parametrize("source", [LostVolume.SOURCE_EMPTY, LostVolume.SOURCE_EXISTING])
-async def test_a_volume_on_a_device_is_called_neither_empty_nor_kept(source, capsys):
+async def test_a_volume_on_a_device_is_reported_as_starting_with_the_devices_files(source, capsys):
     recovery, session = Recovery(), AsyncMock()
     recovery.volumes.add(volume={"name": "data", "options": {"o": "bind", "device": "/srv"}}, source=source)
     session.control.ListNodes.return_value = ListNodesResponse()
