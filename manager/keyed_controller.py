@@ -89,7 +89,7 @@ class KeyedController(ABC, Generic[K]):
         return str(key)
 
     def _owner_of(self, key: K) -> str:
-        """The stack that a key belongs to. Stacks take turns when `max_concurrency` is reached."""
+        """Return the stack that a key belongs to. At `max_concurrency`, stacks are served round-robin."""
         return ""
 
     async def run(self) -> None:
@@ -168,7 +168,7 @@ class KeyedController(ABC, Generic[K]):
         except asyncio.CancelledError as error:
             if state.task is None or state.task.cancelling():
                 raise
-            # Only something that the key awaited was cancelled. Without a retry, a key that polls would stop for good.
+            # Only an awaited call was cancelled, not this task. Without a retry, a polling key would stop permanently.
             _log.info("retrying", loop=self.name, subject=self._describe(key), reason="a call was cancelled")
             self._retry(state, error)
         except Exception as error:

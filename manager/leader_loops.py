@@ -1,6 +1,6 @@
 """The list of all loops that a manager runs while it leads.
 
-A loop holds nothing that the store does not: after a restart or a change of leader it begins by reading the store.
+A loop keeps no state beyond the store's. After a restart or a leader change, it starts by reading the store.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -89,7 +89,7 @@ class ManagerParts:
     problems: Problems
     # Other loops that also answer RPCs. They live as long as the process, and reset their state when `run` ends.
     servicers: Sequence[LeaderLoop]
-    # The same, for loops that act on the outside.
+    # Like `servicers`, for loops with effects outside the cluster.
     external_servicers: Sequence[LeaderLoop] = ()
 
 
@@ -104,11 +104,14 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         return [allocator, orchestrator, scheduler, *([parts.dispatcher] if parts else [])]
 
     def external(group: LoopGroup) -> LoopGroup:
-        """For a loop that acts on the outside or on a schedule: it waits for a recovery, and never runs in a drill."""
+        """Mark a loop with external or scheduled effects.
+
+        It waits for a recovery to finish, and never runs in a drill.
+        """
         return replace(group, until_allowed=partial(wait_while, store, is_isolated))
 
     def after_restore(group: LoopGroup) -> LoopGroup:
-        """For a loop that would take the services that a recovery still holds for failed ones."""
+        """Make a loop wait for a restore. It would otherwise treat the services that the recovery holds as failed."""
         return replace(group, until_allowed=partial(wait_while, store, is_restoring))
 
     groups = [
@@ -160,7 +163,7 @@ def leader_loops(store: Store, clock: Clock, rng: Random) -> list[LeaderLoop]:
 
 
 def _alone(make: Callable[[], LeaderLoop]) -> LoopGroup:
-    """A loop that is made anew for each restart."""
+    """Return a group with a single loop, which is recreated for each restart."""
     unused = [make()]
     return LoopGroup(unused[0].name, lambda: [unused.pop() if unused else make()])
 

@@ -1,8 +1,8 @@
 """Runs the leader's loops while this manager leads, and restarts those that fail.
 
-Each group of loops (leader_loops.py) is restarted by itself, with backoff, and begins again from the store as a new
-leader's would. Only when the essential group keeps failing is leadership transferred: without it no task starts, and
-another manager may do better.
+Each group of loops (leader_loops.py) is restarted independently, with backoff, and starts again from the store.
+Leadership is transferred only if the essential group keeps failing: no task starts without it, and it may work on
+another manager.
 """
 
 import asyncio
@@ -73,7 +73,7 @@ class LeaderSupervisor:
             await asyncio.sleep(backoff.next_delay())
 
     async def _run(self, group: LoopGroup) -> None:
-        """Returns only by an exception."""
+        """Run the group's loops. Always ends with an exception."""
         if group.until_allowed is not None:
             await group.until_allowed()
         async with TaskGroup() as tasks:

@@ -1,8 +1,8 @@
-"""Writes what presence finds into nodes: their state, their address, what they tell about their machine.
+"""Writes the failure detector's results to the store: each node's state, address and description.
 
-Level-triggered: for each node the newest change is kept until the store has it, many nodes go into one transaction, and
-what is as it should be is not written. So a burst of registrations after a change of leader costs a few transactions,
-and a session that begins and ends quickly never leaves the older state behind.
+The writer is level-triggered. It keeps each node's newest change until it is stored, batches many nodes per
+transaction, and skips unchanged nodes. A burst of registrations after a leader change thus costs few transactions, and
+a short-lived session never leaves an outdated state behind.
 """
 
 import asyncio
@@ -28,16 +28,16 @@ from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 
 _log = structlog.get_logger("dispatcher")
-# Seconds between two transactions: a thousand workers that come back at once are some tens of them.
+# Seconds between transactions. A thousand workers that reconnect at once then cost a few dozen transactions.
 _GAP = 0.01
-# Of descriptions in one transaction; the store takes 1.5 MB, and nodes have labels besides.
+# The size limit for descriptions in one transaction. The store accepts 1.5 MB, and nodes also have labels.
 _MAX_BYTES = 600_000
 State: TypeAlias = "NodeState.ValueType"
 
 
 @dataclass(frozen=True, slots=True)
 class StatusChange:
-    """What a node shall be. Description and address are None while nothing new is known."""
+    """The desired status of a node. `description` and `address` are None if they are unchanged."""
 
     state: State
     reason: str
@@ -52,7 +52,7 @@ class StatusChange:
 
     @classmethod
     def of(cls, state: State, reason: str, loss: Loss | None, offset: float) -> "StatusChange":
-        """For a change that presence found; `offset` turns its times into wall seconds."""
+        """Build a change from the failure detector's result. `offset` converts its times to wall seconds."""
         if loss is None:
             return cls(state, reason)
         replace_after = loss.replace_after + offset if math.isfinite(loss.replace_after) else None
@@ -61,7 +61,7 @@ class StatusChange:
 
 
 class NodeWriter:
-    """`run` it while this manager leads."""
+    """Batches node status writes. Call `run` while this manager leads."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
@@ -71,21 +71,21 @@ class NodeWriter:
         self._wake = asyncio.Event()
 
     def want(self, node_id: str, change: StatusChange) -> None:
-        """Replaces what was wanted of the node before."""
+        """Queue a change for the node, replacing any pending change."""
         if change.description is not None:
             change = replace(change, description=sanitizing.described(change.description))
         self._changes[node_id] = change
         self._wake.set()
 
     async def written(self, node_id: str) -> None:
-        """Wait until the store has what is wanted of the node now. Raises what `end` is given."""
+        """Wait until the node's pending change is stored. Raises the error passed to `end`."""
         if node_id in self._changes:
             waiter = asyncio.get_running_loop().create_future()
             self._waiters[node_id].append(waiter)
             await waiter
 
     def end(self, error: FlotaError) -> None:
-        """Nothing will be written any more."""
+        """Fail all waiters with `error`, because nothing more will be written."""
         for waiters in self._waiters.values():
             for waiter in waiters:
                 if not waiter.done():
@@ -102,7 +102,7 @@ class NodeWriter:
                 await asyncio.sleep(pause)
 
     async def _write(self) -> bool:
-        """Commit some of what is wanted; False when consensus cannot take it at the moment."""
+        """Commit a batch of pending changes. Return False if the commit failed and must be retried later."""
         some = self._take()
 
         def write(tx: Transaction) -> list[str]:
@@ -112,7 +112,7 @@ class NodeWriter:
         try:
             moved = await self._store.update(write)
         except TransactionTooLarge as error:
-            # Whatever it is, the states of nodes matter more than what they tell of themselves.
+            # Drop the descriptions, because the states of nodes matter more.
             _log.warning("the descriptions of nodes are not kept", reason=str(error), nodes=sorted(some))
             for node_id, change in some.items():
                 if self._changes.get(node_id) is change:
@@ -124,7 +124,7 @@ class NodeWriter:
         for name in moved:
             TRANSITIONS.labels(name).inc()
         for node_id, change in some.items():
-            # Not if something newer is wanted by now.
+            # Keep the entry if a newer change has replaced it meanwhile.
             if self._changes.get(node_id) is change:
                 del self._changes[node_id]
                 for waiter in self._waiters.pop(node_id, ()):
@@ -133,7 +133,7 @@ class NodeWriter:
         return True
 
     def _take(self) -> dict[str, StatusChange]:
-        """What goes into the next transaction."""
+        """Return the batch for the next transaction."""
         some: dict[str, StatusChange] = {}
         size = 0
         for node_id, change in self._changes.items():
@@ -144,7 +144,7 @@ class NodeWriter:
         return some
 
     def _apply(self, tx: Transaction, node_id: str, change: StatusChange, owners: sanitizing.Owners) -> str:
-        """Give the node what it lacks; says the new state's name if that changed."""
+        """Apply a change to a node in `tx`. Return the new state's name if the state changed."""
         stored = tx.nodes.get(node_id)
         if stored is None:
             return ""
@@ -174,7 +174,7 @@ class NodeWriter:
         return name if moves else ""
 
     def _own(self, told_of: NodeDescription, node_id: str, seen: str, owners: sanitizing.Owners) -> NodeDescription:
-        """Without what belongs to other nodes."""
+        """Return the description without the addresses and keys that belong to other nodes."""
         description = copy.deepcopy(told_of)
         for field in owners.settle(node_id, seen, description):
             _log.warning("a node claims what is another's", node_id=node_id, field=field)

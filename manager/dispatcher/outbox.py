@@ -1,10 +1,9 @@
-"""Queue of changes for one worker: keys that were touched, made into messages when they may be sent.
+"""The queue of changed keys for one worker, which are turned into messages when they may be sent.
 
-The first message is the complete set, from then on each carries the changes since. An idle worker hears of a change
-at once. One that was told something just now gets the next things together, after a gap that depends on their urgency
-and, for what many nodes hear, on how many they are: so a storm of changes costs every node few messages, and the
-manager a bounded share of its time. Nothing is queued but keys: a worker that does not read costs no more than a set of
-those, and is then told how things are, not how they came to be.
+The first message is the complete set of assignments, and later ones are incremental. An idle worker is notified of a
+change at once. After a message, further changes are batched for a delay that depends on their urgency and on how many
+nodes receive them. A storm of changes thus costs each node few messages, and the manager a bounded share of its time.
+Only keys are queued, so a worker that does not read costs only a set of keys, and later receives the current state.
 """
 
 import asyncio
@@ -17,14 +16,14 @@ from flota.manager.dispatcher.metrics import CHANGES, MESSAGES
 from flota.rpc.errors import FlotaError
 from flota.v1.dispatcher_pb2 import AssignmentChange, AssignmentsMessage
 
-# Changes, and about as many bytes, that go into one message.
+# The limits on changes and, approximately, on bytes in one message.
 MAX_CHANGES = 100
 MAX_BYTES = 1 << 20
-# Of a part of the complete set; gRPC takes up to 64 MiB.
+# The size limit for one part of the complete set. gRPC accepts up to 64 MiB.
 MAX_PART_BYTES = 16 << 20
 
-# Seconds between messages to one worker: at least, and for each node that hears of the same change. Behind each message
-# about peers is work for the worker too (names, forwarding, nftables), so those are few when there is much going on.
+# Seconds between messages to one worker: a minimum, plus an amount per node that receives the same change. Each message
+# about peers also costs the worker (DNS, forwarding, nftables), so those are batched more.
 _GAPS = {
     Urgency.OWN: (0.002, 0.0),
     Urgency.STOP: (0.002, 0.0),
@@ -32,20 +31,20 @@ _GAPS = {
     Urgency.WITHDRAWN: (0.002, 0.0001),
     Urgency.SPREAD: (0.05, 0.0004),
 }
-# What a task rests on goes before it.
+# The send order. A task's dependencies go before the task.
 _ORDER = {"wan_node": 0, "network": 0, "secret": 1, "config": 2, "service": 3, "peer": 4, "task": 5}
-# What many nodes hear of.
+# The kinds that are sent to many nodes.
 _SHARED = (_ORDER["service"], _ORDER["peer"])
 
 
 def gap(urgency: Urgency, nodes: int) -> float:
-    """Seconds that have to pass after a worker's last message before it hears of a change that `nodes` nodes hear."""
+    """Return the seconds to wait after a worker's last message before sending a change that goes to `nodes` nodes."""
     least, each = _GAPS[urgency]
     return least + each * nodes
 
 
 class Outbox:
-    """One open assignments stream. Make it when `assignments` has taken over all events: it begins with that state."""
+    """One open assignments stream. Create it only when `assignments` is up to date, since it starts from that state."""
 
     def __init__(self, node_id: str, assignments: Assignments, pace: LoopShare) -> None:
         self._pace = pace
@@ -53,7 +52,7 @@ class Outbox:
         self._assignments = assignments
         self._complete = list(assignments.complete(node_id))
         self._waiting: tuple[dict[Key, None], ...] = tuple({} for _ in _ORDER)
-        # Keys whose withdrawal must be confirmed; the tasks of those that were sent, by the message's number.
+        # Keys whose withdrawal must be confirmed, and the task ids awaiting confirmation by message number.
         self._asked: set[Key] = set()
         self._unconfirmed: dict[int, list[str]] = {}
         self._asked_at_first: list[str] = []
@@ -66,7 +65,7 @@ class Outbox:
         self._time = asyncio.get_running_loop().time
 
     def touch(self, key: Key, gap: float) -> None:
-        """The worker has to hear of this key, and not before `gap` seconds after the last message."""
+        """Queue a key, to be sent no earlier than `gap` seconds after the last message."""
         self._waiting[_ORDER[key[0]]][key] = None
         due = self._sent_at + gap
         if due < self._due:
@@ -74,15 +73,15 @@ class Outbox:
             self._wake.set()
 
     def ask(self, keys: Iterable[Key]) -> None:
-        """The worker shall confirm that these keys of peers, which wait to be sent, are in force."""
+        """Request a confirmation that the worker has applied these queued peer keys."""
         self._asked.update(keys)
 
     def ask_at_first(self, task_ids: list[str]) -> None:
-        """The worker shall confirm the complete set, by which it no longer sends to these tasks."""
+        """Request a confirmation of the complete set, which proves that the worker stopped routing to these tasks."""
         self._asked_at_first = task_ids
 
     def confirm(self, sequence: int) -> list[str]:
-        """Messages up to this one are in force: the tasks that were asked for in them."""
+        """Record that messages up to `sequence` are applied. Return the tasks whose confirmation they requested."""
         done = [number for number in self._unconfirmed if number <= sequence]
         return [task_id for number in done for task_id in self._unconfirmed.pop(number)]
 
@@ -93,7 +92,7 @@ class Outbox:
             self._wake.set()
 
     async def messages(self) -> AsyncIterator[AssignmentsMessage]:
-        """The stream. Raises what it is ended with."""
+        """Yield the stream's messages. Raises the error passed to `end`."""
         for message in self._parts():
             yield message
             self._sent_at = self._time()
@@ -124,7 +123,7 @@ class Outbox:
         yield part
 
     def _next(self) -> AssignmentsMessage:
-        """As much of what waits as goes into one message, as it is now."""
+        """Build the next message from the current state of as many queued keys as fit."""
         message, size = self._message(AssignmentsMessage.TYPE_INCREMENTAL), 0
         for keys in self._waiting:
             while keys and len(message.changes) < MAX_CHANGES and size < MAX_BYTES:

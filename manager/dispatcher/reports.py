@@ -1,7 +1,7 @@
-"""One worker's stream of reports: heartbeats, task status, confirmations, each answered like a separate call.
+"""One worker's stream of heartbeats, task statuses and confirmations. Each report is answered like a separate RPC.
 
-A heartbeat is never behind a commit: task status is answered whenever the store has it. A worker that sends a third one
-before the first is answered is read no further until it is.
+A heartbeat never waits for a commit, because status reports are answered asynchronously once they are stored. If a
+worker sends a third status report before the first is answered, reading pauses until it is.
 """
 
 import asyncio
@@ -26,7 +26,10 @@ _UNANSWERED = 2
 
 
 class ReportStream:
-    """`answers` is the stream. What the three functions raise is the answer, and ends nothing."""
+    """`answers` is the response stream.
+
+    An error from a handler becomes that report's answer, and the stream continues.
+    """
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
-"""Sanitizes what nodes report of themselves and their tasks, before it is stored and passed on. Pure.
+"""Sanitizes the nodes' reports about themselves and their tasks before they are stored and passed on. Pure.
 
-A node is trusted for what only it can know. But texts and lists have limits, an address and a key belong to one node,
-and what is too much is left out: no node's report can harm the others.
+A node is trusted for facts that only it can know. Texts and lists are truncated to limits, and each address and key may
+belong to only one node, so that no node's report can harm the others.
 """
 
 import copy
@@ -31,12 +31,12 @@ LARGEST_DESCRIPTION = 256 << 10
 _SMALLEST_MTU = 1000
 _WIREGUARD = ("", "kernel", "wireguard-go")
 _FLOATS = (FieldDescriptor.TYPE_DOUBLE, FieldDescriptor.TYPE_FLOAT)
-# Seconds, as protobuf has them: the years 1 to 9999.
+# The range of protobuf timestamps in seconds: the years 1 to 9999.
 _FIRST, _LAST = -62135596800, 253402300799
 
 
 def bound(message: Message) -> None:
-    """Every field of a message, and of those in it, within the limits above."""
+    """Truncate or clear, in place and recursively, every field of the message that exceeds the limits above."""
     for field, value in message.ListFields():
         if field.is_repeated:
             if field.message_type is not None and field.message_type.GetOptions().map_entry:
@@ -63,7 +63,7 @@ def bound(message: Message) -> None:
 
 
 def described(told: NodeDescription) -> NodeDescription:
-    """A node's description as far as it can be kept."""
+    """Return a sanitized copy of a node's description."""
     result = copy.deepcopy(told)
     bound(result)
     result.data_path_address = node_address(result.data_path_address)
@@ -79,7 +79,7 @@ def described(told: NodeDescription) -> NodeDescription:
     result.address_ranges[:] = map(str, parsed(result.address_ranges[:MAX_RANGES]))
     result.bridge_subnets[:] = map(str, parsed(result.bridge_subnets[:MAX_SUBNETS]))
     if len(result.network_devices) > MAX_DEVICES:
-        # A part of them would keep tasks away from a node that has their device.
+        # Drop the whole list. A truncated one would keep tasks away from a node that has their device.
         del result.network_devices[:]
     if result.wireguard not in _WIREGUARD:
         result.wireguard = ""
@@ -92,13 +92,13 @@ def _limit_reach(reach: NodeReach) -> None:
     reach.local_address = node_address(reach.local_address)
     if not is_tunnel_key(reach.key):
         reach.ClearField("key")
-    # The smallest of all nodes is every network's.
+    # The smallest MTU of any node becomes the MTU of every network, so enforce a minimum.
     reach.mtu = max(reach.mtu, _SMALLEST_MTU)
     del reach.unreached[MAX_UNREACHED:]
 
 
 class Owners:
-    """The owner of each address and each key that nodes claim in one transaction; `nodes` as they were before it."""
+    """Tracks which node owns each address and key in one transaction. `nodes` is the state before the transaction."""
 
     def __init__(self, nodes: Reader[Node]) -> None:
         self._nodes = nodes
@@ -106,12 +106,15 @@ class Owners:
         self._keys: dict[bytes, str] = {}
 
     def settle(self, node_id: str, seen: str, description: NodeDescription) -> tuple[str, ...]:
-        """Take away what is another node's; `seen` is the address that this one really has. The names of the fields."""
+        """Remove other nodes' addresses and keys from the description, and return the names of the refused fields.
+
+        `seen` is the address that the node really connects from.
+        """
         refused = []
         address = description.data_path_address
         if address and address != seen and self._owner_of_address(address, node_id) != node_id:
             description.data_path_address = ""
-            # Behind a router that is no false claim: many homes have the same subnet.
+            # Behind NAT this is not a false claim, since many private networks use the same subnet.
             if not (description.reach.leads_to_managers and is_private(address)):
                 refused.append("data_path_address")
         keys = [key for key in description.tunnel_keys if self._may_have(node_id, seen, key.public_key)]
@@ -125,7 +128,7 @@ class Owners:
         return tuple(refused)
 
     def _owner_of_address(self, address: str, claimant: str) -> str:
-        """The claimant if no node that is there has it."""
+        """Return the node that owns the address, or the claimant if no node that is up has it."""
         if address not in self._addresses:
             owners = (node.id for node in self._nodes.by("address", address) if not _is_down(node))
             self._addresses[address] = next(owners, claimant)
@@ -150,7 +153,7 @@ def _text(value: str) -> str:
 
 
 def _bound_map(value: dict[str, Any]) -> None:
-    """Of texts to texts or numbers: all that nodes tell."""
+    """Apply the limits to a map. Nodes report only maps from strings to strings or numbers."""
     for key in sorted(value)[MAX_ENTRIES:]:
         del value[key]
     for key, told in list(value.items()):
@@ -161,7 +164,7 @@ def _bound_map(value: dict[str, Any]) -> None:
 
 
 def _shorten(description: NodeDescription) -> None:
-    """Until it is small enough: what this release does not know, the engine's labels, all of volumes but names."""
+    """Shrink an oversized description by dropping unknown fields, engine labels, volume details and more."""
     description.DiscardUnknownFields()
     room = LARGEST_DESCRIPTION
     if description.engine.ByteSize() > room // 4:

@@ -13,17 +13,17 @@ if TYPE_CHECKING:
 
 
 class Session:
-    """`outbox` is there while the worker has its assignments stream open."""
+    """A worker's session. `outbox` is set while the worker has its assignments stream open."""
 
     def __init__(self, node_id: str, id: str) -> None:
         self.node_id = node_id
         self.id = id
         self.outbox: Outbox | None = None
         self.ended = False
-        # Boot id and data path address of its worker's machine, and how many heartbeats that has sent (clones.py).
+        # The identity of the worker's machine, and the number of heartbeats that it has sent (clones.py).
         self.machine = ("", "", "")
         self.heartbeats = 0
-        # The managers its worker was last told of.
+        # The list of managers that was last sent to the worker.
         self.managers: list[Peer] = []
         self._error: FlotaError | None = None
         self._wake = asyncio.Event()
@@ -38,17 +38,17 @@ class Session:
             self.outbox.end(error)
 
     def attach(self, outbox: Outbox) -> None:
-        """The worker opened its assignments stream; another one that it had ends."""
+        """Attach the worker's new assignments stream, and close its previous one."""
         if self.outbox is not None:
             self.outbox.end(FailedPrecondition("another assignments stream of this session took this one's place"))
         self.outbox = outbox
 
     def notify(self) -> None:
-        """There may be something to say on the session's stream."""
+        """Wake the session's stream, which may have a message to send."""
         self._wake.set()
 
     def is_open(self) -> bool:
-        """False when the session has ended quietly. Raises what it ended with otherwise."""
+        """Whether the session is open. Raises the session's error if it ended with one."""
         if self._error is not None:
             raise self._error
         return not self.ended

@@ -1,9 +1,9 @@
-"""Commits the task status that workers report: many reports in one transaction, answered when the store has them.
+"""Commits the task statuses that workers report, in batches. A report is answered once it is stored.
 
-Reports that come while nothing is on its way are committed at once; those that come during a commit, or soon after the
-last one, wait for each other. They wait longer the more came last time and the more are still to come: every commit is
-work for all managers and for the nodes that hear of the tasks. A task only moves forward, so the order in which reports
-arrive does not matter: what is behind the store's state is passed over.
+A report that arrives while the writer is idle is committed at once. Reports that arrive during or soon after a commit
+are batched. The delay grows with the size of the last batch and with the number of reports still expected, because
+every commit costs all managers and the tasks' peer nodes. Task states only advance, so the order of reports does not
+matter, and outdated ones are skipped.
 """
 
 import asyncio
@@ -26,8 +26,8 @@ from flota.v1.types_pb2 import TaskState, TaskStatus
 
 Update = UpdateTaskStatusRequest.Update
 
-# Seconds between two commits, unless a transaction is full: at least, at most, and for each report of the last commit
-# times the tasks that still start or stop (of which no more than _MANY count).
+# Seconds between commits unless a transaction is full: the minimum, the maximum, and a factor. The factor is multiplied
+# by the last batch's size and by the number of tasks still starting or stopping (at most _MANY).
 GAP = 0.005
 LONG_GAP = 0.25
 _GAP_PER_REPORT = 0.005
@@ -54,8 +54,9 @@ class _Item:
 
 
 class StatusWriter:
-    """`run` it while this manager leads. `applied_by` is this manager's node id, `unready` counts the tasks that start
-    or stop.
+    """Batches task status writes. Call `run` while this manager leads.
+
+    `applied_by` is this manager's node id. `unready` returns the number of tasks that are starting or stopping.
     """
 
     def __init__(self, store: Store, clock: Clock, applied_by: str, unready: Callable[[], int]) -> None:
@@ -68,10 +69,10 @@ class StatusWriter:
         self._error: FlotaError | None = None
 
     async def submit(self, node_id: str, updates: Sequence[Update]) -> None:
-        """Returns when all of it is committed.
+        """Commit the updates, and return once all are stored.
 
-        Raises PermissionDenied for a task of another node, InvalidArgument for a state workers do not report: then
-        none of it is taken. Raises Unavailable when consensus fails; some of it may have been taken.
+        Raises PermissionDenied for another node's task, or InvalidArgument for a state that workers do not report, and
+        then stores nothing. Raises Unavailable if consensus fails, in which case some updates may have been stored.
         """
         for update in updates:
             self._check(node_id, update)
@@ -87,7 +88,7 @@ class StatusWriter:
         COMMIT.observe(loop.time() - report.arrived)
 
     def end(self, error: FlotaError) -> None:
-        """Nothing will be committed any more; what waits fails with `error`."""
+        """Fail all pending and future reports with `error`."""
         self._error = error
         while self._waiting:
             _fail(self._waiting.popleft().report, error)
@@ -102,7 +103,7 @@ class StatusWriter:
             self._wake.clear()
             while self._waiting:
                 if (pause := began + self._gap(last) - loop.time()) > 0:
-                    # With what arrives meanwhile there may be nothing left to wait for.
+                    # Wake early for new reports, which may shorten the delay.
                     self._wake.clear()
                     with suppress(TimeoutError):
                         async with asyncio.timeout(pause):
@@ -131,7 +132,7 @@ class StatusWriter:
             raise PermissionDenied(f"task {update.task_id} is not on node {node_id}")
 
     def _take(self) -> list[_Item]:
-        """What goes into the next transaction."""
+        """Return the batch for the next transaction."""
         items: list[_Item] = []
         size = 0
         while self._waiting and len(items) < MAX_CHANGES_PER_TRANSACTION:

@@ -1,8 +1,8 @@
 """The dispatcher's state and loops for one term of leadership. Nothing in it outlives the term.
 
-One watch on the store feeds everything: `Assignments` (and through it the outboxes of connected workers), presence
-(nodes that come and go) and the sessions' own streams. Handlers of calls read and change this state between awaits, so
-they need no locks; what has to be durable goes through the two writers.
+One watch on the store feeds `Assignments` (and through it the workers' outboxes), the failure detector and the session
+streams. RPC handlers read and change this state between awaits, so they need no locks. Durable changes go through
+`NodeWriter` and `StatusWriter`.
 """
 
 import asyncio
@@ -49,13 +49,13 @@ _log = structlog.get_logger("dispatcher")
 DEFAULT_PERIOD = 1.0
 # The longest time in seconds between checks of the heartbeat deadlines, which may move forward during a wait.
 _POLL_INTERVAL = 0.25
-# Rounds of the event loop in which gRPC accepts a call (grpc/_cython/_cygrpc/aio/server.pyx.pxi).
+# The event loop iterations that gRPC needs to accept a call (grpc/_cython/_cygrpc/aio/server.pyx.pxi).
 _ROUNDS = 5
 # A timer that is late by more than these seconds shows that the process was stalled, not merely busy.
 _STOOD_STILL = 0.1
 # The number of (event, receiving node) pairs to handle in one iteration of the event loop: about 5 ms of work.
 _TOUCHES_AT_ONCE = 8_000
-# Sessions that end in one round of the event loop.
+# The number of sessions to end per event loop iteration.
 _ENDED_AT_ONCE = 32
 _WORDS = ("task", "node", "service", "network", "secret", "config", "cluster")
 
@@ -84,15 +84,16 @@ class Term:
         # When each manager with a session got its current address, in wall seconds.
         self._moved_at: dict[str, int] = {}
         self._namesakes = Namesakes(store, clock)
-        # How full each node is, as its last heartbeat said.
+        # Each node's resource usage, from its last heartbeat.
         self.usage: dict[str, NodeUsage] = {}
         self.images = ImageAccess(store, rng)
         self._outboxes: dict[str, Outbox] = {}
         self._withdrawals = ConnectionDraining(self._release_task)
-        # New tasks of which their nodes must not hear yet (Urgency.START).
+        # New tasks that must not be sent to their nodes yet (Urgency.START).
         self._held_back: set[Key] = set()
         self._pace = LoopShare()
-        # For complete sets: all workers ask a new leader for theirs at once, and each takes a millisecond or more.
+        # Limits complete assignment sets. All workers request one from a new leader at once, and each takes 1 ms or
+        # more.
         self._first_messages = LoopShare(turns=4)
         self._error: FlotaError | None = None
         # Set once the store has been read, so that complete assignments can be sent.
@@ -115,7 +116,7 @@ class Term:
     def end(self, error: FlotaError) -> None:
         """End all streams and calls with `error`. With many workers, this takes several event loop iterations."""
         self._error = error
-        # Calls that wait for it get the error, too.
+        # Wake the calls that wait for this event, so that they get the error too.
         self._knows_all.set()
         self._withdrawals.end()
         self._changes.__exit__(None, None, None)
@@ -146,7 +147,7 @@ class Term:
 
     @contextmanager
     def keeps_waiting(self, node_id: str) -> Iterator[None]:
-        """The node's call to open a session waits for consensus. That time does not count against the node."""
+        """Wrap the time in which a node's session request waits for consensus. It does not count against the node."""
         began = self._time()
         self._presence.begin_wait(node_id)
         try:
@@ -155,7 +156,7 @@ class Term:
             self._presence.end_wait(node_id, began, self._time())
 
     def open_session(self, caller: Caller, request: SessionRequest) -> Session:
-        """Register the caller. Raises NotFound, ResourceExhausted, and what `Clones.check` does."""
+        """Register the caller. Raises NotFound, ResourceExhausted, and the errors of `Clones.check`."""
         node = self._store.nodes.get(caller.node_id)
         if node is None:
             raise NotFound(f"node {caller.node_id} is not part of this cluster (any longer)")
@@ -196,7 +197,7 @@ class Term:
         return self._clones.of(node_id, self._time())
 
     async def session_messages(self, session: Session) -> AsyncIterator[SessionMessage]:
-        """The session's stream. Raises what the session is ended with."""
+        """Yield the session's messages. Raises the error that the session ends with."""
         with self.keeps_waiting(session.node_id):
             await self._nodes.written(session.node_id)
             namesakes = await self._namesakes.welcome(session.node_id)
@@ -224,13 +225,13 @@ class Term:
         return [f"{cut.cause}; {cut.remedy}" for cut in cuts_at(node_id, self._store.nodes, tunnels)]
 
     def knows_managers(self, node_id: str) -> bool:
-        """Whether the node's worker was told of the managers there are now; False without a session."""
+        """Whether the node's worker has received the current list of managers. False if it has no session."""
         self.check_managers()
         session = self._presence.current(node_id)
         return session is not None and session.managers == self._contents.managers
 
     def close_session(self, session: Session) -> None:
-        """The session's stream has ended, by either side."""
+        """Record that the session's stream was closed, by either side."""
         if self._error is None:
             self._presence.detach(session, self._time())
 
@@ -239,7 +240,7 @@ class Term:
         self._presence.silent(node_id, seconds, self._time())
 
     def end_session(self, node_id: str, session_id: str) -> None:
-        """The node ends its session for good. Raises FailedPrecondition."""
+        """End the node's session permanently, at its request. Raises FailedPrecondition."""
         session = self._presence.session(node_id, session_id)
         self._presence.end_session(session)
         session.end(None)
@@ -289,7 +290,7 @@ class Term:
         return await self._store.update(lambda tx: take_place(tx, request, node_id, self._clock.now()))
 
     async def assignment_messages(self, node_id: str, session_id: str) -> AsyncIterator[AssignmentsMessage]:
-        """The assignments' stream. Raises FailedPrecondition, and what the session is ended with."""
+        """Yield the node's assignment messages. Raises FailedPrecondition, and the error that the session ends with."""
         session = self._presence.session(node_id, session_id)
         while True:
             await self._knows_all.wait()
@@ -339,7 +340,7 @@ class Term:
                 async for events in self._changes:
                     self._events.extend(events)
                     while self._events:
-                        # A full transaction may concern every node: the loop has other things to do in between.
+                        # A full transaction may concern every node, so yield to the event loop between batches.
                         self._note(_TOUCHES_AT_ONCE // (len(self._outboxes) + 1) + 1)
                         await asyncio.sleep(0)
             except WatchClosed:
@@ -412,7 +413,7 @@ class Term:
         return self._time() - began
 
     def check_managers(self) -> None:
-        """Tell workers if the managers have changed. A worker can fail over only to managers that it knows."""
+        """Notify workers if the managers have changed. A worker can fail over only to managers that it knows."""
         if self._contents.refresh():
             self._notify_all()
 
@@ -444,7 +445,7 @@ class Term:
                     outbox.touch(key, pause)
 
     def _hold_task(self, task_id: str, *, starts: bool) -> None:
-        """Let a task start or stop only after the nodes that this concerns have confirmed it (see Urgency)."""
+        """Delay a task's start or stop until the affected nodes have confirmed it (see Urgency)."""
         asked, absent = [], []
         if starts:
             self._held_back.add(("task", task_id))
@@ -460,7 +461,7 @@ class Term:
         self._withdrawals.hold(task_id, asked, absent, starts=starts)
 
     def _is_expected(self, node_id: str) -> bool:
-        """Whether the node may be back soon, if it has no session."""
+        """Whether a node without a session may be back soon."""
         return self._presence.state(node_id) != NodeState.NODE_STATE_DOWN
 
     def _release_task(self, task_id: str) -> None:
@@ -478,7 +479,7 @@ class Term:
 
 
 def _address_of(caller: Caller, node: Node, description: NodeDescription) -> str:
-    """The address that managers see the node at; not loopback, over which a manager's own worker may connect."""
+    """Return the node's address as managers see it. Avoid loopback, over which a manager's own worker may connect."""
     address = caller.address
     if address.startswith("127.") or address in ("", "::1"):
         advertised = node.manager_status.address.rpartition(":")[0].strip("[]")

@@ -1,4 +1,4 @@
-"""The Logs and LogBroker services on the leader: calls, passed to the state of the term (term.py)."""
+"""The Logs and LogBroker services on the leader. They pass each RPC to the current term's state (term.py)."""
 
 from collections.abc import AsyncIterator
 from typing import Any
@@ -17,17 +17,17 @@ from flota.v1.logs_pb2 import (
     SubscriptionMessage,
 )
 
-# Seconds a node may be silent.
+# The timeout in seconds for a node's response.
 ANSWER_LIMIT = 5.0
 
 
 class LogBroker(logs_pb2_grpc.LogsServicer, logs_pb2_grpc.LogBrokerServicer):
-    """Register it for both services; run `run` while this manager leads."""
+    """The servicer for both log services. Call `run` while this manager leads."""
 
     name = "log broker"
 
     def __init__(self, store: Store, *, answer_limit: float = ANSWER_LIMIT) -> None:
-        """`answer_limit`: seconds a node may be silent before its lines are given up."""
+        """`answer_limit` is the timeout in seconds after which an unresponsive node's lines are skipped."""
         self._store = store
         self._limit = answer_limit
         self._term: Term | None = None
@@ -60,11 +60,11 @@ class LogBroker(logs_pb2_grpc.LogsServicer, logs_pb2_grpc.LogBrokerServicer):
     async def ListenSubscriptions(
         self, request: ListenSubscriptionsRequest, context: Any
     ) -> AsyncIterator[SubscriptionMessage]:
-        """Raises Unavailable, FailedPrecondition (another stream took its place)."""
+        """Stream subscriptions to a worker. Raises Unavailable, FailedPrecondition (replaced by another stream)."""
         term, node_id = self._now(), current_caller().node_id
         listener = term.listen(node_id)
         try:
-            # So that the worker knows that it is heard of.
+            # Let the worker know that its stream is registered.
             await context.send_initial_metadata(())
             async for message in listener.messages():
                 yield message

@@ -7,7 +7,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
 
-# Characters. A worker holds the last matches of each task in memory, which limits the tail.
+# Limits on the search text's length, and on a search's tail: a worker keeps each task's last matches in memory.
 MAX_TEXT, MAX_SEARCH_TAIL = 1000, 10_000
 
 
@@ -57,20 +57,20 @@ def _check_access(selector: LogSelector, tables: ReadTables) -> None:
 
 
 class Selection:
-    """A selector, asked about tasks."""
+    """Matches tasks against a log selector."""
 
     def __init__(self, selector: LogSelector, options: LogOptions) -> None:
         self.access = options.access
-        # Every node has a front door and an archive, whatever tasks it has now.
+        # Any node may have access logs and archived logs, whatever tasks it has now.
         self.asks_all_nodes = options.access or options.archived
-        # If nothing but a name selects, only the nodes know whether it exists.
+        # If the selector has only a name, only the nodes know whether that name exists.
         has_ids = selector.service_ids or selector.task_ids
         self.sole_name = "" if has_ids else selector.service_name or selector.stack or selector.task_name
         self._services = frozenset(selector.service_ids)
         self._tasks = frozenset(selector.task_ids)
 
     def takes(self, task: Task) -> bool:
-        """Whether the task is selected, and its worker can know of it."""
+        """Whether the task is selected and has been accepted by its worker."""
         if self.access or (task.service_id not in self._services and task.id not in self._tasks):
             return False
         return bool(task.node_id) and task.status.state >= TaskState.TASK_STATE_ACCEPTED
@@ -80,7 +80,7 @@ class Selection:
         return [task for task in self._all(tables) if self.takes(task)]
 
     def goes_on(self, tables: ReadTables) -> bool:
-        """Whether anything selected may write lines that are not written yet."""
+        """Whether any selected service or task may still write more lines."""
         if any(tables.services.get(service_id) is not None for service_id in self._services):
             return True
         return any(not is_terminal(task) for task in self._all(tables))

@@ -1,13 +1,12 @@
-"""One subscriber to logs: the nodes that were asked, and the lines in flight.
+"""One log subscriber: the nodes that were asked, and the lines in flight.
 
-Lines wait in a buffer of bounded size for each node; a worker whose lines find it full waits in its call, and so does
-not read more. What had been written when it was asked for is passed on in order of time over all nodes: each sends its
-own in order, so what is no later than the last line of every node's buffer can go. A node that has caught up with what
-its tasks write (or cannot be asked) delays no other; from then on lines are passed on as they arrive.
+Each node has a bounded buffer. When it is full, the worker's call blocks, so the worker stops reading. Lines written
+before the subscription are merged across nodes in time order. Each node sends its lines in order, so a line can be sent
+once it is no later than the last buffered line of every node. A node that has caught up with its tasks, or is
+unreachable, delays no other node. Its later lines are passed on as they arrive.
 
-A node's part is `open` until it says that it has sent everything, or is given up. Without follow, nodes that are
-unreachable while the subscriber waits are given up with a warning; with follow a node that cannot be asked is only
-warned of, since it may come back: then it goes on after the last line it sent.
+A node's part is OPEN until the node reports that it has sent everything, or is skipped. Without follow, an unreachable
+node is skipped with a warning. With follow, it causes only a warning, and resumes after its last line if it returns.
 """
 
 import asyncio
@@ -27,27 +26,27 @@ from flota.rpc.errors import FlotaError, NotFound
 from flota.specs.log_cursor import MAX_POSITIONS, LogCursor
 from flota.v1.logs_pb2 import LogMessage, LogPosition, SubscribeLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 
-# Bytes that wait for a subscriber, of one node and of all, and that go into one message to it (each about: a worker's
-# message is never cut, and each of very many nodes may have one).
+# Approximate byte limits: one node's buffer, all buffers of a subscriber, and one message to the subscriber. A worker's
+# message is never split, and each of very many nodes may have one buffered.
 MAX_WAITING = 1 << 20
 _MAX_TOGETHER = 16 << 20
 MAX_MESSAGE = 256 << 10
-# Lines in one message. Each takes microseconds of the loop that carries Raft's heartbeats, however short it is.
+# The limit on lines per message. Even a short line costs microseconds on the loop that sends Raft's heartbeats.
 _MAX_LINES = 1000
-# Seconds of silence after which a node has nothing more to say of what has ended.
+# Seconds to wait for a node's remaining lines after the selected tasks have ended.
 _LAST_LINES = 3.0
 # Seconds for which `logs --follow` waits for the earlier lines of an unreachable node.
 _ORDER = 1.0
-# Warnings that wait for a subscriber, beyond one for each node.
+# The limit on buffered warnings, in addition to one per node.
 _MAX_NOTES = 100
 # Bytes. A position has two ids and a timestamp.
 _MAX_POSITION_SIZE = 256
-# So that a moment that is waited for has passed.
+# Added to a timeout, so that the awaited time has really passed.
 _MOMENT = 0.001
 
 
 class Part(Enum):
-    """How far a node is with its part."""
+    """The progress of one node's part of a subscription."""
 
     # The node could not be asked yet.
     PENDING = 0
@@ -61,17 +60,17 @@ class _NodePart:
     at: float
     cursor: LogCursor
     warned: bool = False
-    # The call that brings its lines now.
+    # The RPC that currently delivers the node's lines.
     publisher: object = None
-    # It has sent what had been written when it was asked, or is not waited for any longer.
+    # Whether the node has sent all lines that predate the request, or is no longer waited for.
     caught_up: bool = False
-    # Its lines on their way, and from when on they are at least: no earlier than the one before, whatever clocks say.
+    # The buffered lines, each with a sort time that never decreases, even if the node's clock does.
     waiting: deque[tuple[int, LogMessage]] = field(default_factory=deque)
     size: int = 0
     order: int = 0
 
     def take(self, count: int) -> Iterator[tuple[int, LogMessage]]:
-        """Its first lines; each leaves the buffer when it is asked for."""
+        """Yield the first `count` lines, removing each from the buffer only when it is consumed."""
         for _ in range(count):
             line = self.waiting.popleft()
             self.size -= line[1].ByteSize()
@@ -79,7 +78,10 @@ class _NodePart:
 
 
 class Subscription:
-    """`limit` is how long a node may be silent; `name_of` gives a node's name for people."""
+    """One subscription.
+
+    `limit` is a node's response timeout in seconds, and `name_of` returns a node's display name.
+    """
 
     def __init__(self, id: str, request: SubscribeLogsRequest, limit: float, name_of: Callable[[str], str]) -> None:
         self.id = id
@@ -100,7 +102,7 @@ class Subscription:
         self._nodes: dict[str, _NodePart] = {}
         self._warnings: list[str] = []
         self._starts: list[LogPosition] = []
-        # The lines that are next, which are merged as they are sent, and their number.
+        # A lazy merge of the lines that are ready to send, and their number.
         self._merged: Iterator[tuple[int, LogMessage]] = iter(())
         self._ready = 0
         self._putting = asyncio.Lock()
@@ -114,7 +116,7 @@ class Subscription:
     # Nodes.
 
     def add(self, node_id: str) -> None:
-        """The node has tasks that are selected."""
+        """Add a node that has selected tasks."""
         if node_id not in self._nodes:
             cursor = LogCursor(self.options, wall_time_ns(), self._positions.pop(node_id, ()))
             self._nodes[node_id] = _NodePart(Part.PENDING, self._time(), cursor)
@@ -125,7 +127,7 @@ class Subscription:
 
     @property
     def open_nodes(self) -> list[str]:
-        """Nodes that were told and are not done."""
+        """The nodes that have received the subscription and are not done."""
         return [node_id for node_id, asked in self._nodes.items() if asked.part is Part.OPEN]
 
     def is_done(self, node_id: str) -> bool:
@@ -133,7 +135,7 @@ class Subscription:
         return self._nodes[node_id].part is Part.DONE
 
     def question(self, node_id: str) -> SubscriptionMessage:
-        """What to ask the node, now that it can be told: everything, or what comes after its last lines."""
+        """Return the request for a connected node: all its lines, or only those after the last that it sent."""
         asked = self._nodes[node_id]
         asked.part, asked.warned, asked.publisher, asked.at = Part.OPEN, False, None, self._time()
         options = asked.cursor.options()
@@ -141,7 +143,7 @@ class Subscription:
         return SubscriptionMessage(id=self.id, selector=self._request.selector, options=options)
 
     def warn(self, node_id: str, why: str) -> None:
-        """Its lines are missing. Said once until it can be asked again; without follow it is given up."""
+        """Warn that a node's lines are missing, once until it reconnects. Without follow, the node is skipped."""
         asked = self._nodes[node_id]
         if asked.part is Part.DONE and not self._follows:
             return
@@ -152,22 +154,24 @@ class Subscription:
             self.note(node_id, why)
 
     def note(self, node_id: str, text: str) -> None:
-        """Warn the subscriber about a node, without giving it up."""
+        """Warn the subscriber about a node, without skipping the node."""
         if len(self._warnings) < len(self._nodes) + _MAX_NOTES:
             self._warnings.append(f"node {self._name_of(node_id)} {text}")
             self._news.set()
 
     def found_logs(self) -> None:
-        """A node has a log that is selected."""
+        """Record that some node has a selected log."""
         self._has_logs = True
 
     @property
     def follows(self) -> bool:
-        """Whether lines may come that are not written yet."""
+        """Whether the subscription still waits for lines that are not written yet."""
         return self._follows
 
     def leave(self) -> None:
-        """Nothing more will be written. Lines in flight still arrive; nodes without any are not warned of."""
+        """Stop following, since nothing more will be written. Lines in flight are delivered, and idle nodes cause no
+        warning.
+        """
         if self._follows:
             self._follows, self._leaving = False, True
             self._limit = min(self._limit, _LAST_LINES)
@@ -180,13 +184,13 @@ class Subscription:
     # Lines.
 
     def begin(self, node_id: str, publisher: object) -> None:
-        """A call of the node brings lines. What an older one still has to say is of no account from now on."""
+        """Register the RPC that delivers the node's lines. Lines from any earlier RPC are ignored from now on."""
         self._nodes[node_id].publisher = publisher
 
     async def put(
         self, node_id: str, publisher: object, messages: Iterable[LogMessage], *, caught_up: bool = False
     ) -> None:
-        """Lines from a node, in order of time until it has `caught_up`. Waits while the subscriber does not read."""
+        """Buffer a node's lines, which are in time order until it has `caught_up`. Waits while the buffer is full."""
         asked = self._nodes[node_id]
         while asked.size >= min(MAX_WAITING, _MAX_TOGETHER // len(self._nodes)) and not self._ended:
             self._room.clear()
@@ -206,7 +210,7 @@ class Subscription:
         self._news.set()
 
     def put_starts(self, node_id: str, publisher: object, starts: Iterable[LogPosition]) -> None:
-        """The positions of the node's tasks that had no line to send."""
+        """Record the start positions of the node's tasks that had no line to send."""
         asked = self._nodes[node_id]
         for start in starts if asked.publisher is publisher else ():
             start.node_id = node_id
@@ -215,14 +219,14 @@ class Subscription:
                 self._news.set()
 
     def done(self, node_id: str, publisher: object) -> None:
-        """The node has sent all it will."""
+        """Record that the node has sent all its lines."""
         asked = self._nodes[node_id]
         if asked.publisher is publisher:
             asked.part = Part.DONE
             self._news.set()
 
     def broken(self, node_id: str, publisher: object) -> None:
-        """The call that brought the node's lines broke."""
+        """Record that the RPC which delivered the node's lines broke."""
         asked = self._nodes[node_id]
         if asked.publisher is publisher and asked.part is Part.OPEN:
             self.warn(node_id, "broke off: lines may be missing")
@@ -230,13 +234,16 @@ class Subscription:
     # The subscriber.
 
     def end(self, error: FlotaError | None = None) -> None:
-        """The subscriber has gone, or leadership is lost: wake all that wait."""
+        """End the subscription and wake all waiters, because the subscriber has left or leadership is lost."""
         self._ended, self._error = True, error
         self._news.set()
         self._room.set()
 
     async def messages(self) -> AsyncIterator[SubscribeLogsMessage]:
-        """The subscriber's stream. Raises what `end` was given, and NotFound for a name that no node knows."""
+        """Yield the subscriber's messages.
+
+        Raises the error passed to `end`, or NotFound for a name that no node knows.
+        """
         if self.options.resumable:
             yield SubscribeLogsMessage()
         while True:
@@ -260,7 +267,7 @@ class Subscription:
         )
 
     def _merge(self) -> None:
-        """Make ready what is next in order of time, if it is known."""
+        """Queue for sending the buffered lines whose order is certain."""
         if self._ready:
             return
         waited_for = [asked for asked in self._nodes.values() if self._holds_up(asked)]
@@ -276,7 +283,7 @@ class Subscription:
         self._merged = heapq.merge(*parts, key=itemgetter(0))
 
     def _holds_up(self, asked: _NodePart) -> bool:
-        """Whether earlier lines than others have may still come from the node."""
+        """Whether the node may still send lines that precede other nodes' buffered lines."""
         return asked.part is not Part.DONE and not asked.caught_up and not asked.warned and not self._leaving
 
     def _past(self, moment: int) -> bool:
@@ -327,7 +334,7 @@ class Subscription:
             if self._leaving and asked.part is Part.OPEN:
                 asked.part = Part.DONE
             elif self._follows and not asked.caught_up:
-                # It may have much to read before it finds what is wanted: others go on without it.
+                # The node may have to read a lot to find matching lines, so continue without it.
                 asked.caught_up = True
             else:
                 self.warn(node_id, f"does not answer (for {self._limit:g} s): lines are missing")

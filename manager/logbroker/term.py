@@ -1,4 +1,4 @@
-"""Log subscribers, and the workers that can be asked, for one term of leadership."""
+"""The log subscribers and connected workers of one term of leadership."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -23,7 +23,7 @@ _MAX_WARNING = 500
 
 
 class Listener:
-    """A worker that can be asked, and the messages that wait for it."""
+    """A connected worker, and its queued messages."""
 
     def __init__(self) -> None:
         self._waiting: list[SubscriptionMessage] = []
@@ -50,7 +50,7 @@ class Listener:
 
 
 class Term:
-    """Subscribers, and workers that can be asked, while this manager leads."""
+    """The subscribers and connected workers while this manager leads."""
 
     def __init__(self, store: Store, limit: float) -> None:
         self._store = store
@@ -73,7 +73,7 @@ class Term:
                     continue
 
     def end(self, error: FlotaError) -> None:
-        """Leadership is lost."""
+        """Close all streams with `error`, because leadership is lost."""
         self._error = error
         for listener in self._listeners.values():
             listener.end(error)
@@ -83,7 +83,7 @@ class Term:
     # Subscribers.
 
     def subscribe(self, request: SubscribeLogsRequest) -> Subscription:
-        """Ask the nodes that have what is selected. Raises InvalidArgument, NotFound."""
+        """Create a subscription and send it to the nodes with selected logs. Raises InvalidArgument, NotFound."""
         check(request, self._store)
         subscription = Subscription(new_id(), request, self._limit, self._name_of)
         self._subscriptions[subscription.id] = subscription
@@ -92,7 +92,7 @@ class Term:
         return subscription
 
     def unsubscribe(self, subscription: Subscription) -> None:
-        """The subscriber has gone or has everything; workers that are not done are told."""
+        """Remove a subscription, and notify the workers that have not finished it."""
         del self._subscriptions[subscription.id]
         SUBSCRIPTIONS.set(len(self._subscriptions))
         for node_id in subscription.open_nodes:
@@ -124,7 +124,7 @@ class Term:
             subscription.warn(node_id, "is down: lines are missing")
 
     def _ask(self, subscription: Subscription, node_id: str, listener: Listener) -> None:
-        """A worker of an earlier release would ignore the options that it does not know, so the subscriber is told."""
+        """Send the subscription to a worker. Warn the subscriber if the worker's release would ignore some options."""
         node = self._store.nodes.get(node_id)
         if node is not None and not features.supports(node, features.LOG_ARCHIVE):
             release = f"runs flota {node.description.engine.version}"
@@ -161,7 +161,7 @@ class Term:
             LISTENERS.set(len(self._listeners))
 
     async def publish(self, node_id: str, requests: AsyncIterator[PublishLogsMessage]) -> None:
-        """Lines of one worker. Raises PermissionDenied for a subscription it was not asked about, and `end`'s error."""
+        """Receive a worker's lines. Raises PermissionDenied for a subscription it was not sent, and `end`'s error."""
         this_call = object()
         brings: set[Subscription] = set()
         try:
@@ -187,19 +187,21 @@ class Term:
                     brings.discard(subscription)
                     subscription.done(node_id, this_call)
         finally:
-            # A connection that breaks looks like a call that ends: only `close` says that there is no more.
+            # A broken connection looks like a finished call. Only `close` means that the node has sent everything.
             for subscription in brings:
                 subscription.broken(node_id, this_call)
 
     def _own(self, node_id: str, messages: Iterable[LogMessage]) -> Iterator[LogMessage]:
-        """Lines of the node's own tasks, under its own name: a worker cannot speak for others."""
+        """Drop lines of other nodes' tasks, and set the node id on the rest, so that a worker cannot impersonate
+        others.
+        """
         for message in messages:
             task = self._store.tasks.get(message.context.task_id)
             if task is None or task.node_id == node_id:
                 message.context.node_id = node_id
                 yield message
 
-    # What happens meanwhile.
+    # Store events.
 
     def _note(self, events: list[Event]) -> None:
         ended = False
@@ -235,7 +237,7 @@ class Term:
             if task.node_id not in subscription:
                 self._involve(subscription, task.node_id)
             elif began and subscription.is_done(task.node_id) and (listener := self._listeners.get(task.node_id)):
-                # The worker had nothing left to follow; now it has.
+                # The worker had finished this subscription, and now has a new task to follow.
                 self._ask(subscription, task.node_id, listener)
 
     def _warn_of(self, node_id: str, why: str) -> None:

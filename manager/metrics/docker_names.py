@@ -11,7 +11,7 @@ from flota.manager.raft.metrics import RaftMetrics
 def show(
     store: StoreMetrics, raft: RaftMetrics, cluster_id: str, node_id: str, registry: CollectorRegistry = REGISTRY
 ) -> None:
-    """From now on, until the process ends."""
+    """Register the Docker-named metrics for the lifetime of the process."""
     sources: dict[str, Source] = {
         "swarm_manager_nodes": store.nodes,
         "swarm_manager_tasks_total": store.tasks,

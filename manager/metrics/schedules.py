@@ -22,7 +22,7 @@ class ScheduleMetrics:
         self._shown: dict[str, str] = {}
 
     def show(self, service_id: str, service: Service | None) -> None:
-        """`service` is None when it has been removed."""
+        """Update a service's gauges. `service` is None if it has been removed."""
         if service is None or not is_scheduled(service):
             if (name := self._shown.pop(service_id, None)) is not None:
                 for gauge in self._gauges:

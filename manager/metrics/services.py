@@ -1,7 +1,7 @@
-"""Prometheus metrics of services: how many replicas each wants and has.
+"""Prometheus metrics of services: the desired and running replicas of each.
 
-Only services of which something has changed are looked at again, at most once a second, and one after the other: a
-burst of tasks costs the loop no more than a pause between.
+Only changed services are recomputed, at most once a second and one per event loop iteration, so a burst of task changes
+does not block the loop.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ _PERIOD = 1.0
 
 
 class ServiceMetrics:
-    """How many replicas each service wants and has, as `service ls` says it, and how its update goes."""
+    """Gauges for each service's desired and running replicas, as in `service ls`, and for its update state."""
 
     def __init__(self, store: Store, registry: CollectorRegistry = REGISTRY) -> None:
         names = ["service_name", "service_id", "service_mode", "stack"]
@@ -37,27 +37,30 @@ class ServiceMetrics:
         self._schedules = ScheduleMetrics(registry)
         self._canary = gauge("canary_ratio", "Share of its routes' requests that a service's canary gets.")
         self._most = gauge("replicas_max", "Most replicas of a service that follows its load; else 0.")
-        # By service id: the labels under which it is shown, those of the update last.
+        # The current label values by service id. The last value is the update state.
         self._shown: dict[str, tuple[str, ...]] = {}
         self._changed: dict[str, None] = {}
         self._news = asyncio.Event()
 
     def note(self, thing: StoreObject) -> None:
-        """Something has changed, has come or has gone."""
+        """Mark the service of a created, changed or removed object for recomputation."""
         service_id = thing.id if isinstance(thing, Service) else thing.service_id if isinstance(thing, Task) else ""
         if service_id:
             self._changed[service_id] = None
             self._news.set()
 
     def note_node(self, node: Node, old: StoreObject | None) -> None:
-        """The tasks of a node that is DOWN do not count as running."""
+        """Recompute the services on a node that went DOWN or came back.
+
+        Tasks on a DOWN node do not count as running.
+        """
         down = NodeState.NODE_STATE_DOWN
         if isinstance(old, Node) and (old.status.state == down) != (node.status.state == down):
             for task in self._store.tasks.by("node", node.id):
                 self.note(task)
 
     def check_all(self) -> None:
-        """Look at all services anew: it is unknown which have changed."""
+        """Mark all services for recomputation, because changes may have been missed."""
         self._changed.update(dict.fromkeys([*self._shown, *(service.id for service in self._store.services)]))
         self._news.set()
 
@@ -100,7 +103,7 @@ class ServiceMetrics:
 
 
 def _update_state(service: Service) -> str:
-    """As Docker has it: updating, paused, completed, rollback_started …; empty without an update."""
+    """Return the update state under Docker's name, such as rollback_started, or an empty string if there is none."""
     if not service.HasField("update_status"):
         return ""
     return UpdateStatus.State.Name(service.update_status.state).removeprefix("STATE_").lower()

@@ -1,4 +1,4 @@
-"""Metrics of the store: nodes and tasks by state, services. Updated from a watch, never by counting anew."""
+"""Metrics of the store: nodes and tasks by state, and services. Updated incrementally from a watch."""
 
 from collections import Counter
 from collections.abc import Iterable, Sized
@@ -14,13 +14,13 @@ from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import NodeState, TaskState
 
-# How the metrics call the states.
+# The label value of each state.
 _TASK_STATES: dict[int, str] = {number: name.removeprefix("TASK_STATE_").lower() for name, number in TaskState.items()}
 _NODE_STATES: dict[int, str] = {number: name.removeprefix("NODE_STATE_").lower() for name, number in NodeState.items()}
 
 
 class StoreMetrics:
-    """Gauges over the store, on every manager alike."""
+    """Gauges over the store. They are the same on every manager."""
 
     def __init__(self, store: Store, registry: CollectorRegistry = REGISTRY) -> None:
         self._store = store
@@ -56,7 +56,7 @@ class StoreMetrics:
                     continue
 
     def _clear(self) -> None:
-        """Every state is there, also those that nothing is in."""
+        """Reset the gauges to zero for every state, so that empty states are exported too."""
         for gauge, states in ((self.tasks, _TASK_STATES), (self.nodes, _NODE_STATES)):
             gauge.clear()
             for name in states.values():
@@ -79,7 +79,7 @@ class StoreMetrics:
         self._services.check_all()
 
     def _note(self, events: Iterable[Event]) -> None:
-        """Take over one transaction's events, with one change of a gauge for all tasks that went the same way."""
+        """Apply one transaction's events, with a single gauge update per state."""
         tasks, nodes = Counter[int](), Counter[int]()
         set_aside = 0
         for event in events:

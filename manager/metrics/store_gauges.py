@@ -66,7 +66,7 @@ class StoreGauges(Collector):
 
 
 class BackupMetrics(StoreGauges):
-    """The swarm's own backup has no volume. Only a volume that exists on every node has a node_id."""
+    """Gauges of backups. The swarm's own backup has no volume, and only a volume on every node has a node_id."""
 
     _LABELS = ("volume", "target", "node_id")
     gauges = (

@@ -1,8 +1,10 @@
 """The leader's calls into nodes, and the user's operations on running tasks (proto/flota/v1/tasks.proto).
 
-`NodeCalls` (calls.py) joins a call to the stream that the called node opens; `TaskCalls` (tasks.py) is the service for
-users, `finding` looks up the task they mean, `rounds` collects figures from many nodes; `NetworkCheckCalls` (checks.py)
-has all nodes look at each other, `UpgradeCalls` (upgrades.py) has them upgrade flota.
+* `NodeCalls` (calls.py) connects a call to the stream that the called node opens.
+* `TaskCalls` (tasks.py) is the service for users. task_lookup.py finds the named task, and task_stats.py collects
+  statistics from many nodes.
+* `NetworkCheckCalls` (checks.py) makes the nodes probe each other.
+* `UpgradeCalls` (upgrades.py) makes them upgrade flota.
 """
 
 from flota.manager.nodecalls.calls import NodeCalls

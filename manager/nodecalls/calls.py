@@ -3,8 +3,8 @@
     caller ──► call(node, method, requests) ──► ListenCalls: "answer call 7, /flota.v1.Tasks/Exec" ──► node
            ◄──────────────────────────────────── Answer: responses ◄──── requests ──────────────────► node
 
-Each call has two pipes of bounded size, so a side that does not read makes the other one wait. The node decides by the
-contract whether managers may call a method there (worker/calls); it answers for itself only, which the certificate on
+Each call has two pipes of bounded size, so a side that does not read makes the other one wait. The node checks in the
+API definition whether managers may call the method (worker/calls). It answers only for itself, as the certificate on
 its stream proves.
 """
 
@@ -26,34 +26,34 @@ from flota.v1.tasks_pb2 import AnswerMessage, ListenCallsRequest, NodeCall, Ques
 from flota.v1.types_pb2 import NodeState
 
 M = TypeVar("M", bound=Message)
-# Seconds until a node has to have begun its answer.
+# Seconds within which a node must start to answer.
 ANSWER_LIMIT = 5.0
-# More calls than that wait to be told to a node: it does not read.
+# The limit on calls queued for a node. A longer queue means that the node is not reading.
 _MAX_WAITING = 1000
 
 
 class _Call:
-    """One call: what goes to the node, and what comes back."""
+    """One call to a node, with its request and response pipes."""
 
     def __init__(self, node_id: str, method: str) -> None:
         self.id = new_id()
         self.node_id = node_id
         self.method = method
-        # Its node was told of it, and has begun to answer.
+        # Whether the call was announced to the node, and whether the node has started to answer.
         self.told = False
         self.begun = asyncio.Event()
         self.requests: Pipe[bytes] = Pipe()
         self.responses: Pipe[bytes] = Pipe()
 
     async def feed(self, requests: AsyncIterator[bytes]) -> None:
-        """Send on what the caller sends."""
+        """Forward the caller's requests to the node."""
         async for request in requests:
             if not await self.requests.put(request):
                 return
         self.requests.end()
 
     async def take(self, messages: AsyncIterator[AnswerMessage]) -> None:
-        """Send on what the node answers."""
+        """Forward the node's responses to the caller."""
         async for message in messages:
             if message.WhichOneof("part") == "end":
                 end = message.end
@@ -63,19 +63,19 @@ class _Call:
                 return
 
     def close(self) -> None:
-        """The caller has gone, or has everything."""
+        """Close both pipes, because the caller has left or finished."""
         self.requests.end()
         self.requests.close()
         self.responses.close()
 
 
 class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
-    """Register it; run `run` while this manager leads; `call` nodes."""
+    """The NodeCalls servicer. Keep `run` running while this manager leads, and use `call` to call a node."""
 
     name = "node calls"
 
     def __init__(self, store: Store, *, answer_limit: float = ANSWER_LIMIT) -> None:
-        """`answer_limit`: seconds until a node has to have begun its answer."""
+        """`answer_limit` is the time in seconds within which a node must start to answer."""
         self._store = store
         self._limit = answer_limit
         self._leads = False
@@ -105,9 +105,10 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
         return [call.method for call in self._calls.values() if call.node_id == node_id]
 
     async def call(self, node_id: str, method: str, requests: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-        """Call `method` (its path) of a node; give its answers, serialised as the requests are.
+        """Call the RPC with the path `method` on a node, and yield its responses. Both directions are serialized bytes.
 
-        Raises Unavailable (this manager does not lead, or the node cannot be reached) and whatever the node answers.
+        Raises Unavailable (this manager does not lead, or the node is unreachable), and any error that the node
+        returns.
         """
         call = _Call(node_id, method)
         self._calls[call.id] = call
@@ -144,7 +145,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
             raise Unavailable("this manager does not lead: try again")
         deadline = asyncio.get_running_loop().time() + self._limit
         if node_id not in self._listeners:
-            # What is said of the node instead rests on the store.
+            # The errors below depend on the node's stored state, so that must be current.
             await self._store.catch_up()
         while True:
             listener = self._listeners.get(node_id)
@@ -166,10 +167,10 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
         node = self._store.nodes.get(node_id)
         return node_name(node) if node is not None else node_id
 
-    # What nodes call.
+    # RPCs that nodes call.
 
     async def ListenCalls(self, request: ListenCallsRequest, context: Any) -> AsyncIterator[NodeCall]:
-        """Raises Unavailable, FailedPrecondition (another stream took its place)."""
+        """Stream calls to a node. Raises Unavailable, FailedPrecondition (replaced by another stream)."""
         if not self._leads:
             raise Unavailable("this manager does not lead: try again")
         node_id = current_caller().node_id
@@ -178,14 +179,14 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
         if replaced is not None:
             replaced.end(FailedPrecondition("another stream of this node took this one's place"))
         self._listeners[node_id] = listener
-        # A node that got the call over its former stream may not be able to answer on that connection any more (another
-        # root took over). Of two answers the second is refused, before the node does anything.
+        # Resend unanswered calls: the node may be unable to answer on its former connection, as after a root rotation.
+        # A duplicate answer is refused before the node does anything.
         for one in self._calls.values():
             if one.node_id == node_id and one.told and not one.begun.is_set():
                 await listener.put(NodeCall(id=one.id, method=one.method))
         self._listens.set()
         try:
-            # So that the worker knows that it is heard of.
+            # Let the worker know that its stream is registered.
             await context.send_initial_metadata(())
             async for call in listener:
                 yield call
@@ -195,7 +196,9 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
                 del self._listeners[node_id]
 
     async def Answer(self, requests: AsyncIterator[AnswerMessage], context: Any) -> AsyncIterator[QuestionMessage]:
-        """Raises NotFound (the caller has gone), PermissionDenied (another node was called)."""
+        """Carry a node's answer to a call. Raises NotFound (the caller left), PermissionDenied (another node was
+        called).
+        """
         first = await anext(aiter(requests), None)
         call = self._calls.get(first.call_id) if first is not None else None
         if call is None or call.begun.is_set():
@@ -205,7 +208,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
             raise PermissionDenied(f"node {node_id} was not called")
         call.begun.set()
         taking = asyncio.create_task(call.take(requests), name=f"answers to {call.method}")
-        # A connection that breaks looks like a stream that ends: only `end` says that the node has answered.
+        # A broken connection looks like a finished stream. Only `end` means that the node has answered.
         broke = Unavailable(f"the connection to node {self._name_of(node_id)} broke")
         taking.add_done_callback(lambda _: call.responses.end(broke))
         try:
@@ -219,7 +222,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
 
 
 async def only(message: Message) -> AsyncIterator[bytes]:
-    """The requests of a call that has one."""
+    """Yield `message`, serialized, as the only request of a call."""
     yield message.SerializeToString()
 
 

@@ -46,19 +46,19 @@ from flota.v1.types_pb2 import NodeState
 
 _CHECK = "/flota.v1.NetworkChecks/CheckNetworks"
 _HOLD = "/flota.v1.NetworkChecks/HoldTrial"
-# Nodes that look at the same time, and share trial networks.
+# The number of nodes that are checked at the same time, and share trial networks.
 _AT_ONCE = 50
 # Other nodes that take part in the check of one node.
 _NEIGHBOURS = 4
-# Seconds for a node to check, and to get onto the trial networks.
+# Timeouts in seconds for a node's check, and for joining the trial networks.
 _LIMIT = 60.0
 _HOLD_LIMIT = 20.0
-# Seconds within which all nodes have begun to get onto them, however slow some are.
+# Seconds within which all nodes have started to join the trial networks, however slow some are.
 _ALL_TURNS = 3.0
 
 
 class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
-    """Register it on a manager's servers."""
+    """The NetworkChecks servicer of a manager."""
 
     def __init__(self, store: Store, nodes: NodeCalls) -> None:
         self._store = store
@@ -67,7 +67,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         self._trying = asyncio.Lock()
 
     async def CheckNetworks(self, request: CheckNetworksRequest, context: Any) -> AsyncIterator[NetworkReport]:
-        """One report per node that is not DOWN. What keeps a node from answering is in its report."""
+        """Yield one report per node that is not DOWN. If a node fails to answer, its report has the reason."""
         up = await self._up()
         groups = -(-len(up) // _AT_ONCE)
         # Each check of a large swarm tries other pairs.
@@ -79,7 +79,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
                 yield report
 
     async def CheckNode(self, request: CheckNodeRequest, context: Any) -> CheckNodeResponse:
-        """The calling node with a few others. Raises NotFound."""
+        """Check the calling node's connections to a few other nodes. Raises NotFound."""
         node_id, up = current_caller().node_id, await self._up()
         node = self._store.nodes.get(node_id)
         if node is None:
@@ -109,7 +109,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         return answer
 
     async def ListRefusals(self, request: ListRefusalsRequest, context: Any) -> ListRefusalsResponse:
-        """What a service's tasks have refused. Raises NotFound."""
+        """Return the traffic that a service's tasks have denied. Raises NotFound."""
         await self._store.catch_up()
         return await refusals_of(find(self._store.services, "service", request.service_id), self._store, self._nodes)
 
@@ -124,7 +124,9 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
     async def _check(
         self, group: Sequence[Node], targets: Sequence[Node], added: Sequence[str] = ()
     ) -> list[NetworkReport]:
-        """Each node of `group` tries the others of it, the ports of a neighbour, and the ways to all `targets`."""
+        """Make each node of `group` probe the rest of the group, a neighbour's ports, and the paths to
+        all `targets`.
+        """
         cluster = self._store.cluster or Cluster()
         tunnels = cluster.spec.node_tunnels
         trial = trial_networks(group, tunnels, self._store.nodes)
@@ -158,7 +160,8 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         async with self._trying, AsyncExitStack() as stack:
             async with TaskGroup() as tasks:
                 for node in group if len(group) > 1 else ():
-                    # In turns: WireGuard handshakes that cross spoil each other, and are repeated after five seconds.
+                    # Stagger the joins: crossing WireGuard handshakes both fail, and are retried only after five
+                    # seconds.
                     holding = tasks.create_task(hold(node, stack), name="trial networks")
                     await asyncio.wait([holding], timeout=_ALL_TURNS / len(group))
             ports = own_ports_by_asker(group, set(added), tunnels) if added else await self._ports_by_asker(group)
@@ -175,7 +178,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         return ports
 
     async def _hold(self, node: Node, request: HoldTrialRequest, stack: AsyncExitStack) -> Sequence[HeldTrial]:
-        """Have a node on the trial networks until `stack` closes. Raises FlotaError, TimeoutError."""
+        """Keep a node on the trial networks until `stack` closes. Raises FlotaError, TimeoutError."""
         call = self._nodes.call(node.id, _HOLD, _only(request.SerializeToString()))
         stack.push_async_callback(call.aclose)
         async with asyncio.timeout(_HOLD_LIMIT):

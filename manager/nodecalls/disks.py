@@ -1,4 +1,4 @@
-"""The NodeDisks service on the leader: the node that is named answers, or all nodes for a purge of logs."""
+"""The NodeDisks service on the leader. It forwards each call to the named node, and a log purge to all nodes."""
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
@@ -29,8 +29,10 @@ Build = Callable[[AsyncIterator[BuildImageRequest]], AsyncGenerator[BuildImageMe
 
 
 class DiskCalls(disks_pb2_grpc.NodeDisksServicer):
-    """Register it on a manager's servers. All calls raise InvalidArgument, NotFound and Unavailable (the node), and
-    what the node's worker raises."""
+    """The NodeDisks servicer of a manager.
+
+    All calls raise InvalidArgument, NotFound and Unavailable (for the node), and the errors of the node's worker.
+    """
 
     def __init__(self, store: Store, nodes: NodeCalls, build: Build) -> None:
         self._store, self._nodes, self._build = store, nodes, build
@@ -38,25 +40,25 @@ class DiskCalls(disks_pb2_grpc.NodeDisksServicer):
     async def BuildImage(
         self, requests: AsyncIterator[BuildImageRequest], context: Any
     ) -> AsyncIterator[BuildImageMessage]:
-        """On a node that the leader chooses. Also raises ResourceExhausted."""
+        """Build an image on a node that the leader chooses. Also raises ResourceExhausted."""
         async with aclosing(self._build(requests)) as messages:
             async for message in messages:
                 yield message
 
     async def ListImages(self, request: NodeDiskRequest, context: Any) -> ListImagesResponse:
-        """The images of that node."""
+        """List the images of the requested node."""
         return await self._ask(request.node_id, "ListImages", Empty(), ListImagesResponse)
 
     async def PruneImages(self, request: PruneNodeImagesRequest, context: Any) -> PruneImagesResponse:
-        """Those of that node that nothing needs."""
+        """Remove the unneeded images of the requested node."""
         return await self._ask(request.node_id, "PruneImages", request.request, PruneImagesResponse)
 
     async def PruneBuildCache(self, request: NodeDiskRequest, context: Any) -> PruneBuildCacheResponse:
-        """The build cache of that node."""
+        """Prune the build cache of the requested node."""
         return await self._ask(request.node_id, "PruneBuildCache", Empty(), PruneBuildCacheResponse)
 
     async def GetDiskUsage(self, request: NodeDiskRequest, context: Any) -> GetDiskUsageResponse:
-        """What takes the space on that node."""
+        """Return the disk usage of the requested node."""
         return await self._ask(request.node_id, "GetDiskUsage", Empty(), GetDiskUsageResponse)
 
     async def PurgeLogs(self, request: PurgeLogsRequest, context: Any) -> PurgeLogsResponse:

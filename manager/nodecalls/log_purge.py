@@ -1,4 +1,4 @@
-"""Has all nodes delete the archived logs of a service, a stack or a task (`flota logs --purge`)."""
+"""Makes all nodes delete the archived logs of a service, a stack or a task (`flota logs --purge`)."""
 
 import asyncio
 
@@ -18,9 +18,9 @@ _LIMIT, _AT_ONCE = 30.0, 50
 
 
 async def purge_logs(selector: LogSelector, caller: Caller, store: Store, nodes: NodeCalls) -> PurgeLogsResponse:
-    """The sums over all nodes. Raises InvalidArgument, PermissionDenied.
+    """Purge logs on all nodes, and return the totals. Raises InvalidArgument, PermissionDenied.
 
-    Only the nodes still know the stack of a removed service, so they apply the limit of a stack's operator.
+    Only the nodes still know the stack of a removed service, so they enforce an operator's stack limit.
     """
     name = selector.service_name or selector.stack or selector.task_name
     if not name or selector.service_ids or selector.task_ids:

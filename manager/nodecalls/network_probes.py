@@ -1,4 +1,4 @@
-"""What nodes are asked to try during a network check: trial networks, and the ways beneath them. Pure."""
+"""Plans the probes of a network check: trial networks, and the underlay paths between nodes. Pure."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network
@@ -16,7 +16,7 @@ from flota.v1.objects_pb2 import Network, Node
 from flota.v1.types_pb2 import NodeTunnels
 
 _PLAIN, _ENCRYPTED = "trialplain", "trialencrypted"
-# For documentation (RFC 5737); the networks are internal, so any would do.
+# A documentation range (RFC 5737). The networks are internal, so any range would do.
 _SUBNET = IPv4Network("192.0.2.0/24")
 
 
@@ -25,9 +25,9 @@ def trial_networks(
     tunnels: NodeTunnels.ValueType = NodeTunnels.NODE_TUNNELS_UNSPECIFIED,
     swarm: Iterable[Node] = (),
 ) -> HoldTrialRequest:
-    """One network of each kind between at most 250 nodes; the encrypted one between those that have WireGuard.
+    """Return a plain and an encrypted trial network for at most 250 nodes. Only nodes with WireGuard join the latter.
 
-    `swarm` are all nodes: their MACs depend on each other.
+    `swarm` must list all nodes, because their MACs depend on each other.
     """
     macs = NodeMacs()
     for node in swarm:
@@ -52,21 +52,24 @@ def trial_networks(
 def as_seen_by(
     node: Node, request: HoldTrialRequest, nodes: Sequence[Node], tunnels: NodeTunnels.ValueType
 ) -> HoldTrialRequest:
-    """As on real networks, a node has no way in the clear to those that it is apart from."""
+    """Return the request for one node. As on real networks, it gets no unencrypted peers that it is isolated from."""
     apart = {one.id for one in nodes if are_apart(node, one, tunnels)}
     peers = [peer for peer in request.peers if peer.tunnel_keys or peer.node_id not in apart]
     return HoldTrialRequest(networks=request.networks, peers=peers)
 
 
 def holds_trials(node: Node) -> bool:
-    """A tunnel to an earlier release's worker would have no handshake, and count as broken. One release added both."""
+    """Whether the node's release supports trial networks, which were added together with renumbering.
+
+    A tunnel to an older worker would have no handshake, and count as broken.
+    """
     return node.description.renumbers_networks
 
 
 def trials_of(
     node_id: str, request: HoldTrialRequest, held: Mapping[str, Sequence[HeldTrial]]
 ) -> Iterator[CheckedTrial]:
-    """The paths that a node is to try; `held` says by node id who is on which network, and with which MTU."""
+    """Yield the paths that a node must probe. `held` maps node ids to the trial networks they joined, with the MTUs."""
     mtus = {(node, one.network_id): one.mtu for node, some in held.items() for one in some if not one.error}
     for peer in request.peers:
         here, there = mtus.get((node_id, peer.network_id)), mtus.get((peer.node_id, peer.network_id))
@@ -81,14 +84,17 @@ def trials_of(
 
 
 def failed_trials(held: Sequence[HeldTrial]) -> Iterator[CheckedTrial]:
-    """The trial networks that a node could not be on."""
+    """Yield the trial networks that a node failed to join."""
     for one in held:
         if one.error:
             yield CheckedTrial(network_id=one.network_id, encrypted=one.network_id == _ENCRYPTED, error=one.error)
 
 
 def may_probe(node: Node, target: Node, tunnels: NodeTunnels.ValueType) -> bool:
-    """Whether the target's address leads to it from `node`: in another private network it is another machine's."""
+    """Whether `node` can reach the target at its address.
+
+    In another private network, the address is another machine's.
+    """
     if node.id == target.id or not data_path_of(target):
         return False
     has_keys = all(one.description.reach.HasField("key") for one in (node, target))
@@ -96,16 +102,16 @@ def may_probe(node: Node, target: Node, tunnels: NodeTunnels.ValueType) -> bool:
 
 
 def is_open(target: Node, to: Node) -> bool:
-    """Whether the target's own address leads to it, without a tunnel."""
+    """Whether `to` can reach the target at its own address, without a tunnel."""
     return bool(data_path_of(target)) and not is_hidden(target) and (is_inside(to) or not is_inside(target))
 
 
 def without_passing_tasks(paths: Iterable[CheckedPath], tables: ReadTables) -> list[CheckedPath]:
-    """The paths without the unanswered ones from or to a task that has gone since, or is going."""
+    """Drop the unanswered paths from or to a task that has stopped or is stopping."""
 
     def counts(path: CheckedPath) -> bool:
         asker = tables.tasks.get(path.task_id)
-        # A worker of an earlier release does not say who asked.
+        # A worker of an earlier release does not report the probing task.
         if path.task_id and (asker is None or not is_ready(asker)):
             return False
         there = filter(is_ready, tables.tasks.by("node", path.node_id))

@@ -1,4 +1,4 @@
-"""Collects from the nodes what a service's tasks have refused because of its `allow_from` (`service explain`)."""
+"""Collects the traffic that a service's tasks have denied because of its `allow_from` (`service explain`)."""
 
 import asyncio
 from collections import Counter

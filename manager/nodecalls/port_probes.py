@@ -1,4 +1,4 @@
-"""Which node tries which ports during a network check, and which ports none can try. Pure."""
+"""Plans the port probes of a network check: which node probes which ports, and which cannot be probed. Pure."""
 
 from collections.abc import Collection, Iterator, Sequence
 
@@ -28,7 +28,10 @@ def asker_of(target: Node, group: Sequence[Node]) -> Node:
 def own_ports_by_asker(
     group: Sequence[Node], added: Collection[str], tunnels: NodeTunnels.ValueType
 ) -> dict[str, list[CheckedPort]]:
-    """flota's own TCP ports, for each pair with an added node. Where nothing listens, a refusal shows an open port."""
+    """Return flota's own TCP ports to probe, by probing node, for each pair of nodes that includes an added node.
+
+    If nothing listens on a port, a refused connection still shows that no firewall blocks it.
+    """
     own = {target.id: list(_own_ports(target)) for target in group}
     return {
         asker.id: [
@@ -45,14 +48,14 @@ def own_ports_by_asker(
 def _own_ports(node: Node) -> Iterator[CheckedPort]:
     numbers = [IMAGE_PORT, VOLUME_PORTS[0], VOLUME_PORTS[-1]]
     host, _, port = node.manager_status.address.rpartition(":")
-    # Nodes try each other at their addresses for overlay traffic only.
+    # Nodes probe each other only at their data path addresses.
     if port.isdigit() and host.strip("[]") == data_path_of(node):
         numbers.append(int(port))
     return (CheckedPort(node_id=node.id, port=number) for number in numbers)
 
 
 def ports_of(tables: ReadTables, node: Node) -> list[CheckedPort]:
-    """All that the node should answer, each with why it is not tried, if so. One of each service comes first."""
+    """Return the ports that the node should serve, each with any reason not to probe it. First ports sort first."""
     ranked = sorted(set(_published(tables, node.id)))
     taken = {port for _, port, _, untried in ranked if not untried}
     found = [(port, THE_DOOR, "") for port in _door_ports(tables, node) if port not in taken]
@@ -80,7 +83,7 @@ def _of_mode(ports: Sequence[PortConfig], mode: PortConfig.PublishMode.ValueType
 
 
 def _obstacle(port: PortConfig) -> str:
-    """Only TCP can be tried without the program's noticing."""
+    """Return why a port cannot be probed, or an empty string. Only TCP can be probed without the program noticing."""
     if port.protocol != PortConfig.PROTOCOL_TCP:
         return PortConfig.Protocol.Name(port.protocol).removeprefix("PROTOCOL_")
     if port.allow:

@@ -1,4 +1,4 @@
-"""What the leader asks of the nodes' image stores. The worker on its own machine makes its registry lookups."""
+"""The leader's requests to the nodes' image stores. Registry lookups go through the worker on its own machine."""
 
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.v1.local_pb2 import (

@@ -69,7 +69,7 @@ def _service(tables: ReadTables, wanted: str) -> Service | None:
 
 
 def _first(tasks: Iterable[Task], what: str) -> Task:
-    """The running one in the lowest slot; of one slot the newest."""
+    """Return the running task in the lowest slot, and the newest within that slot. Raises FailedPrecondition."""
     known = list(tasks)
     running = [task for task in known if _runs(task)]
     if running:

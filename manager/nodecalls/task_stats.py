@@ -1,6 +1,6 @@
-"""Collects figures of tasks from every node that has some, as they arrive; nodes that join meanwhile are asked too.
+"""Streams task statistics from every node with selected tasks, including nodes that join meanwhile.
 
-A node that cannot be asked is named in a warning, once until it can, and asked again while the caller stays.
+An unreachable node causes one warning per outage, and is retried while the caller stays connected.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ _PAUSE = 1.0
 
 
 class Rounds:
-    """One caller's. `tasks`: only these; empty = all."""
+    """Collects statistics for one caller. `tasks` limits them to these tasks, and empty means all."""
 
     def __init__(
         self, store: Store, nodes: NodeCalls, method: str, request: StatsRequest, tasks: Sequence[Task]
@@ -38,7 +38,7 @@ class Rounds:
         self._warned: set[str] = set()
 
     async def all(self) -> AsyncGenerator[StatsResponse, None]:
-        """Until each node has answered, or with `stream` until the caller goes."""
+        """Yield responses until each node has answered or, with `stream`, until the caller disconnects."""
         asking = asyncio.create_task(self._ask_all(), name="stats")
         asking.add_done_callback(lambda _: self._out.end())
         try:
@@ -73,7 +73,7 @@ class Rounds:
         return [node.id for node in self._store.nodes if node.status.state != NodeState.NODE_STATE_DOWN]
 
     def _any_left(self) -> bool:
-        """Whether a task that was asked for is still there."""
+        """Whether any of the requested tasks still exists."""
         return any(self._store.tasks.get(id) is not None for ids in self._wanted.values() for id in ids)
 
     def _ask(self, node_id: str) -> None:

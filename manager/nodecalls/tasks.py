@@ -1,4 +1,4 @@
-"""The Tasks service on the leader: find the task that is meant, and have its node answer."""
+"""The Tasks service on the leader. It finds the named task, and forwards the call to the task's node."""
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
@@ -43,7 +43,7 @@ class _Names(Protocol):
 
 
 class TaskCalls(tasks_pb2_grpc.TasksServicer):
-    """Register it on a manager's servers."""
+    """The Tasks servicer of a manager."""
 
     def __init__(self, store: Store, nodes: NodeCalls) -> None:
         self._store = store
@@ -104,14 +104,14 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
                 yield answer
 
     async def _named(self, request: _Names, find: Callable[[ReadTables, str], Task] = running_task) -> Task:
-        """The task that a request means, which is told its id."""
+        """Find the task that a request names, and replace the name in the request with the task's id."""
         await self._store.catch_up()
         task = find(self._store, request.task)
         request.task = task.id
         return task
 
     def _converse(self, task: Task, method: str, first: R, rest: AsyncIterator[R]) -> AsyncGenerator[bytes, None]:
-        """The answers of the task's node."""
+        """Forward a request stream to the task's node, and return its responses."""
         return self._nodes.call(task.node_id, _SERVICE + method, _serialized(first, rest))
 
 

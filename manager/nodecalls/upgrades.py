@@ -1,4 +1,4 @@
-"""The NodeUpgrades service on the leader: nodes say which release they run, pass packages on, and install another."""
+"""The NodeUpgrades service on the leader: query the nodes' releases, transfer packages, and start upgrades."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -22,10 +22,10 @@ from flota.v1.upgrades_pb2 import (
 )
 
 _SERVICE = "/flota.v1.NodeUpgrades/"
-# Nodes that are asked at the same time, and the seconds one may take: it may have to fetch lists of packages.
+# The number of nodes queried at once, and each node's timeout in seconds. A node may have to fetch package lists.
 _AT_ONCE = 50
 _LIMIT = 150.0
-# What a node says whose release does not have this service.
+# The error for a node whose release does not have this service.
 _TOO_OLD = (
     "its flota is too old to upgrade itself: install the new release there by hand this time "
     "(docs/reference/upgrades.md)"
@@ -34,14 +34,14 @@ _KEEPS_NONE = "its flota is too old to keep packages: install the file there wit
 
 
 class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
-    """Register it on a manager's servers."""
+    """The NodeUpgrades servicer of a manager."""
 
     def __init__(self, store: Store, nodes: NodeCalls) -> None:
         self._store = store
         self._nodes = nodes
 
     async def CheckReleases(self, request: CheckReleasesRequest, context: Any) -> AsyncIterator[NodeRelease]:
-        """What keeps a node from answering is in its answer."""
+        """Yield each node's release. If a node fails to answer, its entry has the reason."""
         await self._store.catch_up()
         up = [node.id for node in self._store.nodes if node.status.state != NodeState.NODE_STATE_DOWN]
         slots = asyncio.Semaphore(_AT_ONCE)
@@ -72,7 +72,7 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
         return release
 
     async def BeginUpgrade(self, request: BeginUpgradeRequest, context: Any) -> Upgrade:
-        """Raises InvalidArgument, NotFound and Unavailable (the node), and what the node says."""
+        """Raises InvalidArgument, NotFound and Unavailable (for the node), and the node's own errors."""
         if not request.node_id:
             raise InvalidArgument("node_id is missing: which node?")
         try:
@@ -81,7 +81,7 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
             raise FailedPrecondition(_TOO_OLD) from None
 
     async def GetPackage(self, request: GetPackageRequest, context: Any) -> AsyncGenerator[PackagePart, None]:
-        """Raises NotFound and Unavailable (the node), and what the node says."""
+        """Raises NotFound and Unavailable (for the node), and the node's own errors."""
 
         async def only() -> AsyncIterator[bytes]:
             yield request.SerializeToString()
@@ -94,7 +94,7 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
             raise FailedPrecondition(_KEEPS_NONE) from None
 
     async def PutPackage(self, request_iterator: AsyncIterator[PackagePart], context: Any) -> Package:
-        """Raises InvalidArgument, NotFound and Unavailable (the node), and what the node says."""
+        """Raises InvalidArgument, NotFound and Unavailable (for the node), and the node's own errors."""
         parts = aiter(request_iterator)
         first = await anext(parts, PackagePart())
         if not first.node_id:
@@ -120,7 +120,7 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
                 async for part in rest:
                     yield part.SerializeToString()
             except FlotaError as error:
-                # The node gets the stream's end, and drops what it has.
+                # The node sees the stream end early, and discards the partial package.
                 broken.append(error)
 
         try:

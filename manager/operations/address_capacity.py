@@ -1,4 +1,4 @@
-"""How many of a network's addresses are in use, and which services will find too few. Pure."""
+"""Counts a network's used addresses, and warns about services that will not get enough. Pure."""
 
 import ipaddress
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ from flota.v1.types_pb2 import EndpointSpec, IpamConfig
 
 
 def use_of(tables: ReadTables, network: Network) -> NetworkUse:
-    """How much of a network's addresses is given out. (Tasks keep theirs until they have ended.)"""
+    """Return how many of a network's addresses are allocated. Tasks keep theirs until they have terminated."""
     tasks = [
         address
         for task in tables.tasks.by("network", network.id)
@@ -40,7 +40,7 @@ def use_of(tables: ReadTables, network: Network) -> NetworkUse:
 
 
 def capacity(config: IpamConfig) -> int:
-    """How many addresses of a subnet can be given: all of its range but network, broadcast, gateway, reserved ones."""
+    """Return the number of allocatable addresses: the range without network, broadcast, gateway and reserved ones."""
     subnet = ipaddress.ip_network(config.subnet, strict=False)
     part = ipaddress.ip_network(config.range, strict=False) if config.range else subnet
     never = {subnet.network_address, subnet.broadcast_address}
@@ -50,9 +50,9 @@ def capacity(config: IpamConfig) -> int:
 
 
 def too_small(tables: ReadTables, service: Service) -> Iterator[str]:
-    """A warning for each network that has too few addresses left for all the tasks a replicated service asks for.
+    """Yield a warning for each network that has too few free addresses for all tasks of a replicated service.
 
-    It is no reason to refuse the service: others may go.
+    The service is not refused, because other services may release addresses.
     """
     spec = service.spec
     if spec.WhichOneof("mode") != "replicated" or spec.stopped:
@@ -75,7 +75,7 @@ def too_small(tables: ReadTables, service: Service) -> Iterator[str]:
 
 
 def _own(tables: ReadTables, service: Service, network: Network) -> int:
-    """Addresses that the service has there, and can go on with."""
+    """Return the number of addresses that the service already has on the network."""
     tasks = [
         task
         for task in tables.tasks.by("service", service.id)

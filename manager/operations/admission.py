@@ -1,4 +1,4 @@
-"""Refuses a service's spec that is valid by itself, but not in this cluster as it is."""
+"""Refuses a service spec that is valid by itself, but not in the cluster's current state."""
 
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, InvalidArgument
@@ -42,9 +42,9 @@ def check_enforceable(tx: Transaction, spec: ServiceSpec) -> None:
 
 
 def check_ports_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> None:
-    """A port of the mesh is one service's, in every mode; ports in host mode may be several services', on other nodes.
+    """Raise AlreadyExists if a published port conflicts with another service's.
 
-    Raises AlreadyExists.
+    An ingress port excludes all other uses. Several services may share a host-mode port on different nodes.
     """
     asked = [port for port in spec.endpoint.ports if port.published_port]
     for ours in asked:

@@ -31,7 +31,7 @@ def find_target(tables: ReadTables, name: str) -> BackupTarget:
 
 
 def repository_of(tables: ReadTables, target: BackupTarget, volume: str) -> BackupRepository:
-    """With the contents of the target's secrets. Raises NotFound."""
+    """Return the target's repository settings, including the data of its secrets. Raises NotFound."""
     return BackupRepository(
         url=target.url,
         volume=volume,
@@ -49,7 +49,7 @@ def _secret(tables: ReadTables, name: str) -> Secret:
 
 
 def set_target(tx: Transaction, op: Operation, asked: BackupTarget) -> None:
-    """Create the target, or replace the version that `asked` has.
+    """Create the target, or update it if `asked` has a version.
 
     Raises InvalidArgument, NotFound, AlreadyExists, FailedPrecondition, OutOfSequence.
     """
@@ -94,7 +94,7 @@ def _check(tx: Transaction, target: BackupTarget) -> None:
 
 
 def _reserve(tx: Transaction, op: Operation, secret: Secret) -> None:
-    """Keep the secret from operators: it opens the backups of every stack, and those of the swarm's root key."""
+    """Restrict the secret to admins, since it opens every stack's backups and those with the swarm's root key."""
     if BACKUP_SECRET in secret.spec.annotations.labels:
         tx.require(secret)
         return
@@ -109,7 +109,7 @@ def _reserve(tx: Transaction, op: Operation, secret: Secret) -> None:
 
 
 def remove_target(tx: Transaction, op: Operation, name: str) -> None:
-    """The backups themselves stay. Raises NotFound, FailedPrecondition (a service's plan names it)."""
+    """Remove a target but not its backups. Raises NotFound, FailedPrecondition (a service's plan names it)."""
     op.record("RemoveBackupTarget", name)
     target = find_target(tx, name)
     check_unused("backup target", name, target.id, of_services(tx.services.by("backup_target", name)), op.claims)
@@ -117,7 +117,7 @@ def remove_target(tx: Transaction, op: Operation, name: str) -> None:
 
 
 def require_targets(tx: Transaction, op: Operation, spec: ServiceSpec) -> None:
-    """The targets of a service's plans exist. Raises NotFound."""
+    """Check that the targets of a service's backup plans exist, and claim them. Raises NotFound."""
     for plan in spec.backups:
         target = find_target(tx, plan.to)
         tx.require(target)

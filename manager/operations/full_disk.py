@@ -10,14 +10,14 @@ _ADDED_KINDS = ("service", "network", "secret", "config")
 
 
 class DiskFull(ResourceExhausted):
-    """The change is not one for which the reserve is kept."""
+    """The leader's disk is full, and the change would not free space."""
 
 
 def refuse_growth(store: Store, tx: Transaction) -> None:
     """Raises DiskFull if `tx` creates an object, or gives a service more tasks or new ones."""
     for (word, id), action in tx.actions.items():
         if action.kind == StoreAction.KIND_CREATE:
-            # `stack rm`, too, takes the stack's lock, which is a config.
+            # Exempt record configs, because even `stack rm` creates one as the stack's lock.
             grows = word in _ADDED_KINDS and not is_record(action.object.config)
         elif action.kind == StoreAction.KIND_UPDATE and word == "service":
             before = store.services.get(id)

@@ -1,4 +1,4 @@
-"""Begin, change and end the following of a repository, inside a transaction."""
+"""Starts, changes and stops a stack's following of a Git repository, inside a transaction."""
 
 import copy
 from collections.abc import MutableMapping
@@ -18,9 +18,9 @@ from flota.v1.stack_pb2 import FieldPaths
 
 
 def secret_data(tx: Transaction, op: Operation, name: str) -> bytes:
-    """Empty without a name. The caller chooses where it is sent, and so must be one who could read it anyway.
+    """Return a secret's data, or nothing for an empty name. Raises NotFound, PermissionDenied.
 
-    Raises NotFound, PermissionDenied.
+    The caller chooses where the data is sent, and must therefore be allowed to read the secret.
     """
     if not name:
         return b""
@@ -48,7 +48,9 @@ def check_may_follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec
 
 
 def follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec) -> FollowedStack:
-    """From now on the repository acts with the caller's rights. Raises like `check_may_follow`."""
+    """Make a stack follow a repository, whose commits then deploy with the caller's rights. Raises like
+    `check_may_follow`.
+    """
     check_may_follow(tx, op, name, spec)
     stored = tx.followed_stacks.by_name(name)
     stack = copy.deepcopy(stored) if stored is not None else FollowedStack(id=op.new_id(), name=name)
@@ -129,7 +131,7 @@ def unfollow(tx: Transaction, op: Operation, name: str) -> None:
 def _ask(stack: FollowedStack) -> None:
     stack.status.asked += 1
     if stack.status.failed_commit:
-        # The cause may be an image that was lost with its node.
+        # Rebuild the images, since the failure's cause may be an image that was lost with its node.
         stack.status.ClearField("built")
     stack.status.ClearField("build_output")
     stack.status.failed_commit = stack.status.failure = stack.status.error = ""

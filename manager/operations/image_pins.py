@@ -26,7 +26,7 @@ class Registry(Protocol):
 
 
 async def resolve(registry: Registry, image: str, login: str) -> ResolveImageResponse:
-    """The digest and platforms of an image. Raises FlotaError, also when the registry is silent."""
+    """Return the digest and platforms of an image. Raises FlotaError, including on a timeout."""
     try:
         async with asyncio.timeout(_TIMEOUT):
             return await registry.resolve(image, login)
@@ -85,5 +85,5 @@ def _has_only_tag(image: str) -> bool:
     try:
         return not ImageReference.parse(image).digest
     except ValueError:
-        # Validation reports the name.
+        # Spec validation reports the invalid name later.
         return False

@@ -1,6 +1,6 @@
-"""Answers what uses an object, from the index of references, and refuses to remove what is in use.
+"""Finds the users of an object in the reference index, and refuses to remove objects that are in use.
 
-Pure but for the claims of writes in flight.
+Pure, except that it reads the claims of writes in flight.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -50,7 +50,7 @@ _ACME = Use("the swarm's ACME settings", yields=True)
 
 
 def uses_of(tx: Transaction, thing: Secret | Config | Network) -> list[Use]:
-    """All that uses the object now. Versions that a rollback could restore do not count."""
+    """Return all current users of the object. Versions that a rollback could restore do not count."""
     if isinstance(thing, Network):
         found = [*_referring(tx, NETWORK, thing.id), *(_of_ingress(tx) if thing.spec.ingress else ())]
     else:
@@ -61,7 +61,7 @@ def uses_of(tx: Transaction, thing: Secret | Config | Network) -> list[Use]:
 
 
 def uses_of_image(tx: Transaction, references: Iterable[str]) -> list[Use]:
-    """All that runs or mounts an image by one of these ids, digests or names."""
+    """Return the users of an image that is identified by any of these ids, digests or names."""
     return sorted({use for one in references for use in _referring(tx, IMAGE, image_key(one))})
 
 
@@ -86,7 +86,7 @@ def check_unused(word: str, name: str, id: str, uses: Sequence[Use], claims: Cla
 
 
 def described(uses: Iterable[Use]) -> str:
-    """services db, web and followed stack shop"""
+    """Describe the uses, for example "services db, web and followed stack shop"."""
     parts = []
     for kind, group in groupby(sorted(uses), lambda use: use.kind):
         names = [use.name for use in group]
@@ -111,13 +111,15 @@ def _of_ingress(tx: Transaction) -> list[Use]:
 
 
 def _held_at_gate(tx: Transaction, word: str, id: str) -> list[Service]:
-    """Services whose old version needs this secret or config for restarts, while the new one has yet to pass."""
+    """Return the services whose old version needs this secret or config for restarts while an update
+    waits at a gate.
+    """
     ids = {task.service_id for task in tx.tasks.by(word, id) if is_replica(task) and is_wanted(task)}
     return [service for service in map(tx.services.get, sorted(ids)) if service is not None and service.gate.stage]
 
 
 def _by_purpose(tx: Transaction, thing: Secret | Config) -> list[Use]:
-    """No field names these objects: the reverse proxy finds them by their label, and the best match wins."""
+    """Return the users of an object that the reverse proxy finds by its label, rather than through a field."""
     labels = thing.spec.annotations.labels
     purpose = labels.get(PURPOSE)
     if purpose in (USERS, MIDDLEWARES):

@@ -1,4 +1,7 @@
-"""Store what follows from a service's load, inside a transaction. No spec changes, so nothing is judged or audited."""
+"""Stores autoscaling decisions and canary counts in a transaction.
+
+No spec changes, so nothing is checked or audited.
+"""
 
 import copy
 
@@ -14,12 +17,12 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 
 AUTOSCALER = "autoscaler"
-# Changes of the number of replicas that are kept.
+# The number of scaling changes kept in a service's history.
 _KEPT = 50
 
 
 def set_scale(tx: Transaction, seen: Service, replicas: int, reason: str, now: float) -> None:
-    """Nothing changes if the service has another spec or number by now."""
+    """Store an autoscaling decision, unless the service's spec or scale has changed since `seen`."""
     service = tx.services.get(seen.id)
     if service is None or (service.spec_version, service.scale) != (seen.spec_version, seen.scale):
         return
@@ -35,15 +38,15 @@ def set_scale(tx: Transaction, seen: Service, replicas: int, reason: str, now: f
 
 
 def keep_scale(changed: Service, stored: Service) -> None:
-    """For a service that gets another spec: autoscaling goes on, or begins, with the number that it has."""
+    """When a service's spec changes, let autoscaling continue or start from the current replica count."""
     if changed.spec.autoscale.max_replicas:
         changed.scale.replicas = replicas_of(stored)
 
 
 def scale_rollback_target(changed: Service, stored: Service) -> None:
-    """For a service whose update is unfinished: a scaling meanwhile is for the load, and holds for the old version too.
+    """Apply a scaling made during an unfinished update to the rollback target too, since the load is the same.
 
-    Outside a gate this is so only for autoscaling: as in Swarm, a rollback undoes `service scale`.
+    Outside a gate this applies only to autoscaling settings. As in Swarm, a rollback undoes `service scale`.
     """
     old, new = stored.spec, changed.spec
     is_scaled = old.autoscale != new.autoscale or (is_closed(stored) and old.replicated != new.replicated)
@@ -57,13 +60,13 @@ def scale_rollback_target(changed: Service, stored: Service) -> None:
     try:
         check_service(target)
     except SpecError:
-        # The old version lacks the route or the reservation that the target needs.
+        # The old version lacks the route or reservation that the autoscaling target needs.
         return
     changed.previous_spec.CopyFrom(target)
 
 
 def add_requests(tx: Transaction, service_id: str, counts: Gate) -> None:
-    """Add to the requests of a canary's step, unless that is over."""
+    """Add request counts to a canary's step, unless that step has ended."""
     service = tx.services.get(service_id)
     if service is None or not service.gate.percent or service.gate.counted_since != counts.counted_since:
         return

@@ -1,7 +1,7 @@
-"""Finds objects by what users type, and filters lists.
+"""Finds objects by user-supplied references, and filters lists.
 
-A reference is an id, a name, or the beginning of exactly one id, in this order (Docker's rule). Nodes are named by
-their hostname.
+A reference is tried as an id, then as a name, then as a unique id prefix (Docker's rule). A node's name is its
+hostname.
 """
 
 from collections.abc import Iterable
@@ -19,7 +19,7 @@ M = TypeVar("M", Node, Service, Task, Network, Secret, Config)
 
 
 def find(table: Reader[M], word: str, reference: str) -> M:
-    """The object a person means. Raises NotFound, and InvalidArgument when the reference is empty or ambiguous."""
+    """Return the object that a reference names. Raises NotFound, InvalidArgument (empty or ambiguous reference)."""
     if not reference:
         raise InvalidArgument(f"no {word} is named: give its id or its name")
     found = table.get(reference)
@@ -65,7 +65,10 @@ def candidates(table: Reader[M], filters: ListFilters) -> Iterable[M]:
 
 
 def matching(things: Iterable[M], filters: ListFilters) -> list[M]:
-    """Those that fulfil every filter of any kind of object; filters are and-ed, the values within one or-ed."""
+    """Return the objects that match the kind-independent filters.
+
+    Filters are ANDed, and one filter's values are ORed.
+    """
     if filters.id_prefixes:
         prefixes = tuple(filters.id_prefixes)
         things = [thing for thing in things if thing.id.startswith(prefixes)]

@@ -1,4 +1,4 @@
-"""Secrets that the managers make themselves, such as certificates. Unlike a user's, their content can be renewed."""
+"""Secrets that the managers create themselves, such as certificates. Unlike a user's, their data can be updated."""
 
 import copy
 import itertools

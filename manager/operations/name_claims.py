@@ -1,4 +1,4 @@
-"""Records since when a service has each of its DNS names: of several stacks with one name, the first keeps it."""
+"""Records when a service first claimed each of its DNS names. If several stacks use a name, the first keeps it."""
 
 import re
 from collections.abc import Iterator
@@ -26,7 +26,7 @@ def claim_names(tx: Transaction, op: Operation, service: Service, stored: Servic
         network = tx.networks.get(network_id)
         is_foreign = caller.stacks and network is not None and stack_of(network.spec.annotations) not in caller.stacks
         if network is not None and is_foreign and re.search(r"\.|\{\{", _FIXED_TEMPLATE.sub("", name)):
-            # It would answer the other stacks' queries for a name on the internet.
+            # Such a name could answer other stacks' queries for an internet domain.
             kind = "that may have a dot" if "{{" in name else "with a dot"
             raise needs_role(caller, f"the name {name} {kind}, on shared network {network.spec.annotations.name},")
     service.name_claims.clear()

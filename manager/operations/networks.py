@@ -83,7 +83,7 @@ def remove_network(tx: Transaction, op: Operation, reference: str) -> None:
 
 
 def _check_role(caller: Caller, spec: NetworkSpec) -> None:
-    """Networks that reach into the nodes are created and removed by admins. Raises PermissionDenied."""
+    """Raise PermissionDenied if a non-admin creates or removes a network that gives access to the nodes."""
     if is_admin(caller):
         return
     if spec.driver.name not in ("", "overlay"):
@@ -95,7 +95,7 @@ def _check_role(caller: Caller, spec: NetworkSpec) -> None:
 
 
 def _check_single_ingress(spec: NetworkSpec, networks: Iterable[Network]) -> None:
-    """There is one network of published ports at most. Raises AlreadyExists."""
+    """Raise AlreadyExists for a second ingress network."""
     there = next((network for network in networks if network.spec.ingress), None) if spec.ingress else None
     if there is not None:
         raise AlreadyExists(
@@ -105,7 +105,7 @@ def _check_single_ingress(spec: NetworkSpec, networks: Iterable[Network]) -> Non
 
 
 def _check_parent(spec: NetworkSpec, networks: Iterable[Network]) -> None:
-    """The networks on one device of the nodes have one driver, as the kernel demands. Raises AlreadyExists."""
+    """Raise AlreadyExists if the parent device has a network with another driver, which the kernel forbids."""
     parent = spec.driver.options[PARENT_OPTION]
     for network in networks:
         driver = network.spec.driver
@@ -117,7 +117,7 @@ def _check_parent(spec: NetworkSpec, networks: Iterable[Network]) -> None:
 
 
 def _check_no_overlap(spec: NetworkSpec, networks: Iterable[Network]) -> None:
-    """No subnet of `spec` overlaps one that a network has, asks for, or still has tasks in."""
+    """Raise InvalidArgument if a subnet of `spec` overlaps a network's allocated, requested or retired subnets."""
     asked = [ipaddress.ip_network(config.subnet) for config in spec.ipam if config.subnet]
     if not asked:
         return

@@ -25,7 +25,10 @@ _SCHEME = re.compile(r"([a-zA-Z0-9]{1,30})://")
 
 
 def check_request(name: str, url: str, topics: Sequence[str]) -> str:
-    """Validate all that needs no Apprise, and return the URL's scheme. Raises InvalidArgument, without the URL."""
+    """Run the checks that need no Apprise, and return the URL's scheme.
+
+    Raises InvalidArgument, never quoting the URL.
+    """
     if name and not _NAME.fullmatch(name):
         raise InvalidArgument.of("notifier name", name[:50], "up to 40 letters, digits, '_', '.' and '-' are allowed")
     is_heartbeat = list(topics) == [HEARTBEAT]
@@ -89,7 +92,7 @@ def create_notifier(tx: Transaction, op: Operation, id: str, name: str, url: str
 
 
 def remove_notifier(tx: Transaction, op: Operation, name: str) -> None:
-    """With its secret, unless an admin has given that to a service. Raises NotFound, PermissionDenied."""
+    """Remove a notifier, and its secret unless a service uses that. Raises NotFound, PermissionDenied."""
     op.record("RemoveNotifier", name)
     _check_admin(tx, op)
     notifier = named(tx, name)
@@ -118,7 +121,7 @@ def former_admin(tx: Transaction, notifier: Notifier) -> str:
 
 
 def adopted(tx: Transaction, notifier: Notifier) -> Notifier:
-    """A working notifier of release 0.2.0 without its owner, so that it outlives that user."""
+    """Return a working notifier of release 0.2.0 without its owner, so that it outlives that user."""
     if not notifier.owner.user or former_admin(tx, notifier):
         return notifier
     changed = copy.deepcopy(notifier)

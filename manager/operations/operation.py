@@ -51,7 +51,7 @@ class Operations:
 
     @contextmanager
     def begin(self, caller: Caller) -> Iterator["Operation"]:
-        """An operation for `caller`. Objects that it refers to cannot be removed until the block ends."""
+        """Start an operation for `caller`. Objects that it refers to cannot be removed until the block ends."""
         with self.claims.open() as claim:
             yield Operation(self, caller, claim)
 
@@ -75,7 +75,7 @@ class Operation:
         # Images whose optional proof failed.
         self.unproven: set[Wanted] = set()
         self._commits_unlocked = False
-        # What the current attempt has done, or is doing.
+        # The audit actions and writes of the current attempt.
         self._actions: list[Action] = []
         self._writes: Sequence[Write] = ()
 
@@ -95,20 +95,20 @@ class Operation:
         return current_rights(tx, self._caller)
 
     def serialize(self) -> None:
-        """Call this before judging whether a host, port or volume is free: no index of the store keeps them unique.
+        """Call this before checking that a host, port or volume is free, since no store index keeps those unique.
 
-        Changes that call it are committed one at a time, so each sees the ones before it.
+        Changes that call it are committed one at a time, so each sees the earlier ones.
         """
         if self._commits_unlocked:
             raise _NeedsLock
 
     def record(self, call: str, subject: str, *, is_idle: bool = False) -> None:
-        """Name the action that begins, for the audit log. One that `is_idle` is recorded only if it is refused."""
+        """Start an action for the audit log. An `is_idle` action is recorded only if it is refused."""
         self._actions.append(Action(call, subject, len(self._writes), is_idle))
 
     @contextmanager
     def unrecorded_on_error(self) -> Iterator[None]:
-        """For an action whose failure the transaction survives: it is not recorded as done."""
+        """Drop the block's audit actions if it fails. Use it for failures that the transaction survives."""
         before = len(self._actions)
         try:
             yield
@@ -122,7 +122,7 @@ class Operation:
         logins: Mapping[str, str] | None = None,
         fallback: Mapping[str, ServiceSpec] | None = None,
     ) -> list[str]:
-        """Resolve the specs' tags to digests, in place; returns warnings. See `pins.pin_all`."""
+        """Resolve the specs' tags to digests, in place, and return warnings. See `image_pins.pin_all`."""
         if self._shared.registry is None:
             return []
         return await pin_all(self._store.trial(), self._shared.registry, specs, logins or {}, fallback or {})
@@ -168,7 +168,7 @@ class Operation:
         return self._store.trial()
 
     async def attempt(self, tx: Transaction, change: Callable[[Transaction], R]) -> R:
-        """Run one operation on a trial transaction. `change` runs again after each signature that it lacked."""
+        """Run `change` on a trial transaction. It is repeated after each missing signature has been fetched."""
 
         async def once() -> R:
             self._actions.clear()

@@ -1,9 +1,9 @@
 """Reference locks: objects that a service refers to cannot be removed while its transaction is in flight.
 
-A removal looks in the store for services that use the object. A service whose transaction is proposed but not yet
-applied is not there, so it claims what it refers to until it is. The other way round needs no claim: a service requires
-the version of what it refers to, and a removal that is applied first makes it fail. Only the leader writes, so memory
-is enough.
+A removal searches the store for services that use the object. A service whose transaction is proposed but not yet
+applied is not in the store, so it claims its references until then. The opposite order needs no claim: a service's
+transaction requires the versions of its references, and fails if a removal is applied first. Only the leader writes, so
+claims are kept in memory.
 """
 
 from collections import Counter
@@ -21,19 +21,19 @@ class Claims:
         return Claim(self._held)
 
     def is_held(self, id: str) -> bool:
-        """Whether something on its way refers to this object."""
+        """Whether a write in flight refers to this object."""
         return self._held[id] > 0
 
 
 class Claim:
-    """What one write in flight refers to."""
+    """The objects that one write in flight refers to."""
 
     def __init__(self, held: Counter[str]) -> None:
         self._held = held
         self._mine: set[str] = set()
 
     def add(self, id: str) -> None:
-        """Claim an object; twice is once."""
+        """Claim an object. Idempotent."""
         if id not in self._mine:
             self._mine.add(id)
             self._held[id] += 1

@@ -1,7 +1,7 @@
-"""References of a service to networks, secrets and configs: names become ids, and what is named must exist.
+"""Resolves a service's references to networks, secrets and configs from names to ids, and checks that they exist.
 
-Works within a transaction: what a service refers to is required at its version, so that it cannot have gone by the
-time the service is there.
+The transaction requires each referenced object at its current version, so that none can be removed before the service
+is stored.
 """
 
 from typing import TypeVar
@@ -21,8 +21,9 @@ _FILE_MODE = 0o444
 
 
 def resolve(tx: Transaction, spec: ServiceSpec, claim: Claim) -> None:
-    """Fill ids (and names) into `spec`. Raises NotFound, InvalidArgument, FailedPrecondition, Unsupported; then `spec`
-    is half filled.
+    """Fill ids and names into `spec`.
+
+    Raises NotFound, InvalidArgument, FailedPrecondition, Unsupported, and may then leave `spec` partly filled.
     """
     _resolve_files(tx, spec.task, claim)
     _resolve_networks(tx, spec.task, claim)
@@ -31,14 +32,14 @@ def resolve(tx: Transaction, spec: ServiceSpec, claim: Claim) -> None:
 
 
 def publishes(spec: ServiceSpec) -> bool:
-    """Whether a service needs the ingress network: published ports lead through it, and the front door's routes."""
+    """Whether a service needs the ingress network, which carries published ports and reverse proxy routes."""
     return bool(spec.routes) or any(
         port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in spec.endpoint.ports
     )
 
 
 def require_ingress(tx: Transaction, spec: ServiceSpec, claim: Claim) -> None:
-    """The network of published ports is there if the service needs it. Raises FailedPrecondition."""
+    """Require and claim the ingress network if the service needs it. Raises FailedPrecondition if there is none."""
     if not publishes(spec):
         return
     network = next(iter(tx.networks.by("ingress", True)), None)
@@ -116,7 +117,7 @@ def _resolve_networks(tx: Transaction, task: TaskSpec, claim: Claim) -> None:
 
 
 def _check_predefined(spec: ServiceSpec) -> None:
-    """Networks that every node has by itself: a service on `host` or `none` is on no other network."""
+    """Check the use of predefined networks. A service on `host` or `none` cannot be on any other network."""
     targets = [attachment.target for attachment in spec.task.networks]
     predefined = next((target for target in targets if target in PREDEFINED), "")
     if not predefined:

@@ -1,4 +1,4 @@
-"""Which registries the images of services may come from, if the cluster's spec names some."""
+"""Enforces the cluster's list of allowed registries, if it has one."""
 
 from flota.manager.store import Transaction
 from flota.rpc.errors import InvalidArgument
@@ -6,12 +6,15 @@ from flota.specs.rules.images import comes_from
 from flota.specs.services.task_images import images_of
 from flota.v1.specs_pb2 import ServiceSpec
 
-# An error stays a line that can be read, and sent.
+# The number of registries listed in an error, to keep it short.
 _SHOWN = 5
 
 
 def check_registry_allowed(tx: Transaction, spec: ServiceSpec, before: ServiceSpec | None = None) -> None:
-    """Raises InvalidArgument. Images that a service had `before` may stay, so that it can be scaled and mended."""
+    """Raise InvalidArgument for an image from a forbidden registry.
+
+    Images in `before` may stay, so that the service can still be scaled and repaired.
+    """
     known = images_of(before.task) if before is not None else ()
     for image in images_of(spec.task):
         if image not in known:

@@ -1,4 +1,4 @@
-"""The registry login that is stored with a service (--with-registry-auth): it goes to its own registry only."""
+"""The registry login stored with a service (--with-registry-auth). It is only ever sent to its own registry."""
 
 from flota.specs.rules.images import same_registry
 from flota.v1.specs_pb2 import ServiceSpec

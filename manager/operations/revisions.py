@@ -1,7 +1,7 @@
-"""The specs that services had: written with every change of a spec, read by `service history`, `diff` and `rollback`.
+"""A service's spec history: written at every spec change, and read by `service history`, `diff` and `rollback`.
 
-A revision is one spec with the version that tasks made from it carry. Going back (by hand or by a failed update) makes
-no new revision: the service has the older one's spec and version again, so tasks that are left of it count as current.
+A revision is a spec together with the version that its tasks carry. A manual or automatic rollback creates no revision.
+The service gets the older revision's spec and version back, so that revision's remaining tasks count as current.
 """
 
 import copy
@@ -16,7 +16,7 @@ from flota.v1.types_pb2 import Version
 
 # Revisions kept for each service.
 KEPT = 10
-# Bytes of all of them; older ones go earlier when specs are large.
+# The size limit for a service's history. With large specs, fewer than KEPT revisions are kept.
 MAX_BYTES = 400_000
 
 
@@ -30,7 +30,7 @@ def record(tx: Transaction, service: Service, why: str, now: float) -> None:
         history.CopyFrom(stored)
     append(history, service, why, now)
     while len(history.revisions) > KEPT or (len(history.revisions) > 2 and history.ByteSize() > MAX_BYTES):
-        # However often a service is scaled, the version before stays.
+        # Keep the previous version, however often the service is scaled.
         is_needed = _version_before(history.revisions, service.spec) == history.revisions[0].number
         del history.revisions[1 if is_needed else 0]
     if stored is None:
@@ -49,7 +49,7 @@ def append(history: ServiceHistory, service: Service, why: str, now: float) -> N
 
 
 def revision_of(tx: Transaction, service: Service, number: int) -> ServiceRevision:
-    """The service's revision with this number. Raises NotFound, with the numbers there are."""
+    """Return the service's revision with this number. Raises NotFound, listing the kept numbers."""
     history = tx.histories.get(service.id)
     kept = list(history.revisions) if history is not None else []
     for revision in kept:
@@ -60,7 +60,7 @@ def revision_of(tx: Transaction, service: Service, number: int) -> ServiceRevisi
 
 
 def go_to(service: Service, spec: ServiceSpec, version: Version) -> None:
-    """Give the service another of its specs."""
+    """Set the service's spec and spec version."""
     service.spec.CopyFrom(spec)
     service.spec_version.CopyFrom(version)
 
@@ -80,7 +80,9 @@ def is_scaling(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def _version_before(revisions: Sequence[ServiceRevision], spec: ServiceSpec) -> int:
-    """The number of the newest revision with other tasks than `spec`, else with any change but a scaling; 0 = none."""
+    """Return the number of the newest revision with a different task spec, else with any change but a
+    scaling, else 0.
+    """
     others = [each for each in revisions if not is_scaling(each.spec, spec)]
     return max(((each.spec.task != spec.task, each.number) for each in others), default=(False, 0))[1]
 

@@ -1,7 +1,7 @@
-"""Checks for the rollback that a failed update makes by itself: the cluster may have changed since its target ran.
+"""Checks for the automatic rollback of a failed update. The cluster may have changed since the target spec ran.
 
-The user's rights to the target are judged when the update begins (services.py), and so are its signatures, because
-that needs a registry. Everything else is checked when the update fails.
+The user's rights to the target are checked when the update begins (services.py). So are its signatures, because that
+needs a registry. Everything else is checked when the update fails.
 """
 
 import copy
@@ -32,7 +32,7 @@ def is_rolling_back(service: Service) -> bool:
 def record_rollback(tx: Transaction, stored: Service, changed: Service) -> None:
     """Write the audit record if the orchestrator's change from `stored` begins a rollback."""
     if is_rolling_back(changed) and changed.spec_version != stored.spec_version:
-        # Derived, so that a simulation stays the same for its seed.
+        # Derive the id from the service, so that a simulation is deterministic for its seed.
         id = new_id(Random(f"{stored.id} {stored.meta.version.index}"))
         action = Action("RollbackService", stored.spec.annotations.name)
         write_own(tx, id, action, seconds(changed.update_status.started_at))

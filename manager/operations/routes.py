@@ -1,4 +1,4 @@
-"""Refuses front-door routes that another service has already, and warns of nodes that do not answer routes."""
+"""Refuses reverse proxy routes that another service already has, and warns about nodes that do not serve routes."""
 
 from collections.abc import Iterable, Iterator
 
@@ -19,7 +19,7 @@ from flota.v1.types_pb2 import NodeState, PortConfig
 
 
 def check_routes_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> None:
-    """A host and path lead to one service. Raises AlreadyExists, FailedPrecondition."""
+    """Check that no other service has the same host and path. Raises AlreadyExists, FailedPrecondition."""
     if not spec.routes:
         return
     # Routers without guards become the plain routes that managers of earlier releases understand.
@@ -45,17 +45,20 @@ def check_routes_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> No
 
 
 def _collide(one: HttpRoute, other: HttpRoute) -> bool:
-    """Of two routes with the same place. Routers may share it, if their rules or priorities differ."""
+    """Whether two routes with the same host and path conflict. Routers with different rules or priorities do not."""
     if one.auth_only or (one.protocol in BY_SERVER_NAME) != (other.protocol in BY_SERVER_NAME):
         return False
     if one.HasField("router") and other.HasField("router"):
-        # Many stacks bring the same router for all hosts, which redirects to HTTPS.
+        # Many stacks define the same catch-all router that redirects to HTTPS.
         return bool(one.host) and route_key(one) == route_key(other)
     return earlier_releases.is_plain(one) and earlier_releases.is_plain(other)
 
 
 def _check_named(tx: Transaction, route: HttpRoute) -> None:
-    """What a route names is there, and made for that: nodes get nothing else. Raises NotFound, FailedPrecondition."""
+    """Check that a route's secret and config exist, and have the label that gets them sent to nodes.
+
+    Raises NotFound, FailedPrecondition.
+    """
     for word, view, name, purpose in (
         ("secret", tx.secrets, route.users_secret, USERS),
         ("config", tx.configs, route.error_page, PAGE),
@@ -75,7 +78,7 @@ def _check_named(tx: Transaction, route: HttpRoute) -> None:
 
 
 def route_warnings(nodes: Iterable[Node], services: Iterable[Service], spec: ServiceSpec) -> Iterator[str]:
-    """Those of the front door's nodes that do not answer; ports of it that a service has published, which answers."""
+    """Yield warnings about proxy nodes that do not serve routes, and about services that publish the proxy's ports."""
     if not spec.routes:
         return
     if not (nodes := list(nodes)):
@@ -106,7 +109,9 @@ def takes_proxy_port(port: PortConfig) -> bool:
 
 
 def resolution_warnings(store: Store, services: Iterable[Service]) -> Iterator[tuple[Service, str]]:
-    """Routes of the services that are closed, and what their routes ignore."""
+    """Yield warnings about the services' routes that reject all requests, and about settings that their
+    routes ignore.
+    """
     naming = [one for one in services if any(route.HasField("router") or route.auth for route in one.spec.routes)]
     catalog = catalog_of(store) if naming else Catalog()
     for service in naming:
@@ -114,5 +119,5 @@ def resolution_warnings(store: Store, services: Iterable[Service]) -> Iterator[t
 
 
 def catalog_of(store: Store) -> Catalog:
-    """What routes can name now."""
+    """Return a catalog of the objects that routes can currently name."""
     return Catalog.of(store.clusters, store.services, (*store.secrets, *store.configs))

@@ -1,4 +1,4 @@
-"""The rules of `flota.specs` with errors that cross the wire: InvalidArgument, and Unsupported for what flota lacks."""
+"""Wraps the checks of `flota.specs` to raise RPC errors: InvalidArgument, or Unsupported for a missing feature."""
 
 from collections.abc import Callable
 from functools import wraps

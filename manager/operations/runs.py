@@ -60,7 +60,9 @@ def is_supported(tables: ReadTables) -> bool:
 
 
 def _check_labels(spec: ServiceSpec) -> None:
-    """The rules leave the labels of a server alone, but a service that has runs keeps them; so does a rollback."""
+    """Validate swarm-cronjob labels. The spec rules skip them for long-running services, and a rollback skips the
+    rules.
+    """
     if not is_enabled_by_labels(spec):
         return
     try:
@@ -70,7 +72,10 @@ def _check_labels(spec: ServiceSpec) -> None:
 
 
 def _is_ordinary_again(spec: ServiceSpec, stored: Service) -> bool:
-    """Taking a job's schedule away does not run it; the next change of its tasks does, as for any job."""
+    """Whether a scheduled job becomes an ordinary service again.
+
+    Removing a job's schedule does not run it. The next change of its task spec does, as for any job.
+    """
     if spec.HasField("schedule") or ENABLE in spec.annotations.labels:
         return False
     if mode_of(spec) in ("replicated", "global"):
@@ -84,7 +89,7 @@ def _timing(service: Service) -> tuple[str, str] | None:
 
 
 def take_over(tables: ReadTables, service: Service, now: float) -> None:
-    """Make `service` a scheduled job. Tasks that it has under way are its active run."""
+    """Make `service` a scheduled job. Its unfinished tasks become its active run."""
     status = service.schedule_status
     status.label_zone = label_zone(tables) or ""
     service.job_status.SetInParent()
@@ -116,13 +121,19 @@ def label_zone(tables: ReadTables) -> str | None:
 
 
 def cron_of(service: Service) -> Cron | None:
-    """None while no instants are planned. Raises BadValue for a zone that only a newer manager knows."""
+    """Return the parsed schedule, or None if no runs are planned.
+
+    Raises BadValue for a zone unknown to this manager.
+    """
     timing = _timing(service)
     return None if timing is None else parse_cron(*timing)
 
 
 def plan_from(service: Service, now: float) -> None:
-    """Instants until `now` are not owed: they lay before this schedule, or the service was stopped."""
+    """Plan runs from `now` on.
+
+    Earlier times are not caught up: they predate this schedule, or the service was stopped.
+    """
     status = service.schedule_status
     status.ClearField("queued")
     plan_after(status, cron_of(service), max(now, seconds(status.planned_until)))
@@ -155,7 +166,10 @@ def end_run(status: ScheduleStatus, state: "JobRun.State.ValueType", now: float,
 
 
 def pass_over(status: ScheduleStatus, state: "JobRun.State.ValueType", planned: int, why: str) -> None:
-    """Record an instant that gets no run. Those in a row share one record, so that they do not push out the runs."""
+    """Record a scheduled time that gets no run.
+
+    Consecutive ones share a record, so that they do not evict real runs.
+    """
     run = JobRun(state=state, planned_at=timestamp(planned), message=why[:_MAX_MESSAGE])
     if status.history and (status.history[-1].state, status.history[-1].message) == (state, run.message):
         run.repeats = status.history.pop().repeats + 1
@@ -166,13 +180,13 @@ def _remember(status: ScheduleStatus, run: JobRun) -> None:
     history = status.history
     history.append(run)
     if len(history) > KEPT_RUNS:
-        # The last failure stays: its logs are what people look for.
+        # Keep the last failure, because users will want its logs.
         failed = [index for index, one in enumerate(history) if one.state in (one.STATE_FAILED, one.STATE_TIMED_OUT)]
         del history[1 if failed == [0] else 0]
 
 
 def refusal(tx: Transaction, op: Operation, service: Service) -> str:
-    """Why the caller, who is the schedule's owner, may not start a run; empty = they may."""
+    """Return why the schedule's owner, who is the caller, may not start a run, or an empty string."""
     annotations = service.spec.annotations
     try:
         check_stack(op.caller_in(tx), stack_of(annotations), f"the service {annotations.name}")
@@ -182,20 +196,22 @@ def refusal(tx: Transaction, op: Operation, service: Service) -> str:
 
 
 def store_status(tx: Transaction, changed: Service) -> None:
-    """Write a service of which only the runs have changed."""
+    """Store a service in which only the schedule status has changed."""
     if not changed.schedule_status.HasField("unchanged_since"):
         changed.schedule_status.unchanged_since.CopyFrom(changed.meta.version)
     tx.update(changed)
 
 
 def based_on(stored: Service, version: Version | None) -> Version | None:
-    """A run that begins or ends between a client's read and its update does not make the update out of sequence."""
+    """Return the version to check an update against, or None if only runs have started or ended since the client's
+    read.
+    """
     since = stored.schedule_status.unchanged_since.index
     return None if version is not None and 0 < since <= version.index <= stored.meta.version.index else version
 
 
 def run_now(tx: Transaction, op: Operation, reference: str) -> Service:
-    """Start a run beside the schedule. Raises NotFound, PermissionDenied, FailedPrecondition."""
+    """Start a manual run of a scheduled job. Raises NotFound, PermissionDenied, FailedPrecondition."""
     stored = find(tx.services, "service", reference)
     name = stored.spec.annotations.name
     op.record("RunService", name)

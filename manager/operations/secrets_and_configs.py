@@ -1,4 +1,4 @@
-"""Create, relabel and remove secrets and configs, inside a transaction. A new content is a new object."""
+"""Creates, relabels and removes secrets and configs, inside a transaction. Their data is immutable."""
 
 import secrets
 import string
@@ -53,7 +53,7 @@ _GENERATED_CHARACTERS = string.ascii_letters + string.digits
 
 @dataclass(frozen=True)
 class Kind(Generic[M]):
-    """What secrets and configs do not have in common."""
+    """The differences between secrets and configs."""
 
     word: str
     make: type[M]
@@ -105,7 +105,7 @@ def create_file(
 
 
 def _generate(spec: SecretSpec) -> None:
-    # Not the operation's source of ids, which may be seeded.
+    # Do not use the operation's random generator, which may be seeded.
     spec.data = "".join(secrets.choice(_GENERATED_CHARACTERS) for _ in range(spec.generate_length)).encode()
     spec.ClearField("generate_length")
 
@@ -123,7 +123,7 @@ def relabel_file(
     name = stored.spec.annotations.name
     op.record(f"Update{kind.word.title()}", name)
     caller = op.caller_in(tx)
-    # Before the contents are compared, which would confirm a guess.
+    # Check rights before comparing the data, since the comparison would confirm a guess.
     _check_owner(tx, caller, kind.word, stored.spec.annotations)
     check_version(f"{kind.word} {name}", version, stored.meta.version)
     if spec.annotations.name not in ("", name) or (spec.data and spec.data != stored.spec.data):
@@ -147,7 +147,7 @@ def relabel_file(
 
 
 def remove_file(tx: Transaction, op: Operation, kind: Kind[M], reference: str, force: bool = False) -> None:
-    """Remove one that nothing uses. Raises NotFound, PermissionDenied, FailedPrecondition (names its users)."""
+    """Remove an unused secret or config. Raises NotFound, PermissionDenied, FailedPrecondition (names its users)."""
     found: M = find(kind.view(tx), kind.word, reference)
     name = found.spec.annotations.name
     op.record(f"Remove{kind.word.title()}", name)
@@ -157,7 +157,7 @@ def remove_file(tx: Transaction, op: Operation, kind: Kind[M], reference: str, f
 
 
 def _check_owner(tx: Transaction, caller: Caller, word: str, annotations: Annotations) -> None:
-    """The stored object is the caller's to change. Raises PermissionDenied."""
+    """Raise PermissionDenied unless the caller may change the stored object."""
     if word == CONFIG.word and is_webhook(annotations):
         check_webhook(tx, caller, annotations)
     else:
@@ -190,7 +190,7 @@ def _check_not_for_managers(caller: Caller, word: str, annotations: Annotations)
 
 
 def _check_door_config(annotations: Annotations, data: bytes) -> None:
-    """The front door has to be able to use a page or a file of middlewares. Raises InvalidArgument."""
+    """Raise InvalidArgument for an error page or middleware file that the reverse proxy cannot use."""
     purpose = annotations.labels.get(PURPOSE)
     if purpose == PAGE and len(data) > LARGEST_PAGE:
         raise InvalidArgument.of("size of an error page", len(data), f"at most {LARGEST_PAGE} bytes are allowed")
@@ -202,7 +202,7 @@ def _check_door_config(annotations: Annotations, data: bytes) -> None:
 
 
 def _check_purpose(annotations: Annotations, data: bytes) -> None:
-    """What is for the front door goes to all nodes: it has to be what it says. Raises InvalidArgument."""
+    """Raise InvalidArgument unless a reverse proxy secret's data matches its purpose label. It is sent to all nodes."""
     purpose = annotations.labels.get(PURPOSE)
     if purpose is None:
         return

@@ -46,7 +46,7 @@ from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import Mount, UpdateStatus, Version
 
 _LARGEST_AS_GIVEN = 256 << 10
-# A service's present spec is not on all its tasks yet, or failed on the way there.
+# Update states in which the current spec has not reached all tasks, or has failed.
 _NOT_COMPLETED = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
 
 
@@ -94,12 +94,12 @@ def update_service(
     *,
     goes_back: bool = False,
 ) -> Service:
-    """Give a service another spec; the same spec resumes a paused update, and otherwise changes nothing.
+    """Update a service's spec. An unchanged spec resumes a paused update, and otherwise changes nothing.
 
-    `as_given` comes from Docker's API, which shows every update: that one is noted, but the target of a rollback stays.
-    `goes_back`: the spec is of an earlier revision, and meets the gate only if it has not passed it then.
-
-    Raises what `create_service` raises, OutOfSequence, Unsupported (another name or mode), FailedPrecondition.
+    `as_given` comes from Docker's API, which shows even an unchanged update. Such an update is recorded, but keeps the
+    rollback target. `goes_back` marks the spec of an earlier revision, which skips the gate if it passed the gate
+    before. Raises the errors of `create_service`, OutOfSequence, Unsupported (a changed name or mode),
+    FailedPrecondition.
     """
     stored = _stored(tx, op, "UpdateService", reference)
     name = stored.spec.annotations.name
@@ -143,14 +143,14 @@ def update_service(
 
 
 def _storable(tx: Transaction, as_given: bytes) -> bytes:
-    """Nothing below feature level 4. Raises InvalidArgument."""
+    """Return `as_given`, or nothing below feature level 4. Raises InvalidArgument if it is too large."""
     if len(as_given) > _LARGEST_AS_GIVEN:
         raise InvalidArgument.of("as_given", f"{len(as_given)} bytes", f"at most {_LARGEST_AS_GIVEN} are allowed")
     return as_given if features.supports(tx.cluster, features.SPEC_AS_GIVEN) else b""
 
 
 def _note_follower(tx: Transaction, op: Operation, service: Service, stored: Service | None) -> None:
-    """Whoever has a service follow a tag lends the updates their rights."""
+    """Make the caller the owner of automatic image updates if the service starts to follow a new tag."""
     if not service.spec.HasField("follow_image"):
         return
     tag = service.spec.task.container.image.partition("@")[0]
@@ -160,7 +160,7 @@ def _note_follower(tx: Transaction, op: Operation, service: Service, stored: Ser
 
 
 def _with_update_status(changed: Service, stored: Service, now: float) -> Service:
-    """A spec for other tasks supersedes an unfinished update; after any other change that still needs its verdict."""
+    """Set the update status. A new task spec supersedes an unfinished update, while other changes let it continue."""
     new, old = changed.spec, stored.spec
     same_tasks = (new.task, new.endpoint, new.stopped) == (old.task, old.endpoint, old.stopped)
     if not same_tasks or not (update_status.is_under_way(stored) or update_status.is_paused(stored)):
@@ -171,7 +171,7 @@ def _with_update_status(changed: Service, stored: Service, now: float) -> Servic
 
 
 def _only_scales(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether the specs differ only in their number of replicas, or in how that follows the load."""
+    """Whether the specs differ only in their replica count or autoscaling settings."""
     first, second = ServiceSpec(), ServiceSpec()
     for copy, spec in ((first, old), (second, new)):
         copy.CopyFrom(spec)
@@ -180,7 +180,7 @@ def _only_scales(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def pause_update(tx: Transaction, op: Operation, reference: str) -> Service:
-    """Hold the update, or rollback, in progress; a paused one stays as it is. Raises NotFound, FailedPrecondition."""
+    """Pause the update or rollback in progress, unless it is already paused. Raises NotFound, FailedPrecondition."""
     stored = _stored(tx, op, "PauseUpdate", reference)
     if update_status.is_paused(stored):
         return stored
@@ -204,7 +204,7 @@ def _is_about_to_update(tx: Transaction, service: Service) -> bool:
 
 
 def resume_update(tx: Transaction, op: Operation, reference: str) -> Service:
-    """Go on with a paused update, or rollback; one in progress stays as it is. Raises NotFound, FailedPrecondition."""
+    """Resume a paused update or rollback, unless it is already running. Raises NotFound, FailedPrecondition."""
     stored = _stored(tx, op, "ResumeUpdate", reference)
     if update_status.is_under_way(stored):
         return stored
@@ -262,9 +262,9 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
 
 
 def _keeps_rollback_target(tx: Transaction, op: Operation, spec: ServiceSpec, stored: Service) -> bool:
-    """Whether the previous spec stays the target of a rollback: it does while the stored one has not completed.
+    """Whether the previous spec remains the rollback target, as it does until the stored spec has completed.
 
-    A failed update rolls back by itself, so a caller who could make it fail needs the right to that target.
+    A failed update rolls back automatically, so a caller who could make it fail needs the right to that target.
     """
     is_completed = stored.update_status.state not in _NOT_COMPLETED and not gate_status.is_closed(stored)
     if not stored.HasField("previous_spec") or is_completed:
@@ -277,9 +277,9 @@ def _keeps_rollback_target(tx: Transaction, op: Operation, spec: ServiceSpec, st
 def roll_back_service(
     tx: Transaction, op: Operation, reference: str, revision: int = 0, version: Version | None = None
 ) -> Service:
-    """Return to the previous spec, or to a numbered revision. It is checked like an update, and raises the same.
+    """Roll back to the previous spec, or to a numbered revision. The checks and errors are those of an update.
 
-    To a version that has not passed its release command or canary, it is an update.
+    If the target has not passed its release command or canary, this is a regular update.
     """
     stored = _stored(tx, op, "UpdateService", reference)
     name = stored.spec.annotations.name
@@ -292,7 +292,7 @@ def roll_back_service(
     elif stored.HasField("previous_spec"):
         go_to(changed, stored.previous_spec, stored.previous_spec_version)
     elif stored.HasField("repeated_spec_version"):
-        # Its PreviousSpec is the spec that it has.
+        # After an unchanged update, Docker's PreviousSpec equals the current spec.
         return stored
     else:
         raise FailedPrecondition(f"service {name} has no previous spec to go back to")
@@ -323,7 +323,7 @@ def _go_back(tx: Transaction, op: Operation, changed: Service, stored: Service, 
         return update_service(tx, op, stored.id, changed.spec)
     _admit(tx, op, changed, stored, goes_back=True)
     if changed.spec.SerializeToString(deterministic=True) != earlier:
-        # A secret was created anew under its name, say: tasks that are left of that revision are not current.
+        # The spec resolves differently now, as when a secret was recreated, so the revision's old tasks are outdated.
         changed.spec_version.index = op.next_version()
         record(tx, changed, "updated", op.now())
     runs.follow_spec(tx, op, changed, stored)
@@ -340,7 +340,7 @@ def _begin_rollback(op: Operation, changed: Service, stored: Service, revision: 
     keep_scale(changed, stored)
     update_status.leave_gate(changed)
     if stored.update_status.state == UpdateStatus.STATE_PAUSED or gate_status.is_closed(stored):
-        # A rollback does not go back to what has failed; `rollback --to` still can.
+        # A second rollback must not return to the failed spec. `rollback --to` still can.
         changed.ClearField("previous_spec")
         changed.ClearField("previous_spec_version")
     else:
@@ -364,7 +364,7 @@ def remove_service(tx: Transaction, op: Operation, reference: str) -> None:
 
 
 def check_may_deploy(tx: Transaction, op: Operation, spec: ServiceSpec) -> None:
-    """The caller has the rights to store `spec` under its name. Raises InvalidArgument, NotFound, PermissionDenied."""
+    """Check that the caller may store `spec` under its name. Raises InvalidArgument, NotFound, PermissionDenied."""
     check_service(spec)
     caller, stored = op.caller_in(tx), tx.services.by_name(spec.annotations.name)
     resolved, before = ServiceSpec(), stored.spec if stored is not None else None
@@ -387,7 +387,7 @@ def _stored(tx: Transaction, op: Operation, call: str, reference: str) -> Servic
 
 
 def _complete(tx: Transaction, op: Operation, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """Make `spec` what will be stored: references become ids, and a stack's operator gets the stack's label."""
+    """Complete `spec` for storing: resolve references to ids, and add the stack label for a stack's operator."""
     caller = op.caller_in(tx)
     adopt(caller, "service", spec.annotations, before.annotations if before is not None else None)
     resolve(tx, spec, op.claim)
@@ -398,7 +398,7 @@ def _complete(tx: Transaction, op: Operation, spec: ServiceSpec, before: Service
 def _admit(
     tx: Transaction, op: Operation, service: Service, stored: Service | None, *, goes_back: bool = False
 ) -> None:
-    """Every check on a resolved spec, however it came about. Images that need a signature are pinned."""
+    """Run all admission checks on a resolved spec, and pin the images that need a signature."""
     spec, before = service.spec, stored.spec if stored is not None else None
     if exclusive_names(spec) - exclusive_names(before or ServiceSpec()):
         op.serialize()
@@ -418,7 +418,7 @@ def _admit(
 
 
 def exclusive_names(spec: ServiceSpec) -> set[Hashable]:
-    """What a spec takes that another service could take at the same time: routes, ports and named volumes."""
+    """Return the spec's routes, ports and named volumes, which another service could claim concurrently."""
     mounts = spec.task.container.mounts
     return {
         *map(route_key, spec.routes),
@@ -438,7 +438,7 @@ def _check_no_cycle(tx: Transaction, spec: ServiceSpec) -> None:
     """Refuse services that wait for each other: none would ever start. Raises InvalidArgument."""
     own = spec.annotations.name
     for dependency in spec.depends_on:
-        # Names that lead from the dependency to where the search is.
+        # A depth-first search. Each path lists the service names from the dependency onwards.
         paths = [[dependency.service]]
         seen = {dependency.service}
         while paths:

@@ -1,9 +1,8 @@
-"""Checks signatures of images, if the cluster's spec requires them: for every image that a service gets.
+"""Verifies the signature of every image that a service gets, if the cluster's spec requires signatures.
 
-The format is cosign's for keys (github.com/sigstore/cosign, specs/SIGNATURE_SPEC.md): what is signed is a small JSON
-document that names the digest of an image. A node fetches it from the registry, and need not be trusted for that:
-without the private key it cannot forge a signature. The image is then pinned to that digest, so it is what all nodes
-run.
+The format is cosign's for keys (github.com/sigstore/cosign, specs/SIGNATURE_SPEC.md): a signed JSON document that names
+the image's digest. A node fetches the signature from the registry. The node need not be trusted, since it cannot forge
+a signature without the private key. The image is then pinned to that digest, so that all nodes run the verified image.
 """
 
 import base64
@@ -36,12 +35,12 @@ class Wanted(NamedTuple):
     keys: tuple[bytes, ...]
 
 
-# What was proved, with the name by which that image stays the same.
+# The verified images, each with its digest-pinned reference.
 Proofs = dict[Wanted, str]
 
 
 class Unproven(FailedPrecondition):
-    """An image needs a signature that was not looked for yet. `optional`: the change goes on without one."""
+    """An image needs a signature that has not been fetched yet. If `optional`, the change proceeds without one."""
 
     def __init__(self, wanted: Wanted, registry_auth: str, optional: bool = False) -> None:
         super().__init__(f"image {wanted.image} needs a signature")

@@ -1,7 +1,8 @@
 """The nodes through which connections may enter the ingress network. Pure.
 
-Other nodes keep a route to each of them for replies. A node that is DOWN because it is silent stays one: its kernel and
-its reverse proxy may still take connections, while only its daemon stalls or its link to the managers is broken.
+Other nodes keep a route to each entry node for replies. A node that is DOWN because it is unreachable remains an entry
+node. Its kernel and reverse proxy may still accept connections if only its daemon or its link to the managers has
+failed.
 """
 
 from collections.abc import Iterator
@@ -11,7 +12,7 @@ from flota.v1.types_pb2 import NodeState
 
 
 class EntryNodes:
-    """A part of the assignments (assignments.py)."""
+    """The set of entry nodes. Used by assignments.py."""
 
     def __init__(self) -> None:
         self._vteps: dict[str, str] = {}
@@ -20,14 +21,14 @@ class EntryNodes:
 
     def __contains__(self, node_id: str) -> bool:
         nodes = self._nodes_at.get(self._vteps.get(node_id, ""), {})
-        # A silent node whose address another node has is gone, and its tunnel keys would displace that node's.
+        # Exclude a DOWN node whose address another node now has. Its tunnel keys would displace that node's.
         return node_id in nodes and (nodes[node_id] or len(nodes) == 1)
 
     def __iter__(self) -> Iterator[str]:
         return (node_id for node_id in sorted(self._vteps) if node_id in self)
 
     def set_node(self, node: Node, vtep: str) -> list[str]:
-        """`vtep` is empty if the node has none, or was removed. Returns the nodes that may have come or gone."""
+        """Update a node, and return the nodes whose membership may have changed. An empty `vtep` removes the node."""
         affected = {node.id}
         if former := self._vteps.pop(node.id, ""):
             del self._nodes_at[former][node.id]

@@ -1,4 +1,4 @@
-"""Keeps the subnets that workers may give to networks of one node clear of all nodes and networks. No I/O."""
+"""Chooses the subnets that workers may use for node-local networks, avoiding all nodes and networks. No I/O."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from flota.v1.store_pb2 import StoreAction
 
 
 class OfferedSubnets:
-    """`begin`, then `note` the store's events. `current` is None until `begin` is through."""
+    """Call `begin`, then pass the store's events to `note`. `current` is None until `begin` is exhausted."""
 
     def __init__(self, tables: ReadTables) -> None:
         self._tables = tables
@@ -24,7 +24,10 @@ class OfferedSubnets:
         self.current: LocalSubnets | None = None
 
     def begin(self) -> Iterator[None]:
-        """Take over what there is, step by step. What happens between two steps is to be noted afterwards."""
+        """Load the store's current state, yielding after each step.
+
+        Pass changes made meanwhile to `note` afterwards.
+        """
         self._source = Source.of(next(iter(self._tables.clusters), None))
         self._ranges.clear()
         self._taken.clear()
@@ -35,7 +38,7 @@ class OfferedSubnets:
         self._choose()
 
     def note(self, event: Event) -> bool:
-        """Whether `current` has changed."""
+        """Apply an event. Return whether `current` has changed."""
         thing = event.object
         if isinstance(thing, Node | Network):
             is_news = self._set(thing.id, [] if event.kind == StoreAction.KIND_REMOVE else _ranges_of(thing))
@@ -47,7 +50,7 @@ class OfferedSubnets:
         return False
 
     def _set(self, owner: str, ranges: list[IPv4Network]) -> bool:
-        """Whether a span was taken or given back."""
+        """Set the ranges of a node or network. Return whether any span became used or free."""
         before = self._ranges.pop(owner, [])
         if ranges:
             self._ranges[owner] = ranges
@@ -66,9 +69,9 @@ class OfferedSubnets:
     def _choose(self) -> bool:
         source = self._source
         of_networks = (source.span(one) for network in self._tables.networks for one in _ranges_of(network))
-        # One node with routes to everything must not keep the others from having networks.
+        # One node with routes to everything must not prevent the other nodes from having networks.
         subnets = source.clear_of(self._taken) or source.clear_of(of_networks)
-        # `bridge` needs a subnet when the pool is full, too.
+        # The `bridge` network needs a subnet even when the pool is full.
         subnets = subnets or Source().clear_of(self._taken)[:1]
         before, self.current = self.current, LocalSubnets(subnets=map(str, subnets))
         return self.current != before

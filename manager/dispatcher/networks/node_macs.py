@@ -1,9 +1,9 @@
-"""Keeps the MACs of nodes distinct. No I/O.
+"""Keeps the MAC addresses of nodes distinct. No I/O.
 
-A node's MAC on overlay networks has four bytes that follow from its address, and two IPv6 addresses may give the same
-four: fd00:0:0:4::1 and fd00::5 do. Nodes of earlier releases keep them, as they can use no others; if there is
-none, the oldest node does. The others get four bytes of a hash. The result depends on the store only, so every leader
-comes to the same one.
+Four bytes of a node's overlay MAC are derived from its IP address, and two IPv6 addresses can yield the same bytes,
+such as fd00:0:0:4::1 and fd00::5. In a collision, nodes of earlier releases keep the derived bytes, because they cannot
+use others. If there is no such node, the oldest node keeps them. The other nodes get four bytes of a hash. The result
+depends only on the store, so it is the same under every leader.
 """
 
 import hashlib
@@ -16,7 +16,7 @@ from flota.v1.objects_pb2 import Node
 
 
 class NodeMacs:
-    """The nodes with IPv6 addresses, grouped by the bytes that those give."""
+    """The nodes with IPv6 addresses, grouped by their derived MAC bytes."""
 
     def __init__(self) -> None:
         # Bytes → node → (whether it can use other bytes, when it was created, its address).

@@ -1,4 +1,4 @@
-"""What others on a network are told of tasks and services: NetworkPeer and NetworkService. Pure."""
+"""Builds the NetworkPeer and NetworkService messages that describe tasks and services to other nodes. Pure."""
 
 import copy
 from collections.abc import Callable, Iterable, Iterator
@@ -17,10 +17,10 @@ from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
 
 
 def is_ready(task: Task) -> bool:
-    """Whether the task answers to its service's name.
+    """Whether the task receives traffic for its service's name.
 
-    It no longer does from the moment it is told to stop, before its worker sends the signal. (A job's task is wanted
-    COMPLETE from the start: that does not tell it to stop.) Nor does one whose health check failed, nor one on trial.
+    A task is not ready if it is unhealthy, on trial, or ordered to stop, even before its worker sends the signal. The
+    desired state COMPLETE, which a job's task has from the start, is not an order to stop.
     """
     status = task.status
     runs = status.state == TaskState.TASK_STATE_RUNNING and not status.container.unhealthy
@@ -28,15 +28,15 @@ def is_ready(task: Task) -> bool:
 
 
 def is_starting(task: Task) -> bool:
-    """Whether the task is to run, but is not ready: members of a cluster must find each other to become healthy."""
+    """Whether the task should run but is not ready. Clustered applications need such peers to become healthy."""
     is_to_run = TaskState.TASK_STATE_READY < task.desired_state <= TaskState.TASK_STATE_COMPLETE
     return is_to_run and is_replica(task) and not is_ready(task)
 
 
 def as_sent(task: Task) -> Task:
-    """The task as its worker is told of it: one that is set aside is neither stopped nor started."""
+    """Return the task as it is sent to its worker. A presumed-lost task is neither stopped nor started."""
     if is_asked(task):
-        # Workers since 0.2.0 confirm every task that is sent as set aside.
+        # Workers since 0.2.0 confirm every task that has `set_aside`.
         sent = copy.deepcopy(task)
         sent.set_aside.only_asks = True
         return sent
@@ -49,7 +49,7 @@ def as_sent(task: Task) -> Task:
 
 
 class Endpoint(NamedTuple):
-    """Where a node's end of every network is: the address of VXLAN, the keys of WireGuard, and its MAC."""
+    """A node's endpoint on all networks: its VXLAN address, its WireGuard keys and its MAC suffix."""
 
     vtep: str
     keys: tuple[TunnelKey, ...] = ()
@@ -57,14 +57,13 @@ class Endpoint(NamedTuple):
 
 
 def endpoint_of(node: Node, vtep: str, macs: NodeMacs) -> Endpoint:
-    """The node's."""
     return Endpoint(vtep, tuple(node.description.tunnel_keys), macs.suffix_of(node.id))
 
 
 def peers_of(
     task: Task, node: Node | None, ready: bool, endpoint: Endpoint, is_encrypted: Callable[[str], bool]
 ) -> Iterator[NetworkPeer]:
-    """The task's place on each of its networks; of which `is_encrypted` knows by their ids."""
+    """Yield the task's peer entry for each of its networks. `is_encrypted` takes a network id."""
     name, hostname = task_name(task), expand(task.spec.container.hostname, task, node)
     starting = not ready and is_starting(task) and node is not None and node.status.state != NodeState.NODE_STATE_DOWN
     for attachment in task.networks:
@@ -91,7 +90,10 @@ def peers_of(
 
 
 def node_peer(network_id: str, node_id: str, endpoint: Endpoint, is_encrypted: Callable[[str], bool]) -> NetworkPeer:
-    """A node that answers published ports: a peer without addresses, and with the node's id in the task's place."""
+    """Return the peer entry of a node that serves published ports.
+
+    It has no addresses, and the node's id as task id.
+    """
     keys = endpoint.keys if is_encrypted(network_id) else ()
     return NetworkPeer(
         network_id=network_id,
@@ -104,15 +106,16 @@ def node_peer(network_id: str, node_id: str, endpoint: Endpoint, is_encrypted: C
 
 
 def publishes(service: Service) -> bool:
-    """Whether the service is reached through the ingress network: by a port (the allocator has seen it) or a route."""
+    """Whether the service is reached through the ingress network, by an allocated port or by a route."""
     return bool(service.spec.routes) or any(
         port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in service.endpoint.ports
     )
 
 
 def services_of(service: Service, ingress: str) -> Iterator[NetworkService]:
-    """The service on each of its networks, with the address that it has in common there (none: dnsrr, macvlan); and on
-    the network `ingress` ("" = there is none), without an address, if it publishes ports there.
+    """Yield the service's entry for each of its networks, with its virtual address (none for dnsrr and macvlan).
+
+    If it publishes ports, also yield an entry without an address for the network `ingress` ("" = none exists).
     """
     if not service.HasField("endpoint"):
         return
@@ -156,7 +159,7 @@ def _claims(service: Service, network_id: str, aliases: Iterable[str]) -> dict[s
 
 
 def without_restricted_ports(change: AssignmentChange) -> AssignmentChange:
-    """A service for a node that would ignore `allow`, and so open those ports to everyone."""
+    """Remove the ports with `allow` from a service, for a node that would ignore it and open them to everyone."""
     if not any(port.allow for port in change.service.ports):
         return change
     without = copy.deepcopy(change)

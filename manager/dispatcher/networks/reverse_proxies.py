@@ -1,8 +1,8 @@
-"""Which nodes' front doors answer, and what those need: routes, certificates, lists of users, pages. Pure.
+"""Tracks which nodes run the reverse proxy, and the routes, certificates, user lists and pages they need. Pure.
 
-While any service has a route, each node that is able to and fulfils the cluster's constraints holds all secrets and
-configs that are for the front door (flota/v1/reverse_proxy.py); others hear of no route. Nodes get routes with their
-resolutions (flota.specs.routing), which follow the middlewares and services that the routes name.
+While any service has a route, each capable node that satisfies the cluster's constraints holds all secrets and configs
+for the reverse proxy (flota/v1/reverse_proxy.py). Other nodes receive no routes. Routes are sent with their resolutions
+(flota.specs.routing), which are updated when the middlewares and services that they name change.
 """
 
 import copy
@@ -21,10 +21,10 @@ Key = tuple[str, ...]
 
 
 class ReverseProxies:
-    """A part of the assignments (assignments.py), which say what holding and releasing is."""
+    """The reverse proxy part of the assignments. assignments.py explains holding and releasing keys."""
 
     def __init__(self, hold: Callable[[str, Key], None], release: Callable[[str, Key], None]) -> None:
-        """Both are called with a node and the key of a secret or config."""
+        """`hold` and `release` are called with a node id and the key of a secret or config."""
         self._hold, self._release = hold, release
         self._constraints: tuple[str, ...] = ()
         self._open: set[str] = set()
@@ -32,11 +32,11 @@ class ReverseProxies:
         # Services that have routes.
         self.routed: set[str] = set()
         self.catalog = Catalog()
-        # Those of them whose routes depend on which services can be asked about requests.
+        # The routed services whose routes call another service, for example for forward auth.
         self._asking: set[str] = set()
 
     def note_service(self, service: Service) -> set[str]:
-        """Take over what a service offers to routes; returns the services whose routes are to be resolved again."""
+        """Update the catalog with a service. Return the services whose routes must be resolved again."""
         is_defining, is_asked = self.catalog.set_service(service), self.catalog.set_reachable(service)
         return (self.routed if is_defining else self._asking if is_asked else set()) - {service.id}
 
@@ -47,20 +47,20 @@ class ReverseProxies:
         told.routed_ports[:] = sorted({backend_port(one) for one in told.routes if not one.maintenance} - {0})
         for route in told.routes:
             if is_misread(route):
-                # Earlier releases refuse all clients then; later ones go by the resolution.
+                # Earlier releases then refuse all clients, while later ones use the resolution.
                 route.allowed[:] = [LATCH]
             else:
-                # It names nothing, so nodes derive the same (route_order.resolution_of).
+                # The route references nothing, so nodes derive the same resolution (route_order.resolution_of).
                 route.ClearField("resolution")
         told.trusted_proxies.extend(self.catalog.trusted_proxies)
         (self._asking.add if asks_a_service(told.routes) else self._asking.discard)(service.id)
 
     def needs(self, node_id: str) -> list[Key]:
-        """What the node's front door needs now."""
+        """Return the keys that the node's reverse proxy currently needs."""
         return sorted(self._needed) if self.routed and node_id in self._open else []
 
     def visible_to(self, node_id: str, change: AssignmentChange) -> AssignmentChange:
-        """A service as the node hears of it: without its routes if it does not answer them."""
+        """Return the service as it is sent to the node: without routes if the node runs no reverse proxy."""
         if not change.service.routes or node_id in self._open:
             return change
         without = copy.deepcopy(change)
@@ -68,12 +68,12 @@ class ReverseProxies:
         return without
 
     def set_constraints(self, constraints: Iterable[str]) -> bool:
-        """Whether they are others than before: then each node is to be set anew."""
+        """Set the constraints, and return whether they changed. If so, call `set_node` for every node."""
         before, self._constraints = self._constraints, tuple(constraints)
         return before != self._constraints
 
     def set_node(self, node: Node, able: bool) -> bool:
-        """Whether it has changed if the node answers."""
+        """Update whether the node runs a reverse proxy. Return whether that changed."""
         is_open = able and node_fits(self._constraints, node)
         if is_open == (node.id in self._open):
             return False
@@ -86,7 +86,7 @@ class ReverseProxies:
         return True
 
     def set_thing(self, key: Key, thing: Secret | Config, removed: bool) -> None:
-        """A secret or config is there, has other labels, or is gone."""
+        """Handle a secret or config that was created, relabelled or removed."""
         is_needed = not removed and thing.spec.annotations.labels.get(PURPOSE) in SHOWN
         if is_needed and key not in self._needed:
             self._needed.add(key)
@@ -96,7 +96,10 @@ class ReverseProxies:
             self._take(self._open, (key,))
 
     def set_service(self, service_id: str, has_routes: bool) -> None:
-        """The first service with a route brings all that is needed to the nodes, the last takes it away."""
+        """Record whether a service has routes.
+
+        Nodes hold the proxy's secrets and configs only while some service does.
+        """
         if not has_routes:
             self._asking.discard(service_id)
         if has_routes and not self.routed:

@@ -1,6 +1,6 @@
-"""Keeps nodes that need a tunnel and have none from learning where each other's tasks are. No I/O.
+"""Hides tasks from each other's nodes if those nodes need a tunnel and have none. No I/O.
 
-A node that knows no endpoint of another sends it nothing and accepts nothing of it, whatever its release.
+A node of any release exchanges no traffic with a node whose endpoint it does not know.
 """
 
 import copy
@@ -11,21 +11,24 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
 
 
 def without_way(peer: NetworkPeer) -> NetworkPeer:
-    """The peer for a node that is apart from its node: it has no endpoint, and no name leads to it."""
+    """Return the peer as sent to an isolated node: without an endpoint, and excluded from name resolution."""
     told = copy.deepcopy(peer)
     told.vtep, told.ready, told.canary, told.starting = "", False, False, False
     return told
 
 
 class NodesApart:
-    """A part of the assignments (assignments.py)."""
+    """Tracks which nodes are isolated from each other. Used by assignments.py."""
 
     def __init__(self) -> None:
         self._standings: dict[str, Standing] = {}
         self._kinds: Counter[Standing] = Counter()
 
     def set_node(self, node_id: str, standing: Standing | None) -> bool:
-        """None: the node is gone. Whether it is now apart from other nodes than before."""
+        """Set a node's standing, or None if it was removed.
+
+        Return whether the nodes it is isolated from have changed.
+        """
         old = self._standings.pop(node_id, None)
         if old is not None:
             self._kinds -= Counter([old])
@@ -39,15 +42,17 @@ class NodesApart:
         return [] if own is None else list(filter(own.is_apart_from, self._kinds))
 
     def would_concern(self, standing: Standing) -> bool:
-        """Whether a node of this standing may be apart from any, also before `set_node` has it."""
+        """Whether a node with this standing may be isolated from another node. Works before `set_node` is called for
+        it.
+        """
         return bool(self._apart_from(standing))
 
     def concerns(self, node_id: str) -> bool:
-        """Whether the node may be apart from any."""
+        """Whether the node may be isolated from another node."""
         return bool(self._apart_from(self._standings.get(node_id)))
 
     def visible_to(self, node_id: str, change: AssignmentChange) -> AssignmentChange:
-        """A peer as the node hears of it. Encrypted networks have tunnels of their own."""
+        """Return a peer as it is sent to the node. Encrypted networks have their own tunnels, and are unaffected."""
         peer = change.peer
         own, other = self._standings.get(node_id), self._standings.get(peer.node_id)
         if own is None or other is None or not own.is_apart_from(other) or peer.node_id == node_id or peer.tunnel_keys:

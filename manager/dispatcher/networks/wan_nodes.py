@@ -1,7 +1,7 @@
-"""What nodes are told of each other while some node is outside the managers' private network. No I/O.
+"""The node information that is distributed while any node is outside the managers' private network. No I/O.
 
-Then every node that can have tunnels holds the key ("wan_node", id) of every such node, and one of them is the relay.
-A swarm in one private network is sent none of it.
+Every tunnel-capable node then holds the key ("wan_node", id) of every such node, and one of them is the relay. Nothing
+is sent if the whole swarm is in one private network.
 """
 
 from collections import Counter
@@ -15,7 +15,7 @@ from flota.v1.types_pb2 import NodeState, NodeTunnels
 
 
 def vtep_of(node: Node, policy: NodeTunnels.ValueType) -> str:
-    """The address that a node is known by on networks. That of a home network may be another home's, too."""
+    """Return the node's VXLAN address. A node behind NAT gets a tunnel address, since its own may not be unique."""
     is_own = bool(node.description.data_path_address) and policy != NodeTunnels.NODE_TUNNELS_REQUIRED
     if _takes_part(node, policy) and not is_own and is_hidden(node):
         return tunnel_address_of(node.id, 6 if ":" in node.description.reach.local_address else 4)
@@ -27,7 +27,7 @@ def _takes_part(node: Node, policy: NodeTunnels.ValueType) -> bool:
 
 
 class WanNodes:
-    """`touch` is called with the nodes that have to hear of keys, and the keys."""
+    """Tracks the WAN nodes. `touch` is called with the nodes to notify and the keys that changed."""
 
     def __init__(self, touch: Callable[[Collection[str], Iterable[Key]], None]) -> None:
         self._touch = touch
@@ -37,21 +37,21 @@ class WanNodes:
         self._relay = ""
         # Nodes that could be the relay → whether it is a manager.
         self._candidates: dict[str, bool] = {}
-        # What each node without an open address does not reach, and how many say so of a node.
+        # The nodes that each node without a public address cannot reach, and the number of such reports per target.
         self._unreached: dict[str, tuple[str, ...]] = {}
         self._complaints: Counter[str] = Counter()
 
     def set_policy(self, policy: NodeTunnels.ValueType) -> bool:
-        """Whether it is another one: then all nodes are to be set again."""
+        """Set the tunnel policy, and return whether it changed. If so, call `set_node` for every node."""
         before, self.policy = self.policy, policy
         return before != policy
 
     def vtep_of(self, node: Node) -> str:
-        """Under the swarm's present policy."""
+        """Return the node's VXLAN address under the swarm's current policy."""
         return vtep_of(node, self.policy)
 
     def set_node(self, node: Node, removed: bool) -> None:
-        """A node came, changed or went."""
+        """Handle a node that was added, changed or removed."""
         was_active, old = bool(self._outside), self._nodes.get(node.id)
         new = self._told(node) if not removed and _takes_part(node, self.policy) else None
         if new is None:
@@ -71,12 +71,12 @@ class WanNodes:
                 self._touch([node.id], _keys([*self._nodes, node.id]))
 
     def complete(self, node_id: str) -> Iterator[AssignmentChange]:
-        """All that a node needs."""
+        """Yield all WAN node entries that the node needs."""
         for other in self._nodes if self._outside else ():
             yield from self.update(node_id, other)
 
     def update(self, node_id: str, other: str) -> Iterator[AssignmentChange]:
-        """What a node is told of another one; nothing if it is to forget it."""
+        """Yield the entry of `other` for the node, or nothing if the node should drop it."""
         if self._outside and node_id in self._nodes and other in self._nodes:
             change = AssignmentChange(wan_node=self._nodes[other])
             change.wan_node.relay = other == self._relay
@@ -107,7 +107,7 @@ class WanNodes:
             self._complaints.update(self._unreached[node.id])
 
     def _best_relay(self) -> str:
-        """The one that most nodes reach. A change interrupts traffic for a moment, so the present one is preferred."""
+        """Return the relay that most nodes reach. The current relay is preferred, since a change interrupts traffic."""
         if not self._outside:
             return ""
         if self._relay in self._candidates and not self._complaints[self._relay]:
