@@ -1,4 +1,4 @@
-"""Hosts of new routes that lead to no node are named, and nothing fails for it."""
+"""A new route whose host does not resolve to a node causes a warning, but no failure."""
 
 import threading
 from pathlib import Path
@@ -12,7 +12,9 @@ QUIET = ("service", "create", "--detach", "--no-resolve-image", "--quiet")
 ABSENT = "{} does not resolve here yet: point it at one or more nodes"
 
 
-def test_hosts_that_lead_to_no_node_are_named(swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hosts_that_do_not_resolve_to_a_node_cause_a_warning(
+    swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node = next(iter(swarm.cluster.store.nodes)).status.address
     answers = {"here.example.com": {"192.0.2.1", node}, "cdn.example.com": {"192.0.2.1", "2001:db8::1"}}
     asked: list[str] = []
@@ -38,7 +40,7 @@ def test_hosts_that_lead_to_no_node_are_named(swarm: Daemon, flota: Flota, monke
     assert asked[3:] == ["newer.example.com"], "only new ones are looked up"
 
 
-def test_a_name_server_that_does_not_answer_holds_nobody_up(
+def test_a_slow_dns_lookup_times_out_with_a_warning(
     swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     over = threading.Event()
@@ -50,7 +52,7 @@ def test_a_name_server_that_does_not_answer_holds_nobody_up(
     assert ABSENT.format("slow.example.com") in done.err
 
 
-def test_a_stack_names_the_hosts_of_its_new_routes(
+def test_a_stack_deploy_checks_only_the_hosts_of_new_routes(
     swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("flota.client.route_hosts.look_up", lambda host: set())
@@ -67,6 +69,6 @@ def test_a_stack_names_the_hosts_of_its_new_routes(
     assert deployed("a.example.com", "b.example.com") == []
 
 
-def test_routers_whose_place_a_route_takes_are_named(swarm: Daemon, flota: Flota) -> None:
+def test_a_traefik_router_overridden_by_a_route_causes_a_warning(swarm: Daemon, flota: Flota) -> None:
     done = flota(*QUIET, "--route", "/api", "--label", "traefik.http.routers.site.rule=Host(`a.test`)", "busybox")
     assert "router site has no effect" in done.err

@@ -9,13 +9,13 @@ from tests.unit.cli.daemon import Daemon
 
 
 def create(flota: Flota, *argv: str) -> str:
-    """Create a service; gives back its id."""
+    """Create a service and return its ID."""
     done = flota("service", "create", "--detach", *argv)
     assert (done.status, done.err) == (0, "")
     return done.out.strip()
 
 
-def test_service_ls_shows_what_runs_of_what_shall_run(swarm: Daemon, flota: Flota) -> None:
+def test_service_ls_shows_running_and_desired_replicas(swarm: Daemon, flota: Flota) -> None:
     web = create(flota, "--name", "web", "--replicas", "3", "registry:5000/web:1.2@sha256:" + "0" * 64)
     agent = create(flota, "--name", "agent", "--mode", "global", "busybox")
     swarm.run(swarm.cluster.add_task("web", 1, "m1"))
@@ -59,7 +59,7 @@ def test_service_ls_filters_are_anded_and_their_values_ored(swarm: Daemon, flota
     assert names(f"id={web[:5]}") == ["web"]
 
 
-def test_jobs_and_a_maximum_per_node_are_told_with_the_replicas(swarm: Daemon, flota: Flota) -> None:
+def test_the_replicas_column_shows_job_progress_and_the_maximum_per_node(swarm: Daemon, flota: Flota) -> None:
     create(flota, "--name", "capped", "--replicas", "2", "--replicas-max-per-node", "1", "busybox")
     create(flota, "--name", "once", "--mode", "replicated-job", "--replicas", "5", "--max-concurrent", "2", "busybox")
     create(flota, "--name", "sweep", "--mode", "global-job", "busybox")
@@ -106,7 +106,7 @@ def test_service_ps_shows_each_slot_with_its_history(swarm: Daemon, flota: Flota
     ]
 
 
-def test_service_ps_of_several_services_tells_which_one_there_is_not(swarm: Daemon, flota: Flota) -> None:
+def test_service_ps_lists_existing_services_and_reports_missing_ones(swarm: Daemon, flota: Flota) -> None:
     create(flota, "--name", "web", "busybox")
     create(flota, "--name", "agent", "--mode", "global", "busybox")
     swarm.run(swarm.cluster.add_task("web", 1, "m1"))
@@ -121,7 +121,7 @@ def test_service_ps_of_several_services_tells_which_one_there_is_not(swarm: Daem
     ]
 
 
-def test_inspect_pretty_shows_how_far_an_update_has_got(swarm: Daemon, flota: Flota) -> None:
+def test_inspect_pretty_shows_update_progress(swarm: Daemon, flota: Flota) -> None:
     create(flota, "--name", "web", "--replicas", "3", "--strategy", "binpack", "--reserve-cpu", "1", "busybox:1")
     swarm.run(swarm.cluster.add_task("web", 1, "m1"))
     swarm.run(swarm.cluster.add_task("web", 2, "m1"))

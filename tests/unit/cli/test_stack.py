@@ -1,4 +1,4 @@
-"""`flota stack` against the real control API, orchestrators and scheduler, with agents that really act."""
+"""`flota stack` against the real control API, orchestrators and scheduler, with simulated agents."""
 
 import json
 import signal
@@ -15,7 +15,7 @@ from tests.unit.cli.conftest import Flota, Ran
 from tests.unit.cli.daemon import Daemon
 from tests.unit.cli.stacks import QUICK, SHOP, UNCHANGED, deploy, names_of, write
 
-# It runs for a moment, again and again: only somebody who looks for long enough sees that it is not well.
+# The task runs briefly after each restart, so only a long monitor period detects the crash loop.
 CRASH = """
 services:
   web: {image: crash, deploy: {restart_policy: {delay: 0s}, update_config: {monitor: 60s}}}
@@ -29,7 +29,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.usefixtures("either_level")
-def test_deploy_makes_everything_in_order_and_waits(working: Daemon, flota: Flota, shop: Path) -> None:
+def test_deploy_creates_all_objects_in_order_and_waits(working: Daemon, flota: Flota, shop: Path) -> None:
     done = deploy(flota, shop)
     assert (done.status, done.err) == (0, "")
     assert done.lines[:6] == [
@@ -57,7 +57,7 @@ def test_deploy_makes_everything_in_order_and_waits(working: Daemon, flota: Flot
     assert working.cluster.service("shop_db").spec.task.container.secrets[0].secret_id == secret.id
 
 
-def test_the_same_again_changes_nothing_and_says_so(working: Daemon, flota: Flota, shop: Path) -> None:
+def test_an_identical_deploy_changes_nothing(working: Daemon, flota: Flota, shop: Path) -> None:
     deploy(flota, shop, "-q")
     version = working.cluster.service("shop_web").meta.version.index
     done = deploy(flota, shop)
@@ -67,7 +67,7 @@ def test_the_same_again_changes_nothing_and_says_so(working: Daemon, flota: Flot
 
 
 @pytest.mark.usefixtures("either_level")
-def test_only_what_changed_is_updated(
+def test_only_changed_services_are_updated(
     working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deploy(flota, shop, "-q")
@@ -102,7 +102,7 @@ def test_a_service_that_crashes_fails_the_deploy_with_the_reason(working: Daemon
     assert deploy(flota, file, "--detach").status == 0
 
 
-def test_a_service_that_no_node_takes_fails_the_deploy_in_the_end(
+def test_an_unschedulable_service_fails_the_deploy_after_the_timeout(
     working: Daemon, flota: Flota, tmp_path: Path
 ) -> None:
     file = write(tmp_path, "services: {web: {image: x, deploy: {placement: {constraints: [node.id==nope]}}}}")
@@ -119,7 +119,7 @@ def test_a_service_that_no_node_takes_fails_the_deploy_in_the_end(
     assert row.startswith("nothing has moved for 1s")
 
 
-def test_prune_leaves_what_no_deploy_has_created(working: Daemon, flota: Flota, shop: Path, tmp_path: Path) -> None:
+def test_prune_keeps_objects_that_no_deploy_created(working: Daemon, flota: Flota, shop: Path, tmp_path: Path) -> None:
     small = write(tmp_path, QUICK + "services: {web: {<<: *quick, image: web}}", "small.yml")
     deploy(flota, shop, "-q")
     deploy(flota, small, "-q", "--prune")
@@ -136,7 +136,9 @@ def test_prune_leaves_what_no_deploy_has_created(working: Daemon, flota: Flota, 
 
 
 @pytest.mark.usefixtures("either_level")
-def test_prune_removes_what_the_file_no_longer_has(working: Daemon, flota: Flota, shop: Path, tmp_path: Path) -> None:
+def test_prune_removes_objects_that_are_no_longer_in_the_file(
+    working: Daemon, flota: Flota, shop: Path, tmp_path: Path
+) -> None:
     deploy(flota, shop, "-q")
     small = write(tmp_path, QUICK + "services: {web: {<<: *quick, image: web}}", "small.yml")
     assert deploy(flota, small, "-q").status == 0
@@ -152,7 +154,7 @@ def test_prune_removes_what_the_file_no_longer_has(working: Daemon, flota: Flota
     assert flota("stack", "history", "-q", "shop").lines == ["3", "2", "1"]
 
 
-def test_what_is_external_must_be_there(working: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_external_objects_must_exist_and_are_not_removed(working: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = write(
         tmp_path,
         """
@@ -184,7 +186,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("second", "said"), REFUSED, ids=[keys for keys, _ in REFUSED])
-def test_a_stack_of_which_managers_refuse_a_part_changes_nothing(
+def test_a_deploy_with_one_refused_object_changes_nothing(
     swarm: Daemon, flota: Flota, tmp_path: Path, second: str, said: str
 ) -> None:
     assert flota("service", "create", "-d", "--name", "other", "-p", "80:80", "web").status == 0
@@ -214,7 +216,7 @@ def test_a_stack_of_which_managers_refuse_a_part_changes_nothing(
 
 
 @pytest.mark.usefixtures("either_level")
-def test_a_refused_update_leaves_the_others_as_they_are(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_a_refused_update_leaves_the_other_services_unchanged(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     text = "services: {first: {image: 'web:1'}, second: {image: web}, third: {image: web}}"
     assert deploy(flota, write(tmp_path, text), "-d").status == 0
     text = "services: {first: {image: 'web:2'}, second: {image: web, deploy: {mode: global}}}"
@@ -226,7 +228,7 @@ def test_a_refused_update_leaves_the_others_as_they_are(swarm: Daemon, flota: Fl
 
 
 @pytest.mark.usefixtures("either_level")
-def test_a_network_that_differs_stays_with_a_warning(working: Daemon, flota: Flota, shop: Path) -> None:
+def test_a_changed_network_is_left_as_is_with_a_warning(working: Daemon, flota: Flota, shop: Path) -> None:
     deploy(flota, shop, "-d")
     shop.write_text(SHOP.replace("internal: true", "labels: {a: b}"))
     done = deploy(flota, shop, "-d")
@@ -265,7 +267,7 @@ services:
 
 
 @pytest.mark.usefixtures("either_level")
-def test_what_depends_on_a_failing_service_is_not_deployed(working: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_dependents_of_a_failing_service_are_not_deployed(working: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = write(
         tmp_path,
         QUICK
@@ -283,7 +285,7 @@ services:
     assert deploy(flota, file, "--detach").lines == ["Service shop_db is unchanged", "Creating service shop_web"]
 
 
-def test_ctrl_c_while_a_dependency_is_waited_for_says_what_is_missing(swarm: Daemon, tmp_path: Path) -> None:
+def test_ctrl_c_during_a_dependency_wait_lists_the_undeployed_services(swarm: Daemon, tmp_path: Path) -> None:
     file = write(tmp_path, "services: {web: {image: web, depends_on: [db]}, db: {image: db}}")
     command = [sys.executable, "-m", "flota.cli", "-H", swarm.host, "stack", "deploy", "-c", str(file), "shop"]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -299,7 +301,7 @@ def test_ctrl_c_while_a_dependency_is_waited_for_says_what_is_missing(swarm: Dae
     swarm.until(lambda: names_of(swarm, "services") == {"shop_db", "shop_web"})
 
 
-def test_several_deploys_at_once_all_succeed(working: Daemon, shop: Path) -> None:
+def test_concurrent_deploys_all_succeed(working: Daemon, shop: Path) -> None:
     command = [sys.executable, "-m", "flota.cli", "-H", working.host, "stack", "deploy", "-q", "-c", str(shop), "shop"]
     runs = [subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) for _ in range(3)]
     done = [run.communicate(timeout=60) for run in runs]
@@ -330,7 +332,7 @@ def test_ls_services_and_ps(working: Daemon, flota: Flota, shop: Path) -> None:
     assert flota("stack", "ps", "--filter", "name=shop_db", "-q", "shop").out.count("\n") == 1
 
 
-def test_stacks_that_are_not_there(working: Daemon, flota: Flota) -> None:
+def test_commands_report_a_missing_stack(working: Daemon, flota: Flota) -> None:
     done = flota("stack", "services", "nope")
     assert (done.status, done.out, done.err) == (0, "", "Nothing found in stack: nope\n")
     done = flota("stack", "ps", "nope")
@@ -359,7 +361,7 @@ def test_rm_removes_everything_and_waits_for_the_tasks(working: Daemon, flota: F
 
 
 @pytest.mark.usefixtures("either_level")
-def test_rm_does_not_wait_for_nodes_that_are_down_and_says_what_stays(
+def test_rm_does_not_wait_for_down_nodes_and_reports_the_remaining_network(
     swarm: Daemon, flota: Flota, tmp_path: Path
 ) -> None:
     file = write(tmp_path, "services: {web: {image: web}}")
@@ -386,7 +388,7 @@ def test_rm_detached_waits_only_until_the_tasks_have_stopped(swarm: Daemon, flot
     assert len(list(swarm.cluster.store.tasks)) == 1
 
 
-def test_config_prints_what_the_files_come_to(flota: Flota, tmp_path: Path) -> None:
+def test_config_prints_the_merged_files(flota: Flota, tmp_path: Path) -> None:
     base = write(tmp_path, "services: {web: {image: 'web${V}', ports: ['8080:80']}}")
     over = write(tmp_path, "services: {web: {environment: [A=$$B]}}", "over.yml")
     done = flota("stack", "config", "-c", str(base), "-c", str(over))
@@ -400,7 +402,7 @@ def test_config_prints_what_the_files_come_to(flota: Flota, tmp_path: Path) -> N
     assert "web${V}" in flota("stack", "config", "--skip-interpolation", "-c", str(base)).out
 
 
-def test_standard_input_and_the_usual_file(
+def test_deploy_reads_standard_input_or_the_default_compose_file(
     swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command = [sys.executable, "-m", "flota.cli", "-H", swarm.host, "stack", "deploy", "-d", "-c", "-", "shop"]
@@ -433,7 +435,7 @@ def test_standard_input_and_the_usual_file(
         ("shop", "services: {a: {imaeg: b}}", "flota: {file}:1: services.a.imaeg: the key is not known here; did you"),
     ],
 )
-def test_a_mistake_is_one_line_and_changes_nothing(
+def test_invalid_input_is_a_one_line_error(
     swarm: Daemon, flota: Flota, tmp_path: Path, name: str, text: str, said: str
 ) -> None:
     file = write(tmp_path, text)
@@ -445,7 +447,7 @@ def test_a_mistake_is_one_line_and_changes_nothing(
 
 
 @pytest.mark.usefixtures("either_level")
-def test_plan_shows_what_a_deploy_would_do_and_does_nothing(
+def test_plan_lists_the_changes_without_applying_them(
     working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done = deploy(flota, shop, "--plan")
@@ -490,7 +492,7 @@ def test_plan_with_prune(working: Daemon, flota: Flota, shop: Path, tmp_path: Pa
     assert "· service shop_db  (the files do not have it any longer; --prune removes it)" in lines
 
 
-def test_what_is_exported_can_be_deployed_again_and_changes_nothing(
+def test_redeploying_an_exported_stack_changes_nothing(
     working: Daemon, flota: Flota, shop: Path, tmp_path: Path
 ) -> None:
     deploy(flota, shop, "-q")

@@ -54,12 +54,12 @@ async def test_the_builds_of_a_deploy_are_one_group_and_those_of_a_service_one_s
     assert first["a"].series == second["a"].series != first["b"].series
 
 
-async def test_from_wins_over_an_opposite_depends_on():
+async def test_a_from_instruction_overrides_an_opposite_depends_on():
     stack = stack_of(api=inline("FROM shop-core"), core=inline("FROM x") + ", depends_on: [api]")
     assert list(await run_all(stack)) == ["core", "api"]
 
 
-async def test_images_that_are_built_on_each_other_are_refused():
+async def test_a_cycle_of_base_images_is_refused():
     with pytest.raises(ComposeError, match="built on each other: a → b → a"):
         await run_all(stack_of(a=inline("FROM shop-b"), b=inline("FROM shop-a")))
 
@@ -75,7 +75,7 @@ async def test_each_service_gets_its_own_build_even_under_a_shared_name():
     assert stack.services[2].task.container.mounts[0].source == "app@id-of-b"
 
 
-async def test_a_step_runs_the_built_image_also_after_a_deploy_without_a_build():
+async def test_a_pre_start_step_keeps_the_built_image_after_a_deploy_without_a_build():
     services = {"a": "image: app, " + inline("FROM x"), "b": "image: x, pre_start: [{image: app}, {command: c}]"}
     built, later = stack_of(**services), stack_of(**services)
     await run_all(built)
@@ -110,7 +110,7 @@ def file(tmp_path):
 
 
 @pytest.mark.parametrize("resolving", ["always", "changed", "never"])
-def test_a_deploy_runs_the_built_image_whatever_its_name_means_by_then(swarm, flota, file, tmp_path, resolving):
+def test_a_deploy_uses_the_built_image_even_if_a_registry_has_the_same_name(swarm, flota, file, tmp_path, resolving):
     swarm.agent.registry = {"shop-web": "sha256:" + "1" * 64}
     (tmp_path / "first.yml").write_text("services: {web: {image: shop-web, deploy: {replicas: 0}}}")
     assert flota("stack", "deploy", "-d", "-c", str(tmp_path / "first.yml"), "shop").status == 0

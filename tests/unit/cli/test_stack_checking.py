@@ -17,7 +17,7 @@ SHOP = "services: {web: {image: x, secrets: [key]}}\nsecrets: {key: {content: ge
 
 
 async def answer(code: grpc.StatusCode | None, details: str = "") -> tuple[str, Any]:
-    """What is said of SHOP, and what was asked, when managers answer so."""
+    """Return the refusal text and the request sent for SHOP, when the managers respond with `code`."""
     asked = []
 
     async def check(request: Any) -> None:
@@ -31,7 +31,7 @@ async def answer(code: grpc.StatusCode | None, details: str = "") -> tuple[str, 
     return "{} {}: {}".format(*refusal) if refusal else "", asked[0]
 
 
-async def test_all_parts_are_asked_for_in_their_order_and_contents_stay_here() -> None:
+async def test_all_changes_are_checked_in_order_without_sending_secret_data() -> None:
     said, request = await answer(None)
     assert said == ""
     assert [change.WhichOneof("call") for change in request.changes] == [
@@ -40,7 +40,7 @@ async def test_all_parts_are_asked_for_in_their_order_and_contents_stay_here() -
     assert b"geheim" not in request.SerializeToString()
 
 
-async def test_a_refusal_is_told_and_managers_of_an_older_release_have_none() -> None:
+async def test_refusals_are_returned_and_older_managers_skip_the_check() -> None:
     why = "service s_web: port 80/tcp is already in use by service other, in ingress mode"
     assert (await answer(grpc.StatusCode.ALREADY_EXISTS, why))[0] == why
     why = "service s_web: the mode of service s_web cannot be changed: it is global"

@@ -1,4 +1,4 @@
-"""Files as people have them, deployed to the real control API: the second time nothing changes, exported neither."""
+"""Realistic Compose files, deployed to the real control API. Redeploying a file or its export changes nothing."""
 
 import os
 from pathlib import Path
@@ -10,12 +10,12 @@ from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 from tests.unit.stacks.projects import CASES, FILES, Case
 
-# Two of its services publish one port, which only the managers can know to be too many.
+# In `extends`, two services publish the same port. Only the managers detect that conflict.
 DEPLOYED = [case for case in CASES if case.name != "extends"]
 
 
 @pytest.mark.parametrize("case", DEPLOYED, ids=[case.name for case in DEPLOYED])
-def test_what_is_deployed_is_what_the_files_say(
+def test_redeploying_a_file_or_its_export_changes_nothing(
     case: Case, swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for key, value in case.environment.items():

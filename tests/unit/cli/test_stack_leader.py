@@ -31,10 +31,10 @@ from tests.unit.stacks.helpers import project
 from tests.unit.worker.images.signing import SigningKey
 
 WEB = "services: {{web: {{image: 'web:{0}', secrets: [key]}}}}\nsecrets: {{key: {{content: v{0}}}}}"
-# Without workers db never starts.
+# Without workers, db never starts.
 WAITING = "services: {db: {image: db}, web: {image: web, depends_on: [db]}}"
 
-# In place of the module `features`: a client that deploys stacks itself, whatever the swarm's level is.
+# Replaces the `features` module to simulate a client that deploys stacks itself at any feature level.
 OLDER_CLIENT = SimpleNamespace(supports=lambda *_: False, STACK_RUNS=None)
 
 
@@ -83,7 +83,9 @@ def set_user(daemon: Daemon, name: str, role: int | None, *stacks: str) -> None:
     daemon.run(daemon.cluster.put(cluster))
 
 
-def test_revisions_in_configs_are_adopted(swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_revisions_stored_as_configs_are_migrated(
+    swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
+) -> None:
     swarm.set_level(3)
     deploy(WEB.format(1))
     deploy(WEB.format(2))
@@ -125,7 +127,7 @@ def test_an_older_client_shares_the_history(
     assert not list(swarm.cluster.store.stack_revisions)
 
 
-def test_a_waiting_run_holds_the_stack_only_while_it_is_followed(
+def test_a_waiting_run_locks_the_stack_only_while_a_client_follows_it(
     swarm: Daemon, deploy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = call(swarm, "ApplyStack", request(WAITING)).run_id
@@ -140,7 +142,7 @@ def test_a_waiting_run_holds_the_stack_only_while_it_is_followed(
     assert not list(swarm.cluster.store.stack_batches)
 
 
-def test_a_revision_is_not_credited_with_the_convergence_of_a_later_one(working: Daemon, flota: Flota, deploy) -> None:
+def test_a_superseded_revision_is_not_marked_as_converged(working: Daemon, flota: Flota, deploy) -> None:
     text = (
         "services: {web: {image: x, deploy: {update_config: {monitor: 0s}, placement: {constraints: [node.id==no]}}}}"
     )
@@ -162,7 +164,7 @@ def db_image(daemon: Daemon) -> str:
     return daemon.cluster.service("shop_db").spec.task.container.image
 
 
-def test_a_rollback_undoes_the_deploy_that_waits_half_way(
+def test_a_rollback_undoes_a_partial_deploy_that_is_still_waiting(
     swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deploy("services: {db: {image: 'db:1'}}")
@@ -174,7 +176,7 @@ def test_a_rollback_undoes_the_deploy_that_waits_half_way(
     assert history(flota)[0] == "4|1 service changed|"
 
 
-def test_the_history_shows_a_deploy_that_stopped_half_way(working: Daemon, flota: Flota, deploy) -> None:
+def test_the_history_shows_an_incomplete_deploy(working: Daemon, flota: Flota, deploy) -> None:
     text = WAITING.replace("image: db", "image: db, deploy: {placement: {constraints: [node.id==no]}}")
     asked = request(text)
     asked.options.stall_timeout.FromMilliseconds(100)
@@ -198,7 +200,7 @@ def test_a_deploy_that_waits_adds_one_revision(swarm: Daemon, flota: Flota, monk
     assert not any(each.incomplete for each in swarm.cluster.store.stack_revisions)
 
 
-def test_a_deploy_whose_port_is_taken_meanwhile_is_in_the_history(swarm: Daemon, flota: Flota) -> None:
+def test_a_deploy_that_fails_on_a_later_port_conflict_is_in_the_history(swarm: Daemon, flota: Flota) -> None:
     text = "services: {db: {image: db}, a: {image: a, depends_on: [db], ports: ['80:80']}}"
     id = call(swarm, "ApplyStack", request(text)).run_id
     until_run(swarm, id, lambda run: run.waiting)
@@ -226,10 +228,12 @@ def test_an_accepted_deploy_needs_no_registry_for_signatures(swarm: Daemon, monk
     assert image(swarm) == f"example.com/app:latest@{ONE}"
 
 
-def test_adopted_revisions_are_limited_too(swarm: Daemon, deploy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_migrated_revisions_count_towards_the_history_limit(
+    swarm: Daemon, deploy, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(inventory, "features", OLDER_CLIENT)
     monkeypatch.setattr(loop, "KEEP_SECONDS", 0)
-    # An older client of an operator may not remove revisions.
+    # Simulate an older client with the operator role, which may not remove revisions.
     monkeypatch.setattr("flota.manager.controllers.stacks.history.remove_as_config", lambda *_: None)
     for number in range(records.KEPT + 1):
         deploy(f"services: {{web: {{image: 'web:{number}'}}}}")
@@ -249,7 +253,9 @@ def test_the_client_deploys_a_stack_that_is_too_large_for_the_leader(
     assert (image(swarm), list(swarm.cluster.store.stack_runs)) == ("web:1", [])
 
 
-def test_a_service_as_docker_wrote_it_keeps_its_tasks(swarm: Daemon, flota: Flota, deploy, tmp_path: Path) -> None:
+def test_redeploying_a_spec_written_by_docker_does_not_restart_tasks(
+    swarm: Daemon, flota: Flota, deploy, tmp_path: Path
+) -> None:
     text = "services: {web: {image: web, configs: [conf]}}\nconfigs: {conf: {content: x}}"
     deploy(text)
     service = copy.deepcopy(swarm.cluster.service("shop_web"))
@@ -262,7 +268,7 @@ def test_a_service_as_docker_wrote_it_keeps_its_tasks(swarm: Daemon, flota: Flot
     assert (step["action"], step["restarts"]) == ("change", False)
 
 
-def test_a_run_ends_when_its_user_is_removed(swarm: Daemon) -> None:
+def test_a_run_fails_when_its_user_is_removed(swarm: Daemon) -> None:
     set_user(swarm, "ci", UserRole.USER_ROLE_OPERATOR, "shop")
     id = call(swarm, "ApplyStack", request(WAITING), "ci").run_id
     until_run(swarm, id, lambda run: run.waiting)
@@ -273,7 +279,9 @@ def test_a_run_ends_when_its_user_is_removed(swarm: Daemon) -> None:
 
 
 @pytest.mark.parametrize(("role", "stacks"), [(UserRole.USER_ROLE_VIEWER, []), (UserRole.USER_ROLE_OPERATOR, ["blog"])])
-def test_a_plan_does_not_confirm_a_secret_to_others(swarm: Daemon, deploy, role: int, stacks: list[str]) -> None:
+def test_a_plan_does_not_let_unauthorized_users_guess_a_secret(
+    swarm: Daemon, deploy, role: int, stacks: list[str]
+) -> None:
     deploy(WEB.format(1))
     set_user(swarm, "other", role, *stacks)
     text = WEB.format(1).replace("{content: v1", "{labels: {flota.stack.fingerprint: x}, content: v1")
@@ -297,7 +305,7 @@ def test_objects_of_another_stack_are_refused(swarm: Daemon) -> None:
         call(swarm, "ApplyStack", asked)
 
 
-def test_each_change_is_made_once_when_results_of_commits_are_lost(
+def test_each_change_is_applied_once_when_commit_results_are_lost(
     swarm: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = swarm.cluster.store
@@ -332,11 +340,13 @@ def test_a_stack_may_be_larger_than_a_raft_entry(swarm: Daemon, deploy, tmp_path
     assert len(names(swarm, "configs")) == 3
 
 
-def test_nothing_of_a_removed_stack_stays(swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_removed_stack_leaves_no_records(
+    swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
+) -> None:
     deploy(WEB.format(1))
     assert flota("stack", "rm", "shop").status == 0
     monkeypatch.setattr(loop, "KEEP_SECONDS", 0)
-    # A change of the level makes the controller check its records again.
+    # Changing the feature level makes the controller check its records again.
     swarm.set_level(LEVEL + 1)
     store = swarm.cluster.store
     swarm.until(lambda: not [*store.stacks, *store.stack_runs, *store.stack_batches, *store.stack_revisions])

@@ -1,4 +1,4 @@
-"""Stacks over time: contents that rotate, revisions and the way back to them, two deploys at once."""
+"""Stack history: rotation of secrets and configs, revisions, rollbacks, and concurrent deploys."""
 
 import subprocess
 import sys
@@ -26,7 +26,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def secret_of(daemon: Daemon) -> tuple[str, bytes]:
-    """The secret that shop_db has now."""
+    """Return the name and data of the secret that shop_db currently uses."""
     (reference,) = daemon.cluster.service("shop_db").spec.task.container.secrets
     stored = daemon.cluster.store.secrets.get(reference.secret_id)
     assert stored is not None
@@ -35,7 +35,7 @@ def secret_of(daemon: Daemon) -> tuple[str, bytes]:
 
 
 @pytest.mark.usefixtures("either_level")
-def test_contents_rotate_without_renaming(
+def test_changed_secrets_and_configs_are_rotated_automatically(
     swarm: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deploy(flota, shop, "-d")
@@ -72,7 +72,9 @@ def test_contents_rotate_without_renaming(
 
 
 @pytest.mark.usefixtures("either_level")
-def test_labels_of_secrets_and_configs_change_and_nothing_else_does(swarm: Daemon, flota: Flota, shop: Path) -> None:
+def test_changing_labels_of_secrets_and_configs_does_not_update_services(
+    swarm: Daemon, flota: Flota, shop: Path
+) -> None:
     deploy(flota, shop, "-d")
     store = swarm.cluster.store
     services = {service.id: service.meta.version.index for service in store.services}
@@ -112,7 +114,7 @@ def test_labels_of_secrets_and_configs_change_and_nothing_else_does(swarm: Daemo
 
 
 @pytest.mark.usefixtures("either_level")
-def test_history_says_what_was_deployed_and_rollback_brings_it_back(
+def test_history_lists_revisions_and_rollback_restores_them(
     working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deploy(flota, shop, "-q")
@@ -148,7 +150,7 @@ def test_history_says_what_was_deployed_and_rollback_brings_it_back(
     assert secret_of(working) == ("shop_password.2", b"other")
 
 
-def test_revisions_that_are_not_there(swarm: Daemon, flota: Flota, shop: Path) -> None:
+def test_missing_revisions_and_secrets_are_reported(swarm: Daemon, flota: Flota, shop: Path) -> None:
     assert flota("stack", "history", "shop").err == "flota: nothing found in stack: shop\n"
     assert flota("stack", "rollback", "shop").err.startswith("flota: stack shop has no history")
     deploy(flota, shop, "-d")
@@ -168,7 +170,7 @@ def test_revisions_that_are_not_there(swarm: Daemon, flota: Flota, shop: Path) -
 
 
 @pytest.mark.usefixtures("either_level")
-def test_only_the_newest_revisions_and_what_they_need_are_kept(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_only_the_newest_revisions_and_their_configs_are_kept(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = tmp_path / "compose.yml"
     for number in range(1, KEPT + 4):
         file.write_text(f"services: {{web: {{image: x, configs: [c]}}}}\nconfigs: {{c: {{content: v{number}}}}}")
@@ -180,7 +182,7 @@ def test_only_the_newest_revisions_and_what_they_need_are_kept(swarm: Daemon, fl
     ]
 
 
-def test_two_deploys_at_once_are_one_after_the_other(
+def test_concurrent_deploys_are_serialized(
     swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = write(tmp_path, "services:\n" + "".join(f"  s{n}: {{image: 'x:${{VERSION}}'}}\n" for n in range(12)))
@@ -198,7 +200,7 @@ def test_two_deploys_at_once_are_one_after_the_other(
 
 
 def begin_deploy(daemon: Daemon) -> None:
-    """As if somebody were deploying, who will not be heard of again."""
+    """Create the deploy lock of a client that never renews it."""
     request = CreateConfigRequest()
     request.spec.annotations.name, request.spec.data = "shop.deploying", b"turn"
     request.spec.annotations.labels["flota.stack.holder"] = "alice@far"
@@ -207,7 +209,7 @@ def begin_deploy(daemon: Daemon) -> None:
 
 
 @pytest.mark.usefixtures("either_level")
-def test_who_was_killed_holds_nobody_up_for_ever(
+def test_the_lock_of_a_killed_deploy_expires(
     swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("VERSION", "1")
@@ -225,7 +227,7 @@ def test_who_was_killed_holds_nobody_up_for_ever(
     assert "shop.deploying" not in names_of(swarm, "configs")
 
 
-def test_who_lost_its_turn_changes_nothing_more(working: Daemon, tmp_path: Path) -> None:
+def test_a_deploy_that_loses_its_lock_makes_no_further_changes(working: Daemon, tmp_path: Path) -> None:
     working.set_level(3)
     file = write(
         tmp_path,

@@ -1,4 +1,4 @@
-"""What the stack commands say about a release that waits, is held, or is rolled back."""
+"""The output of stack commands for a release that is waiting, held, or rolled back."""
 
 from pathlib import Path
 
@@ -58,7 +58,7 @@ def test_a_failed_deploy_is_held_until_it_is_aborted(working: Daemon, flota: Flo
     assert "has no unfinished release" in flota("stack", "abort", "shop").err
 
 
-def test_a_deploy_of_a_followed_stack_says_so(swarm: Daemon, deploy) -> None:
+def test_deploying_a_stack_that_follows_a_repository_causes_a_warning(swarm: Daemon, deploy) -> None:
     spec = FollowSpec(url="git://git.test/shop", branch="main")
     followed = FollowedStack(id="followed", name="shop", spec=spec, status=FollowStatus(suspended=True))
     swarm.run(swarm.cluster.store.update(lambda tx: tx.create(followed)))
@@ -67,7 +67,7 @@ def test_a_deploy_of_a_followed_stack_says_so(swarm: Daemon, deploy) -> None:
     assert images(swarm) == ["api:1", "web:1"]
 
 
-def test_on_failure_is_refused_while_an_earlier_manager_may_lead(swarm: Daemon, deploy) -> None:
+def test_on_failure_is_refused_below_feature_level_5(swarm: Daemon, deploy) -> None:
     swarm.set_level(4)
     assert deploy("api:1", "web:1", "--on-failure", "rollback").err.startswith(
         "flota: --on-failure needs feature level 5"

@@ -1,4 +1,4 @@
-"""`flota swarm`: what it asks of the daemon, and Docker's words for what came of it."""
+"""`flota swarm`: requests to the daemon, and Docker-compatible output."""
 
 import json
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
 
-def test_init_tells_how_to_join(daemon: Daemon, flota: Flota) -> None:
+def test_init_prints_the_join_command(daemon: Daemon, flota: Flota) -> None:
     done = flota("swarm", "init", "--advertise-addr", "10.0.0.1")
     stored = daemon.cluster.store.cluster
     assert stored is not None
@@ -74,7 +74,9 @@ def test_init_passes_every_flag_on(daemon: Daemon, flota: Flota) -> None:
         (["--max-snapshots", "-1"], "invalid --max-snapshots -1: 0 or more is needed"),
     ],
 )
-def test_init_refuses_before_it_asks(daemon: Daemon, flota: Flota, flags: list[str], said: str) -> None:
+def test_init_validates_flags_before_sending_a_request(
+    daemon: Daemon, flota: Flota, flags: list[str], said: str
+) -> None:
     done = flota("swarm", "init", *flags)
     assert (done.status, done.out) == (125, "")
     assert done.err.startswith(f"flota: {said}")
@@ -157,7 +159,7 @@ def test_join_tokens_are_shown_and_rotated(swarm: Daemon, flota: Flota) -> None:
     }  # fmt: skip
 
 
-def test_update_changes_only_what_is_named(swarm: Daemon, flota: Flota) -> None:
+def test_update_changes_only_the_given_settings(swarm: Daemon, flota: Flota) -> None:
     assert flota("swarm", "update", "--task-history-limit", "2").out == "Swarm updated.\n"
     stored = swarm.cluster.store.cluster
     assert stored is not None
@@ -174,7 +176,7 @@ def test_update_changes_only_what_is_named(swarm: Daemon, flota: Flota) -> None:
     assert done.err.startswith("flota: nothing to change: give one of --task-history-limit, ")
 
 
-def test_registries_are_allowed_as_a_list(swarm: Daemon, flota: Flota) -> None:
+def test_allow_registry_replaces_the_list_of_allowed_registries(swarm: Daemon, flota: Flota) -> None:
     def shown() -> str:
         return next(line.strip() for line in flota("info").lines if "Allowed Registries" in line)
 
@@ -195,7 +197,7 @@ def test_registries_are_allowed_as_a_list(swarm: Daemon, flota: Flota) -> None:
     assert shown() == "Allowed Registries: all"
 
 
-def test_the_unlock_key_is_shown_changed_and_forgotten(swarm: Daemon, flota: Flota) -> None:
+def test_the_unlock_key_is_shown_rotated_and_removed(swarm: Daemon, flota: Flota) -> None:
     done = flota("swarm", "unlock-key")
     assert (done.status, done.err) == (
         1,
@@ -215,7 +217,7 @@ def test_the_unlock_key_is_shown_changed_and_forgotten(swarm: Daemon, flota: Flo
     newest = flota("swarm", "unlock-key", "-q").out.strip()
     assert newest != key
     assert newest in changed.out
-    # What else is changed leaves it alone.
+    # Changing another setting keeps the key.
     assert flota("swarm", "update", "--task-history-limit", "3").out == "Swarm updated.\n"
     assert flota("swarm", "unlock-key", "-q").out.strip() == newest
     assert flota("swarm", "update", "--autolock=false").out == "Swarm updated.\n"
@@ -229,7 +231,7 @@ def test_ca_prints_the_root_certificate(swarm: Daemon, flota: Flota) -> None:
 
 
 @pytest.mark.parametrize("flag", ["--trusted-proxy=10.0.0.0/8", "--acme-eab-secret=eab", "--acme-profile=shortlived"])
-def test_no_setting_is_sent_that_an_earlier_leader_would_ignore(swarm: Daemon, flota: Flota, flag: str) -> None:
+def test_newer_settings_are_refused_below_feature_level_4(swarm: Daemon, flota: Flota, flag: str) -> None:
     name = flag.partition("=")[0]
     swarm.set_level(3)
     done = flota("swarm", "update", flag)

@@ -1,4 +1,4 @@
-"""`flota info`, `flota version` and what is said when no daemon answers."""
+"""`flota info`, `flota version`, and the errors when the daemon is unreachable."""
 
 import json
 import socket
@@ -18,7 +18,7 @@ def test_info_of_a_node_outside_of_any_swarm(daemon: Daemon, flota: Flota) -> No
     assert " Swarm: inactive\n Root Dir: /var/lib/flota\n" in done.out
 
 
-def test_info_of_a_manager_has_dockers_words(swarm: Daemon, flota: Flota) -> None:
+def test_info_of_a_manager_uses_dockers_fields(swarm: Daemon, flota: Flota) -> None:
     swarm.run(swarm.cluster.add_node("w1"))
     out = flota("info").out
     for line in (" Swarm: active", "  Is Manager: true", "  Managers: 1", "  Nodes: 2", "   Heartbeat Period: 1s"):
@@ -35,7 +35,7 @@ def test_info_of_a_daemon_that_failed_says_why(daemon: Daemon, flota: Flota) -> 
     assert " Swarm: error\n  Error: certificate has expired\n" in flota("info").out
 
 
-def test_version_tells_both_sides(daemon: Daemon, flota: Flota) -> None:
+def test_version_prints_client_and_server(daemon: Daemon, flota: Flota) -> None:
     shape = json.loads(flota("version", "--format", "json").out)
     assert shape["Client"]["Version"] == shape["Server"]["Version"] == release()
     lines = flota("version").lines
@@ -45,7 +45,7 @@ def test_version_tells_both_sides(daemon: Daemon, flota: Flota) -> None:
     assert flota("--version").out == f"flota version {release()}\n"
 
 
-def test_without_a_daemon_version_still_tells_its_own(flota: Flota, tmp_path: Path) -> None:
+def test_version_prints_the_client_version_without_a_daemon(flota: Flota, tmp_path: Path) -> None:
     done = flota("version")
     assert done.lines[0] == "Client:"
     assert "Server:" not in done.out
@@ -69,7 +69,7 @@ def test_without_a_daemon_a_command_says_which_socket_and_why(flota: Flota, tmp_
 
 
 @pytest.mark.parametrize("host", ["http://manager", "unix://relative", ""])
-def test_a_host_that_is_none(flota: Flota, monkeypatch: pytest.MonkeyPatch, host: str) -> None:
+def test_an_invalid_host_is_refused(flota: Flota, monkeypatch: pytest.MonkeyPatch, host: str) -> None:
     monkeypatch.delenv("FLOTA_HOST")
     done = flota("-H", host or "nonsense", "node", "ls")
     assert done.status == 125

@@ -1,4 +1,4 @@
-"""Keys that leave a command running."""
+"""Detach keys, which disconnect the terminal and leave the command running."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from flota.cli.streams.terminal import detach_keys
 from flota.specs.syntax.detach_keys import USUAL, Detaching
 
 
-def test_keys_as_people_write_them() -> None:
+def test_detach_keys_are_parsed() -> None:
     assert detach_keys(USUAL) == b"\x10\x11"
     assert detach_keys("ctrl-@,a,Ctrl-],~") == b"\x00a\x1d~"
     assert detach_keys("") == b""
@@ -26,12 +26,12 @@ def typed(*pieces: bytes, keys: bytes = b"\x10\x11") -> tuple[bytes, bool]:
     return sent, False
 
 
-def test_they_are_found_however_they_come() -> None:
+def test_detach_keys_are_detected_across_reads() -> None:
     assert typed(b"ls\r\x10\x11rest") == (b"ls\r", True)
     assert typed(b"ls\r", b"\x10", b"\x11") == (b"ls\r", True)
 
 
-def test_what_only_begins_like_them_is_sent_on() -> None:
+def test_a_partial_detach_sequence_is_forwarded() -> None:
     assert typed(b"\x10", b"a", b"\x11") == (b"\x10a\x11", False)
     assert typed(b"\x10\x10\x11") == (b"\x10", True)
     assert typed(b"a\x10b") == (b"a\x10b", False)

@@ -1,4 +1,4 @@
-"""`flota user`: from a name to calls of another machine, until the name is taken away."""
+"""`flota user`: creating, listing and removing users."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ def people(daemon: Daemon, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> P
     return tmp_path
 
 
-def test_a_user_comes_and_goes(people: Path, flota: Flota) -> None:
+def test_a_user_is_created_listed_and_removed(people: Path, flota: Flota) -> None:
     assert flota("user", "create", "ann", "--role", "operator").out == "ann\n"
     files = {path.name: path.stat().st_mode & 0o777 for path in (people / "ann").iterdir()}
     assert files == {"ca.pem": 0o600, "cert.pem": 0o600, "key.pem": 0o600}
@@ -26,7 +26,7 @@ def test_a_user_comes_and_goes(people: Path, flota: Flota) -> None:
     assert "user ann not found" in flota("user", "rm", "ann").err
 
 
-def test_who_has_no_certificate_is_told_where_it_belongs(people: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_certificate_fails_the_command(people: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from flota.cli.main import main
 
     monkeypatch.setenv("FLOTA_CERT_PATH", str(people / "nobody"))

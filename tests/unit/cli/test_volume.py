@@ -1,4 +1,4 @@
-"""`flota volume`: of all nodes, and of this one."""
+"""`flota volume`, on the local node and on other nodes."""
 
 import json
 
@@ -13,7 +13,7 @@ from tests.unit.cli.daemon import Daemon
 
 @pytest.fixture
 def volumes(swarm: Daemon) -> Daemon:
-    """Node m1 (this one) and w1 have some."""
+    """A swarm with volumes on m1 (the local node) and w1."""
     swarm.run(swarm.cluster.add_node("w1"))
     for hostname, names in (("m1", ("data", "scratch")), ("w1", ("data",))):
         node = Node()
@@ -31,7 +31,7 @@ def volumes(swarm: Daemon) -> Daemon:
     return swarm
 
 
-def test_ls_shows_where_they_are(volumes: Daemon, flota: Flota) -> None:
+def test_ls_shows_the_node_of_each_volume(volumes: Daemon, flota: Flota) -> None:
     done = flota("volume", "ls")
     assert [line.split() for line in done.lines] == [
         ["DRIVER", "VOLUME", "NAME", "NODE"],
@@ -48,7 +48,7 @@ def test_ls_shows_where_they_are(volumes: Daemon, flota: Flota) -> None:
     assert (done.status, done.err.startswith("flota: invalid --filter 'dangling=maybe'")) == (125, True)
 
 
-def test_what_only_their_nodes_know_is_asked_of_them(volumes: Daemon, flota: Flota) -> None:
+def test_ls_queries_nodes_for_size_links_and_mountpoint(volumes: Daemon, flota: Flota) -> None:
     line = ("--format", "{{.Name}} {{.Node}} {{.Size}} {{.Links}} {{.Mountpoint}}")
     ours, theirs, scratch = "data m1 2.05kB 1 /v/data", "data w1 10B 0 /w/data", "scratch m1 N/A 0 /v/scratch"
     assert flota("volume", "ls", *line).lines == [ours, theirs, scratch]
@@ -60,7 +60,7 @@ def test_what_only_their_nodes_know_is_asked_of_them(volumes: Daemon, flota: Flo
     assert [one.node_id for one in volumes.node_volumes.asked] == [volumes.cluster.node("w1").id]
 
 
-def test_of_a_node_that_does_not_answer_there_is_what_it_reported(volumes: Daemon, flota: Flota) -> None:
+def test_an_unreachable_node_falls_back_to_its_last_report(volumes: Daemon, flota: Flota) -> None:
     volumes.node_volumes.silent = {volumes.cluster.node("m1").id}
     done = flota("volume", "ls", "--format", "{{.Name}} {{.Node}} {{.Size}} {{.Links}}")
     assert done.lines == ["data m1 N/A N/A", "data w1 10B 0", "scratch m1 N/A N/A"]
@@ -71,7 +71,7 @@ def test_of_a_node_that_does_not_answer_there_is_what_it_reported(volumes: Daemo
     assert (shown["Node"], "UsageData" in shown) == ("m1", False)
 
 
-def test_inspect_asks_the_node_that_has_it(volumes: Daemon, flota: Flota) -> None:
+def test_inspect_queries_the_node_that_has_the_volume(volumes: Daemon, flota: Flota) -> None:
     def shown(*command: str) -> tuple[str, str, int]:
         [one] = json.loads(flota("volume", "inspect", *command).out)
         return one["Node"], one["Mountpoint"], one["UsageData"]["Size"]
@@ -84,14 +84,14 @@ def test_inspect_asks_the_node_that_has_it(volumes: Daemon, flota: Flota) -> Non
     assert (done.status, done.err) == (1, "flota: no such volume: scratch (it is on m1)\n")
 
 
-def test_inspect_is_dockers_shape(volumes: Daemon, flota: Flota) -> None:
+def test_inspect_prints_dockers_json_format(volumes: Daemon, flota: Flota) -> None:
     shown = json.loads(flota("volume", "inspect", "data").out)[0]
     assert (shown["Name"], shown["Mountpoint"], shown["Tasks"], shown["Scope"]) == ("data", "/v/data", ["t1"], "local")
     done = flota("volume", "inspect", "none")
     assert (done.status, done.err) == (1, "flota: no such volume: none\n")
 
 
-def test_create_sends_what_was_asked_for(volumes: Daemon, flota: Flota) -> None:
+def test_create_sends_options_and_labels(volumes: Daemon, flota: Flota) -> None:
     done = flota("volume", "create", "--opt", "type=nfs", "-o", "device=:/x", "--label", "a=b", "data9")
     assert done.out == "data9\n"
     expected = CreateVolumeRequest(name="data9", labels={"a": "b"})
@@ -115,7 +115,7 @@ def test_accept_on_a_worker_is_refused(volumes: Daemon, flota: Flota) -> None:
     assert "on a manager, run `flota volume create --accept --node m1 data`" in done.err
 
 
-def test_rm_says_where_the_others_are(volumes: Daemon, flota: Flota) -> None:
+def test_rm_of_a_remote_volume_lists_the_nodes_that_have_it(volumes: Daemon, flota: Flota) -> None:
     done = flota("volume", "rm", "scratch")
     assert (done.status, done.out) == (0, "scratch\n")
     volumes.agent.volumes = []
@@ -127,7 +127,7 @@ def test_rm_says_where_the_others_are(volumes: Daemon, flota: Flota) -> None:
     assert flota("volume", "rm", "--force", "none").status == 0
 
 
-def test_what_is_on_other_nodes_is_asked_of_the_managers(volumes: Daemon, flota: Flota) -> None:
+def test_requests_for_other_nodes_go_through_the_managers(volumes: Daemon, flota: Flota) -> None:
     other = volumes.cluster.node("w1").id
     there = volumes.node_volumes
     assert flota("volume", "create", "--node", "w1", "fresh").out == "fresh\n"
@@ -152,7 +152,7 @@ def test_a_volume_that_only_another_node_has_is_removed_there(volumes: Daemon, f
     assert (asked.node_id, asked.request.name) == (node.id, "only")
 
 
-def test_prune_of_all_nodes_goes_on_when_one_does_not_answer(volumes: Daemon, flota: Flota) -> None:
+def test_prune_of_all_nodes_continues_past_an_unreachable_node(volumes: Daemon, flota: Flota) -> None:
     volumes.node_volumes.silent = {volumes.cluster.node("m1").id}
     done = flota("volume", "prune", "--force", "--all-nodes")
     assert (done.status, done.out) == (1, "scratch\nTotal reclaimed space: 1.5kB\n")
@@ -161,6 +161,6 @@ def test_prune_of_all_nodes_goes_on_when_one_does_not_answer(volumes: Daemon, fl
     assert (done.status, done.err) == (125, "flota: --node and --all-nodes exclude each other\n")
 
 
-def test_prune_asks_first(volumes: Daemon, flota: Flota) -> None:
+def test_prune_sends_label_filters(volumes: Daemon, flota: Flota) -> None:
     done = flota("volume", "prune", "--force", "--filter", "label=of")
     assert (done.out, dict(volumes.agent.pruned.labels)) == ("scratch\nTotal reclaimed space: 1.5kB\n", {"of": ""})

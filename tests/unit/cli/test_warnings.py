@@ -1,4 +1,4 @@
-"""A command that does something other than its words suggest says so, and succeeds."""
+"""A command whose effect differs from what its flags suggest prints a warning and succeeds."""
 
 import pytest
 
@@ -19,7 +19,9 @@ from tests.unit.cli.daemon import Daemon
         ("--generic-resource-add gpu=1 --generic-resource-add gpu=1", ""),
     ],
 )
-def test_flags_of_an_update(swarm: Daemon, flota: Flota, monkeypatch, flags: str, warning: str) -> None:
+def test_ineffective_or_surprising_update_flags_cause_a_warning(
+    swarm: Daemon, flota: Flota, monkeypatch, flags: str, warning: str
+) -> None:
     for name in ("OWN", "OTHER"):
         monkeypatch.delenv(name, raising=False)
     flota("network", "create", "back")
@@ -29,7 +31,7 @@ def test_flags_of_an_update(swarm: Daemon, flota: Flota, monkeypatch, flags: str
     assert "OWN=1" in swarm.cluster.store.services.by_name("web").spec.task.container.env
 
 
-def test_a_route_in_place_of_labels(swarm: Daemon, flota: Flota) -> None:
+def test_a_route_that_overrides_traefik_labels_causes_a_warning(swarm: Daemon, flota: Flota) -> None:
     labels = ("--label", "traefik.enable=true", "--label", "traefik.http.routers.old.rule=Host(`old.test`)")
     port = ("--label", "traefik.http.services.old.loadbalancer.server.port=80")
     done = flota("service", "create", "-d", *labels, *port, "--route", "*.new.test,port=80", "nginx:1")

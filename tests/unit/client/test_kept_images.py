@@ -1,4 +1,4 @@
-"""A deploy keeps a service's image if that is newer than the node's, as far as the dates can be believed."""
+"""A deploy keeps a service's image if its timestamp is later than that of the node's image."""
 
 import pytest
 
@@ -13,7 +13,7 @@ HOUR = 3600 * 10**9
 @pytest.mark.parametrize(
     ("running", "built", "is_kept"), [(-1, -2, True), (-2, -1, False), (5, 0, True), (5, 6, False), (5, 4, True)]
 )
-async def test_the_later_image_is_kept_whatever_the_clients_clock_says(monkeypatch, running, built, is_kept):
+async def test_the_newer_image_is_kept_regardless_of_the_clients_clock(monkeypatch, running, built, is_kept):
     now, current = wall_time_ns(), ResolveImageResponse()
     current.named_at.FromNanoseconds(now + running * HOUR)
 

@@ -1,4 +1,4 @@
-"""Streams are reopened after a change of leader, however long they were quiet before."""
+"""Streams are reopened after a leader change, however long they were idle."""
 
 import asyncio
 from types import SimpleNamespace
@@ -16,7 +16,7 @@ CANCELLED = grpc.aio.AioRpcError(grpc.StatusCode.CANCELLED, grpc.aio.Metadata(),
 
 @pytest.fixture
 async def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Time that passes only when a test says so."""
+    """A clock that the test advances manually."""
     clock = SimpleNamespace(now=1000.0)
     loop = SimpleNamespace(time=lambda: clock.now)
     monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=loop.time))
@@ -26,7 +26,7 @@ async def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return clock
 
 
-async def test_a_quiet_watch_is_retried_for_30_seconds_after_its_loss(clock: SimpleNamespace) -> None:
+async def test_an_idle_watch_is_retried_for_30_seconds_after_a_disconnect(clock: SimpleNamespace) -> None:
     attempts = []
 
     async def read(hear) -> bool:
@@ -42,7 +42,7 @@ async def test_a_quiet_watch_is_retried_for_30_seconds_after_its_loss(clock: Sim
 
 
 @pytest.mark.parametrize(("answers", "error"), [(0, LOST), (1, LOST), (1, CANCELLED)])
-async def test_quiet_logs_are_retried_for_30_seconds_after_their_loss(
+async def test_an_idle_log_stream_is_retried_for_30_seconds_after_a_disconnect(
     clock: SimpleNamespace, answers: int, error: Exception
 ) -> None:
     attempts = []

@@ -1,4 +1,4 @@
-"""A dashboard without machines: the real server before the real control API, and agents that only pretend."""
+"""Fixtures: the real dashboard server and control API, with simulated agents."""
 
 import re
 from collections.abc import AsyncIterator, Iterator
@@ -31,7 +31,7 @@ def daemon(tmp_path: Path) -> Iterator[Daemon]:
 
 
 class Site:
-    """The dashboard as a browser has it that came in by the link."""
+    """A dashboard client that acts as a browser logged in through the one-time link."""
 
     def __init__(self, server: TestServer, daemon: Daemon, client: aiohttp.ClientSession) -> None:
         self.server = server
@@ -58,13 +58,13 @@ class Site:
             return text
 
     async def post(self, path: str, **fields: str) -> str:
-        """What the page says after a form was sent."""
+        """Submit a form and return the resulting page."""
         async with self.client.post(self.url(path), data={"csrf": self.csrf, "back": "/", **fields}) as answer:
             assert answer.status == 200, await answer.text()
             return await answer.text()
 
     async def deploy(self, text: str, **fields: str) -> str:
-        """Show the plan of a file of the stack shop, deploy it, and wait until that is done. Returns the plan."""
+        """Plan and deploy `text` as the stack shop, and wait for completion. Return the plan page."""
         page = await self.post("/plan", name="shop", text=text, **fields)
         (plan,) = re.findall(r'name="plan" value="(\w+)"', page) or [page]
         assert "is being deployed" in await self.post("/deploy", name="shop", text=text, plan=plan, **fields)
@@ -74,7 +74,7 @@ class Site:
         return page
 
     async def create(self, name: str, image: str = "web:1", replicas: int = 2) -> None:
-        """A service, once the pages know of it and its tasks run."""
+        """Create a service and wait until the dashboard sees its tasks running."""
         spec = ServiceSpec()
         spec.annotations.name = name
         spec.task.container.image = image
@@ -90,7 +90,7 @@ class Site:
         )
 
     async def until(self, condition) -> None:
-        """Wait until the dashboard knows of something."""
+        """Wait until the condition is true, checking it after each update of the dashboard's state."""
         async for _ in self.cluster.changes(10):
             if condition():
                 return

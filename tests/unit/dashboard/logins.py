@@ -9,7 +9,7 @@ from tests.unit.dashboard.conftest import Site
 
 
 async def log_in(site: Site, name: str, role: str, *stacks: str) -> str:
-    """Returns the path of the link."""
+    """Invite the user, log in, and return the path of the invitation link."""
     invited = await site.cluster.session.users.InviteUser(InviteUserRequest(name=name, role=ROLES[role], stacks=stacks))
     path = f"/invite/{invited.secret}"
     assert f"Welcome, {name}" in await site.get(path)

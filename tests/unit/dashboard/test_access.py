@@ -1,4 +1,4 @@
-"""Who is let in, and what every answer says about itself."""
+"""Dashboard authentication, CSRF protection and security headers."""
 
 import aiohttp
 import pytest
@@ -8,7 +8,7 @@ from flota.dashboard.serving import VISITORS
 from tests.unit.dashboard.conftest import Site
 
 
-def test_a_link_is_good_once_and_not_for_long() -> None:
+def test_a_login_link_is_single_use_and_expires() -> None:
     now = [0.0]
     visitors = Visitors(lambda: now[0])
     link, late = visitors.new_link(), visitors.new_link()
@@ -22,7 +22,7 @@ def test_a_link_is_good_once_and_not_for_long() -> None:
     assert visitors.of(cookie) is None
 
 
-async def test_nobody_comes_in_without_a_session(site: Site) -> None:
+async def test_requests_without_a_session_are_refused(site: Site) -> None:
     async with aiohttp.ClientSession() as stranger:
         for path in ("/", "/search?q=", "/lines?service=x", "/services/web"):
             async with stranger.get(site.url(path)) as answer:
@@ -32,7 +32,7 @@ async def test_nobody_comes_in_without_a_session(site: Site) -> None:
             assert "Set-Cookie" not in answer.headers
 
 
-async def test_a_link_shows_the_first_page_and_leads_there_when_opened_again(site: Site) -> None:
+async def test_a_link_shows_the_overview_and_redirects_there_when_reopened(site: Site) -> None:
     async with aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True)) as browser:
         link = site.url(f"/enter/{site.server.app[VISITORS].new_link()}")
         async with browser.get(link, allow_redirects=False) as answer:
@@ -44,18 +44,18 @@ async def test_a_link_shows_the_first_page_and_leads_there_when_opened_again(sit
             assert answer.status == 200
 
 
-async def test_another_name_leads_nowhere(site: Site) -> None:
+async def test_an_unknown_host_header_is_refused(site: Site) -> None:
     async with site.client.get(site.url("/"), headers={"Host": "rebound.example"}) as answer:
         assert answer.status == 421
 
 
 @pytest.mark.parametrize("fields", [{}, {"csrf": "guess"}])
-async def test_changes_need_the_word_of_the_session(site: Site, fields: dict[str, str]) -> None:
+async def test_changes_need_the_csrf_token(site: Site, fields: dict[str, str]) -> None:
     async with site.client.post(site.url("/nodes"), data=fields) as answer:
         assert answer.status == 403
 
 
-async def test_a_form_that_is_too_large_is_told_the_limit(site: Site) -> None:
+async def test_an_oversized_form_is_refused_with_the_limit(site: Site) -> None:
     async with site.client.post(site.url("/nodes"), data={"csrf": site.csrf, "text": "x" * (4 << 20)}) as answer:
         assert answer.status == 413
         assert "4 MiB at most" in await answer.text()
@@ -70,18 +70,18 @@ async def test_changes_from_other_sites_are_refused(site: Site) -> None:
         assert answer.status == 403
 
 
-async def test_every_answer_has_a_policy_without_exceptions(site: Site) -> None:
+async def test_every_response_has_strict_security_headers(site: Site) -> None:
     for path in ("/", "/nope", "/enter/guess"):
         async with site.client.get(site.url(path)) as answer:
             policy = answer.headers["Content-Security-Policy"]
             assert "default-src 'none'" in policy
             assert "unsafe" not in policy
             assert answer.headers["Cache-Control"] == "no-store"
-            # Otherwise browsers say of their forms that they come from nowhere.
+            # With a stricter policy, browsers send `Origin: null` with forms.
             assert answer.headers["Referrer-Policy"] == "same-origin"
 
 
-async def test_who_logs_out_is_out(site: Site) -> None:
+async def test_logging_out_deletes_the_session(site: Site) -> None:
     async with site.client.post(site.url("/leave"), data={"csrf": site.csrf}) as answer:
         assert answer.status == 200
     await site.get("/", 401)

@@ -19,7 +19,7 @@ from flota.v1.audit_pb2 import AuditChange, AuditRecord
         ("PolishNode", "w1", "", "ann called PolishNode on w1."),
     ],
 )
-def test_a_record(call: str, subject: str, error: str, text: str) -> None:
+def test_a_record_is_rendered_as_a_sentence(call: str, subject: str, error: str, text: str) -> None:
     assert sentence(AuditRecord(who="user ann", call=call, subject=subject, error=error)) == text
 
 
@@ -28,7 +28,7 @@ def test_a_record(call: str, subject: str, error: str, text: str) -> None:
     [("2", "3", "Changed a from 2 to 3."), ("", "3", "Set a to 3."), ("2", "", "Removed a, which was 2."),
      ("(hidden)", "(hidden)", "Changed a.")],
 )  # fmt: skip
-def test_a_change(old: str, new: str, text: str) -> None:
+def test_a_change_is_rendered_as_a_sentence(old: str, new: str, text: str) -> None:
     assert change_sentence(AuditChange(field="a", old=old, new=new)) == text
 
 

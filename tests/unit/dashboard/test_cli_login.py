@@ -25,7 +25,7 @@ Asking = tuple[asyncio.Task[SignedOn], URL, str]
 
 @pytest.fixture
 async def asking(routed: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Asking]:
-    """The client while it waits for the browser of sue, with the link and the check code."""
+    """Start the client and yield its task, login link and check code while it waits for sue's consent."""
     host = f"127.0.0.1:{routed.server.port}"
     monkeypatch.setattr("flota.dashboard.serving.host_of", lambda _: host)
     claims = {"issuer": ISSUER, "subject": "1", "name": "sue", "groups": ["shop"]}
@@ -67,7 +67,7 @@ async def test_a_certificate_needs_consent_and_the_right_state(routed: Site, ask
         await visit(back)
 
 
-async def test_a_denial_ends_the_command(routed: Site, asking: Asking) -> None:
+async def test_a_denial_fails_the_command(routed: Site, asking: Asking) -> None:
     task, link, _ = asking
     await visit((await post(routed, link))[1])
     with pytest.raises(Forbidden, match="denied in the browser"):

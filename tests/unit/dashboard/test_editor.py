@@ -1,4 +1,4 @@
-"""The editor shows the file that was deployed, and removes or replaces only what the user has confirmed."""
+"""The stack editor shows the deployed file, and removes or replaces objects only after confirmation."""
 
 import asyncio
 import html
@@ -60,7 +60,7 @@ async def test_only_a_changed_tag_is_resolved_again(site: Site, tmp_path: Path, 
     assert [secret.spec.data for secret in site.daemon.cluster.store.secrets] == [b"marked-value"]
 
 
-async def test_the_source_follows_comments_and_rollbacks_and_is_not_for_viewers(site: Site) -> None:
+async def test_the_stored_source_tracks_comments_and_rollbacks_and_is_hidden_from_viewers(site: Site) -> None:
     await site.deploy(SHOP)
     commented = f"{await editor(site)}# a remark\n"
     assert "Store the file" in await site.deploy(commented)
@@ -104,7 +104,7 @@ async def test_nothing_is_replaced_or_removed_without_a_confirmation(site: Site)
     assert services.by_name("shop_db") is None
 
 
-async def test_the_second_of_two_editors_is_told_of_the_first(site: Site) -> None:
+async def test_a_concurrent_edit_causes_a_warning_before_the_deploy(site: Site) -> None:
     def field(name: str, page: str) -> str:
         return re.findall(rf'name="{name}" value="(\w+)"', page)[0]
 
@@ -121,7 +121,7 @@ async def test_the_second_of_two_editors_is_told_of_the_first(site: Site) -> Non
     assert "is being deployed" in await site.post("/deploy", **form, plan=field("plan", page))
 
 
-async def test_a_text_that_cannot_be_stored_is_not_offered_for_that(site: Site) -> None:
+async def test_a_file_that_contains_a_secret_value_is_not_offered_for_storing(site: Site) -> None:
     await site.deploy(SHOP)
     page = await site.post("/plan", name="shop", text=f"{SHOP}# the key is marked-value\n")
     assert ("will not be stored" in page, "Store the file" in page) == (True, False)
@@ -142,5 +142,5 @@ async def test_a_followed_stack_links_to_its_repository(site: Site) -> None:
     [("https://ann:word@example.com/a/b.git", "https://example.com/a/b"), ("git://example.com/a", ""),
      ("ssh://git@example.com:2222/a/b.git", "https://example.com/a/b"), ("/srv/git/a", "")],
 )  # fmt: skip
-def test_the_page_of_a_repository(url: str, page: str) -> None:
+def test_a_repository_url_maps_to_its_web_page(url: str, page: str) -> None:
     assert web_page_of(url) == page

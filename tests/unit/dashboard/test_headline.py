@@ -24,7 +24,7 @@ def problem(kind, name, severity=Problem.SEVERITY_WARNING, **fields):
         ([problem("node", "w1", acknowledgement=Acknowledgement(by="ann"))], "busy", "1 acknowledged problem"),
     ],
 )
-def test_the_title(problems, tone, title):
+def test_the_title_and_tone_summarize_the_problems(problems, tone, title):
     summary = summarize([], [], problems)
     assert (summary.tone, summary.title) == (tone, title)
 

@@ -1,4 +1,4 @@
-"""What pages say, and what comes of their forms: each task that the dashboard is for, without a browser."""
+"""The dashboard's pages and forms, tested without a browser."""
 
 import asyncio
 import json
@@ -23,7 +23,7 @@ configs: {motd: {content: "<b>hello</b>"}}
 """
 
 
-async def test_all_pages_show_what_there_is(site: Site) -> None:
+async def test_all_pages_render_and_unknown_names_are_escaped(site: Site) -> None:
     await site.create("web")
     task = next(iter(site.cluster.tables.tasks))
     assert "Everything runs" in await site.get("/")
@@ -75,7 +75,7 @@ async def test_roll_back_to_a_revision_with_its_differences(site: Site) -> None:
     await site.until(lambda: site.running("web") == 2)
 
 
-async def test_the_newest_image_by_a_click_and_by_a_webhook(site: Site) -> None:
+async def test_a_button_or_a_webhook_updates_to_the_newest_image(site: Site) -> None:
     site.daemon.agent.registry = {"shop/web:1": "sha256:" + "1" * 64}
     await site.create("web", "shop/web:1")
     assert "web is updated to the newest image" in await site.post("/services/web/newest")
@@ -83,7 +83,7 @@ async def test_the_newest_image_by_a_click_and_by_a_webhook(site: Site) -> None:
     page = await site.post("/services/web/hook")
     address = re.findall(r"curl -X POST (\S+)</code>", page)[0]
     await site.until(lambda: "/hook/remove" in page or site.cluster.tables.configs)
-    # CI has no session.
+    # A CI job calls the webhook without a session.
     site.client.cookie_jar.clear()
     site.daemon.agent.registry = {"shop/web:1": "sha256:" + "2" * 64}
     async with site.client.post(address) as answer:
@@ -102,7 +102,7 @@ async def test_a_removed_service_leaves_no_webhook(site: Site) -> None:
     await site.until(lambda: not site.cluster.tables.configs and not site.cluster.tables.services)
 
 
-async def test_a_stack_is_planned_then_deployed_brought_back_and_removed(site: Site) -> None:
+async def test_a_stack_is_planned_deployed_rolled_back_and_removed(site: Site) -> None:
     page = await site.post("/plan", name="shop", text=SHOP, new="1")
     assert "The plan: 3 to create" in page
     assert not site.daemon.cluster.store.services.by_name("shop_web")
@@ -143,7 +143,7 @@ async def test_only_the_plan_that_was_shown_is_deployed(site: Site) -> None:
     await site.until(lambda: site.running("shop_web") == 1)
 
 
-async def test_a_plan_that_is_refused_is_not_offered(site: Site) -> None:
+async def test_a_refused_plan_has_no_deploy_button(site: Site) -> None:
     assert 'formaction="/deploy"' in await site.post("/plan", name="shop", text=SHOP)
     text = SHOP.replace("    deploy", "    secrets: [key]\n    deploy") + "secrets: {key: {external: true}}\n"
     page = await site.post("/plan", name="shop", text=text)
@@ -151,7 +151,9 @@ async def test_a_plan_that_is_refused_is_not_offered(site: Site) -> None:
 
 
 @pytest.mark.parametrize("path", ["/plan", "/deploy"])
-async def test_a_file_stays_when_the_managers_fail(site: Site, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+async def test_the_edited_file_is_kept_when_the_managers_fail(
+    site: Site, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
     async def fail(*_: object) -> None:
         raise ClientError("the leader is gone")
 
@@ -160,7 +162,7 @@ async def test_a_file_stays_when_the_managers_fail(site: Site, monkeypatch: pyte
     assert ("The leader is gone" in page, "# my work" in page) == (True, True)
 
 
-async def test_a_stack_from_a_page_reads_nothing_of_this_machine(site: Site) -> None:
+async def test_a_stack_from_the_editor_cannot_read_local_files_or_variables(site: Site) -> None:
     text = SHOP + "secrets: {a: {file: /etc/hostname}, b: {environment: HOME}}\n"
     assert "cannot read /etc/hostname" in await site.post("/plan", name="shop", text=text)
     text = SHOP + "secrets: {b: {environment: HOME}}\n"
@@ -181,7 +183,7 @@ async def test_nodes_are_drained_labelled_promoted_and_added(site: Site) -> None
     assert "flota swarm join --token SWMTKN-1-" in await site.post("/nodes", role="worker")
 
 
-async def test_explain_says_which_filter_refuses(site: Site) -> None:
+async def test_the_placement_page_counts_the_eligible_nodes(site: Site) -> None:
     await site.create("web")
     stored = site.daemon.cluster.node("w2")
     stored.spec.availability = NodeAvailability.NODE_AVAILABILITY_PAUSE
@@ -218,7 +220,7 @@ async def test_logs_of_a_removed_service_are_found_by_name(site: Site) -> None:
     assert site.daemon.logs.requests[0].selector.stack == "gone"
 
 
-async def test_a_page_is_told_only_what_has_changed(site: Site) -> None:
+async def test_the_event_stream_sends_the_page_and_then_updates(site: Site) -> None:
     await site.create("web")
     async with site.client.get(site.url("/services/web"), headers={"Accept": "text/event-stream"}) as answer:
 
@@ -236,7 +238,7 @@ async def test_a_page_is_told_only_what_has_changed(site: Site) -> None:
                 pass
 
 
-async def test_a_page_is_not_told_what_it_shows(site: Site) -> None:
+async def test_the_event_stream_does_not_resend_an_unchanged_page(site: Site) -> None:
     await site.create("web")
 
     async def first_word(path: str) -> bytes:
@@ -247,7 +249,7 @@ async def test_a_page_is_not_told_what_it_shows(site: Site) -> None:
 
     for path in ("/", "/services", "/services/web", "/nodes/w1", "/stacks"):
         async with asyncio.timeout(10):
-            # Events of the new tasks may still come between page and stream.
+            # Events of the new tasks may arrive between the page request and the stream request.
             while await first_word(path) != b": here\n":
                 pass
 
@@ -257,7 +259,9 @@ def _paused(site: Site) -> UpdateNodeRequest:
     return UpdateNodeRequest(node_id=node.id, version=node.meta.version, spec=node.spec)
 
 
-async def test_before_the_first_state_nothing_is_missing_or_fine(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pages_wait_for_the_first_cluster_state_or_return_503(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await site.create("web")
     known, site.cluster.tables = site.cluster.tables, Tables()
     with monkeypatch.context() as patched:
@@ -271,7 +275,7 @@ async def test_before_the_first_state_nothing_is_missing_or_fine(site: Site, mon
     assert "web.1" in await early
 
 
-async def test_a_page_that_needs_the_managers_is_told_when_they_do_not_answer(site: Site) -> None:
+async def test_a_live_page_is_notified_when_the_managers_are_unreachable(site: Site) -> None:
     await site.create("web")
     async with site.client.get(site.url("/services/web/placement"), headers={"Accept": "text/event-stream"}) as answer:
         await asyncio.to_thread(site.daemon.run, site.daemon._server.stop(0))
@@ -279,7 +283,7 @@ async def test_a_page_that_needs_the_managers_is_told_when_they_do_not_answer(si
             assert line, "the stream has ended"
 
 
-async def test_without_an_answer_pages_say_what_was_known(site: Site) -> None:
+async def test_pages_show_the_last_known_state_when_the_managers_are_unreachable(site: Site) -> None:
     await site.create("web")
     await asyncio.to_thread(site.daemon.run, site.daemon._server.stop(0))
     await site.until(lambda: site.cluster.trouble)

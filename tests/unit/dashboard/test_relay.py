@@ -1,4 +1,4 @@
-"""Which manager's dashboard a front door chooses, over real TLS."""
+"""How a reverse proxy chooses the manager that serves the dashboard, over real TLS."""
 
 import asyncio
 import os
@@ -18,7 +18,7 @@ from tests.unit.manager.control.cluster import Cluster
 
 
 async def test_a_manager_with_the_quorum_is_preferred(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # Abstract names are common to all processes of a network namespace.
+    # Abstract socket names are shared by all processes in a network namespace.
     monkeypatch.setattr(relays, "RELAY", f"flota-test-{os.getpid()}")
     monkeypatch.setattr(relays, "_SEARCH_PAUSE", 0)
     await (swarm := Cluster()).begin()

@@ -36,7 +36,7 @@ def test_only_changed_fields_are_written() -> None:
      ("environment", "A=1\nA=2", "sets A a second time"), ("memory", "much", "limit of memory .*much"),
      ("processes", "-1", "whole number"), ("image", f"web:2@{DIGEST}", "still has the digest of web:1")],
 )  # fmt: skip
-def test_bad_input_is_named(field: str, text: str, error: str) -> None:
+def test_invalid_input_is_refused_with_a_specific_error(field: str, text: str, error: str) -> None:
     with pytest.raises(InvalidInput, match=error):
         changed_spec(SPEC, replace(form_of(SPEC), **{field: text}))
 

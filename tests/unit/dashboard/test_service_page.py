@@ -1,4 +1,4 @@
-"""What a service's page answers, the figures behind it, and the forms of secrets and configs."""
+"""The service page, its statistics, and the forms for secrets and configs."""
 
 import asyncio
 import re
@@ -31,7 +31,7 @@ def door(process: int, requests: int, errors: int) -> StatsResponse:
     return StatsResponse(node_id="n", door_process=process, routes=[stats])
 
 
-def test_requests_are_counted_once_across_processes_of_the_front_door() -> None:
+def test_requests_are_counted_once_across_reverse_proxy_processes() -> None:
     figures, now = Figures(None), time.time()
     for age, answer in enumerate([door(2, 7, 1), door(1, 1010, 52), door(1, 1000, 50)][::-1]):
         figures.take_requests(answer, now - (3 - age) * STEP)
@@ -45,7 +45,7 @@ def test_latency_has_the_time_axis_of_the_requests() -> None:
     assert len({chart.start for chart in request_charts(points, 1000, far=False)}) == 1
 
 
-def test_the_front_door_counts_by_route() -> None:
+def test_the_reverse_proxy_counts_requests_by_route() -> None:
     route = HttpRoute(host="a.test", path="/api")
     header = "# pxname,hrsp_1xx,hrsp_2xx,hrsp_3xx,hrsp_4xx,hrsp_5xx,hrsp_other,rtime\n"
     text = f"{header}{Target('', route, {}).backend},0,7,0,1,2,0,30\nnobody,0,0,0,9,0,0,0\n"
@@ -69,7 +69,7 @@ def test_usage_survives_a_restart_and_a_bad_file_is_ignored(tmp_path: Path) -> N
     assert after.export() == before.export()
 
 
-def test_the_newest_crash_with_its_signal() -> None:
+def test_last_crash_returns_the_newest_crash_with_its_signal() -> None:
     def task(name: str, at: int, code: int) -> Task:
         status = {"state": TaskState.TASK_STATE_FAILED, "timestamp": {"seconds": at}, "container": {"exit_code": code}}
         return Task(id=name, status=status)
@@ -116,7 +116,7 @@ async def test_the_page_has_the_spec_and_a_canary(site: Site) -> None:
 
 
 @pytest.mark.parametrize(("verb", "said"), [("promote", "update of web begins"), ("abort", "keeps its old version")])
-async def test_only_the_canary_that_was_shown_is_ended(site: Site, verb: str, said: str) -> None:
+async def test_promote_and_abort_apply_only_to_the_canary_that_was_shown(site: Site, verb: str, said: str) -> None:
     async def shown(image: str) -> str:
         def update(spec: ServiceSpec) -> None:
             spec.task.container.image = image
@@ -134,7 +134,7 @@ async def test_only_the_canary_that_was_shown_is_ended(site: Site, verb: str, sa
     assert said in await site.post(f"/services/web/{verb}", attempt=second)
 
 
-async def test_a_secret_of_the_version_before_a_canary_is_in_use(site: Site) -> None:
+async def test_a_secret_of_the_previous_spec_is_in_use_during_a_canary(site: Site) -> None:
     await site.post("/resources/secrets", name="key", content="first")
     await site.until(lambda: site.cluster.tables.secrets)
     [key] = site.cluster.tables.secrets
@@ -185,7 +185,7 @@ async def test_a_secret_that_a_label_names_is_neither_rotated_nor_offered_for_re
     assert len(tables.secrets) == 1
 
 
-async def test_logging_out_ends_the_open_pages(site: Site) -> None:
+async def test_logging_out_closes_open_event_streams(site: Site) -> None:
     async with site.client.get(site.url("/nodes"), headers={"Accept": "text/event-stream"}) as stream:
         await stream.content.readline()
         await site.post("/leave")
@@ -193,7 +193,7 @@ async def test_logging_out_ends_the_open_pages(site: Site) -> None:
             await asyncio.wait_for(stream.read(), 10)
 
 
-async def test_cells_have_their_labels_for_phones(site: Site) -> None:
+async def test_table_cells_have_labels_for_the_mobile_layout(site: Site) -> None:
     await site.create("web")
     for path in ("/services", "/services/web", "/nodes", "/nodes/w1", "/resources/networks", "/audit"):
         for head, body in re.findall(r'class="rows".*?<thead>(.*?)</thead>(.*?)</tr>', await site.get(path), re.S):

@@ -1,4 +1,4 @@
-"""Single sign-on with providers that have quirks. A real one is in tests/cluster/dashboard/test_team.py."""
+"""Single sign-on against fake providers with quirks. tests/cluster/dashboard/test_team.py uses a real provider."""
 
 import re
 import ssl
@@ -23,7 +23,7 @@ from tests.unit.dashboard.routed import routed  # noqa: F401 - a fixture
 
 
 class Provider:
-    """Its codes are the nonces that it was given, and its user info answers 401."""
+    """A fake OIDC provider. It uses the nonce as the authorization code, and its userinfo endpoint returns 401."""
 
     def __init__(self, site: Site) -> None:
         self.site, self.issuer, self.keys_moved_to = site, "", ""
@@ -54,14 +54,14 @@ class Provider:
         return TestServer(app, host="127.0.0.1")
 
     async def visit(self, path: str) -> str:
-        """As a browser with its cookies: where the dashboard leads, or its complaint."""
+        """Request `path` with the stored cookies. Return the redirect target or the page's error message."""
         cookies = {"Cookie": "; ".join(f"{name}={value}" for name, value in self.cookies.items() if value)}
         async with self.site.client.get(self.site.url(path), headers=cookies, allow_redirects=False) as answer:
             self.cookies |= {name: one.value for name, one in answer.cookies.items()}
             return answer.headers.get("Location") or re.findall(r'role="alert">(.*?)<', await answer.text())[0]
 
     async def begin(self, then: str = "/") -> str:
-        """The path to which the provider sends the browser back."""
+        """Start a sign-on and return the callback path that the provider would redirect to."""
         asked = URL(await self.visit(f"/sign-on?next={then}")).query
         return f"/sign-on/callback?code={asked['nonce']}&state={asked['state']}"
 
@@ -83,21 +83,21 @@ async def provider(routed: Site, tmp_path: Path) -> AsyncIterator[Provider]:  # 
     await server.close()
 
 
-async def test_two_tabs_an_unknown_header_and_user_info_that_refuses(provider: Provider) -> None:
+async def test_sign_on_works_with_two_tabs_unknown_jwt_headers_and_a_failing_userinfo(provider: Provider) -> None:
     provider.header |= {"ver": "1.0", "x5c": ["A" * 2000]}
     first, second = await provider.begin("/nodes"), await provider.begin("/stacks")
     assert [await provider.visit(path) for path in (first, second, first)] == ["/nodes", "/stacks", "/"]
     assert [name for name, value in provider.cookies.items() if value] == [SESSION_COOKIE]
 
 
-async def test_keys_of_unknown_kinds_several_audiences_and_many_groups(provider: Provider) -> None:
+async def test_sign_on_works_with_unknown_key_types_several_audiences_and_many_groups(provider: Provider) -> None:
     provider.other_keys = [{"kty": "AKP", "kid": "2", "pub": "AA"}, {"kty": "EC", "crv": "BP-256", "x": "A", "y": "A"}]
     groups = [*(f"/company/departments/group-{number}" for number in range(2000)), "ops"]
     provider.claims |= {"aud": ["project", "flota"], "azp": "flota", "groups": groups}
     assert await provider.visit(await provider.begin("/nodes")) == "/nodes"
 
 
-async def test_a_token_without_a_key_id(provider: Provider) -> None:
+async def test_a_token_without_a_key_id_is_accepted(provider: Provider) -> None:
     del provider.header["kid"]
     assert await provider.visit(await provider.begin("/nodes")) == "/nodes"
 
@@ -115,7 +115,7 @@ async def test_a_token_for_another_sign_in_is_refused(provider: Provider, claims
     assert SESSION_COOKIE not in provider.cookies
 
 
-async def test_what_is_in_doubt_opens_no_session(provider: Provider) -> None:
+async def test_a_wrong_issuer_keys_over_http_or_unknown_groups_open_no_session(provider: Provider) -> None:
     assert "not from this swarm" in await provider.visit(f"{await provider.begin()}&iss=https://other.example.com")
     async with provider.server() as plain:
         provider.keys_moved_to = str(plain.make_url("/jwks_uri"))

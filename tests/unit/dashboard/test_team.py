@@ -1,4 +1,4 @@
-"""Sessions, roles and the team's pages, before the real control API. TLS is in tests/cluster/dashboard."""
+"""Sessions, roles and user management pages, against the real control API. tests/cluster/dashboard covers TLS."""
 
 import asyncio
 import re
@@ -55,13 +55,13 @@ async def test_an_invitation_opens_one_session(routed: Site) -> None:
     assert "was used already" in await routed.get(link, 401)
 
 
-async def test_an_invitation_is_no_cookie(routed: Site) -> None:
+async def test_an_invitation_secret_is_not_valid_as_a_session_cookie(routed: Site) -> None:
     invited = await routed.cluster.session.users.InviteUser(InviteUserRequest(name="ann", role=ROLES["admin"]))
     routed.client.headers["Cookie"] = f"{SESSION_COOKIE}={invited.secret}"
     await routed.get("/", 401)
 
 
-async def test_a_session_ends_for_good_with_a_change_of_its_user(routed: Site) -> None:
+async def test_changing_or_removing_a_user_permanently_invalidates_their_session(routed: Site) -> None:
     users = routed.cluster.session.users
     await log_in(routed, "ann", "admin")
     for role in ("viewer", "admin"):
@@ -72,7 +72,7 @@ async def test_a_session_ends_for_good_with_a_change_of_its_user(routed: Site) -
     await routed.get("/", 401)
 
 
-async def test_a_file_outlives_the_session_in_which_it_was_written(routed: Site) -> None:
+async def test_an_edited_file_is_not_lost_when_the_session_expires(routed: Site) -> None:
     await log_in(routed, "ann", "admin")
     form = {"csrf": routed.csrf, "back": "/stacks/shop/edit", "name": "shop", "text": "# <my work>"}
 
@@ -90,7 +90,7 @@ async def test_a_file_outlives_the_session_in_which_it_was_written(routed: Site)
     assert "my work" not in await send(403, "https://shop.example.com")
 
 
-async def test_only_what_the_role_allows_is_offered(routed: Site) -> None:
+async def test_pages_offer_only_the_actions_that_the_role_allows(routed: Site) -> None:
     await log_in(routed, "vera", "viewer")
     for path in ("/", "/services/shop_web", "/stacks", "/stacks/shop", "/nodes", "/nodes/w1", "/resources/secrets"):
         assert await offered(routed, path) == set(), path
@@ -98,7 +98,7 @@ async def test_only_what_the_role_allows_is_offered(routed: Site) -> None:
     assert "/services/shop_web/scale" in await offered(routed, "/services/shop_web")
     assert await offered(routed, "/stacks") == {"/stacks/shop/edit"}
     assert await offered(routed, "/services/blog_web") == await offered(routed, "/nodes/w1") == set()
-    # The overview also names services in its problems and events, which have their own order.
+    # Skip the overview's problems and events, which mention services in a different order.
     for path, heading in (("/", 'id="services-title"'), ("/services", "<main"), ("/stacks", "<main")):
         _, listed = (await routed.get(path)).split(heading)
         assert listed.index("shop_web") < listed.index("blog_web"), path
@@ -115,7 +115,7 @@ async def test_an_operator_is_offered_a_shell_in_own_tasks(routed: Site) -> None
             await routed.get(f"/tasks/{task}/shell", 200 if name == own else 403)
 
 
-async def test_the_job_of_a_stack_is_not_for_others_to_replace(routed: Site) -> None:
+async def test_unauthorized_users_cannot_change_a_stack_or_replace_its_running_job(routed: Site) -> None:
     jobs = routed.server.app[JOBS]
     jobs.start("stack blog", lambda _: asyncio.Event().wait(), lambda: None)
     running = jobs.of("stack blog")
@@ -131,7 +131,7 @@ async def test_the_job_of_a_stack_is_not_for_others_to_replace(routed: Site) -> 
     assert (jobs.of("stack blog"), running.running) == (running, True)
 
 
-async def test_a_name_of_a_stack_cannot_lead_a_form_elsewhere(routed: Site) -> None:
+async def test_a_stack_name_cannot_redirect_a_form_by_path_traversal(routed: Site) -> None:
     await create(routed.cluster.session, "odd", "../users/ada/remove?")
     await routed.until(lambda: len(routed.cluster.tables.services) == 3)
     await log_in(routed, "ada", "admin")
@@ -155,7 +155,7 @@ async def test_one_user_cannot_take_all_streams(routed: Site, monkeypatch: pytes
         assert await follow() == 200
 
 
-async def test_the_route_keeps_its_port_and_the_ingress_network(routed: Site) -> None:
+async def test_the_dashboard_route_reserves_its_port_and_the_ingress_network(routed: Site) -> None:
     session = routed.cluster.session
     with pytest.raises(Refused, match="needed for the dashboard"):
         await services.change(session, "blog_web", publish)
@@ -164,7 +164,7 @@ async def test_the_route_keeps_its_port_and_the_ingress_network(routed: Site) ->
         await session.control.RemoveNetwork(RemoveNetworkRequest(network_id="ingress"))
 
 
-async def test_an_admin_invites_changes_and_removes(routed: Site) -> None:
+async def test_an_admin_manages_users_and_searches_the_audit_log(routed: Site) -> None:
     await log_in(routed, "ada", "admin")
     assert f"https://{HOST}/invite/" in await routed.post("/users", name="ben", role="operator", stacks="shop, blog")
     assert "ben is operator of wiki<" in await routed.post("/users/ben/role", role="operator", stacks="wiki")
@@ -178,7 +178,7 @@ async def test_an_admin_invites_changes_and_removes(routed: Site) -> None:
     assert "ben tried to remove node." in await routed.get("/audit?q=tried+remove")
 
 
-async def test_routes_are_listed_found_and_kept_apart_from_the_dashboard(routed: Site) -> None:
+async def test_routes_are_listed_searchable_and_cannot_conflict_with_the_dashboard(routed: Site) -> None:
     session = routed.cluster.session
     await log_in(routed, "vera", "viewer")
     for path in ("/services", "/services/shop_web"):
@@ -196,7 +196,7 @@ async def test_routes_are_listed_found_and_kept_apart_from_the_dashboard(routed:
         await configure(session, "other.example.com")
 
 
-async def test_the_provider_decides_who_and_the_groups_what(routed: Site) -> None:
+async def test_sign_on_identifies_users_by_subject_and_derives_roles_from_groups(routed: Site) -> None:
     session = routed.cluster.session
 
     async def sign_on(subject: str, name: str, *groups: str) -> GetSessionRequest:

@@ -1,4 +1,4 @@
-"""What pictures say of objects, and that what is remembered does not grow."""
+"""The dashboard's view models and charts, and the bounds on their memory use."""
 
 from array import array
 
@@ -44,7 +44,7 @@ def put_task(
     tables.put("task", task)
 
 
-def test_an_update_moves_through_the_cells() -> None:
+def test_cells_show_the_progress_of_an_update() -> None:
     tables, views = cluster(), Views()
     service = Service()
     service.CopyFrom(tables.services["service0"])
@@ -59,7 +59,7 @@ def test_an_update_moves_through_the_cells() -> None:
     assert [cell.style for cell in node.cells] == ["new", "old", "starting"]
 
 
-def test_a_node_that_is_gone_needs_attention() -> None:
+def test_a_down_node_needs_attention() -> None:
     tables, views = cluster(), Views()
     node = Node()
     node.CopyFrom(tables.nodes["node1"])
@@ -78,7 +78,7 @@ def test_services_keep_their_colours_and_share_them_evenly() -> None:
     assert {service.name: service.hue for service in views.services(tables)}.items() <= first.items()
 
 
-def test_what_goes_leaves_nothing_behind() -> None:
+def test_dropping_tasks_empties_the_indexes() -> None:
     tables = cluster()
     for task in [*tables.tasks.values()]:
         tables.drop("task", task)
@@ -86,7 +86,7 @@ def test_what_goes_leaves_nothing_behind() -> None:
     assert not tables.on_node
 
 
-def test_filters_that_refuse_are_steps_of_a_funnel() -> None:
+def test_refusing_filters_become_the_steps_of_the_placement_funnel() -> None:
     one, two = NodeVerdict(node_id="1", hostname="w1"), NodeVerdict(node_id="2", hostname="w2")
     two.refusals.add(filter="constraints", reason="zone is b")
     two.refusals.add(filter="newer filter", reason="of a newer release")
@@ -101,7 +101,7 @@ def test_a_chart_ends_now_and_gives_no_old_value_as_current() -> None:
     assert charts([(900.0, Used(0, 1000))], 1001.0, far=False)[1].curves[0].now == "–"
 
 
-def test_lines_are_rings() -> None:
+def test_a_line_is_a_fixed_size_ring_buffer() -> None:
     line = Line(4, 1.0)
     for now in range(10):
         line.add(now, Used(float(now)))
@@ -111,7 +111,7 @@ def test_lines_are_rings() -> None:
     assert len(line._ring) == 4 * 5
 
 
-def test_figures_of_tasks_add_up_to_services_nodes_and_all() -> None:
+def test_task_statistics_are_summed_per_service_and_node() -> None:
     figures = Figures(None)  # type: ignore[arg-type]
     for round_ in range(3):
         rounds = []
@@ -130,7 +130,7 @@ def test_figures_of_tasks_add_up_to_services_nodes_and_all() -> None:
     assert set(figures._lines) == {"web", ALL}
 
 
-def test_a_chart_begins_with_what_there_is() -> None:
+def test_a_chart_starts_at_the_oldest_data_point() -> None:
     points = [(1000.0 + STEP * step, Used(cpu=float(step))) for step in range(20)]
     cpu, memory, traffic = charts(points, 1000.0 + STEP * 20, False)
     assert cpu.start == "About a minute ago"
@@ -142,11 +142,11 @@ def test_a_chart_begins_with_what_there_is() -> None:
     assert FAR == 360
 
 
-def test_lines_lose_what_terminals_would_obey() -> None:
+def test_control_sequences_are_stripped_from_log_lines() -> None:
     assert plain(b"\x1b[1;31mred\x1b[0m \x1b]0;title\x07<b>\x08\r\n") == "red <b>"
     assert plain("grün".encode() + b"\xff\n") == "grün\ufffd"
 
 
-def test_pages_are_taken_apart() -> None:
+def test_a_page_is_split_into_parts_at_its_markers() -> None:
     parts = parts_of("<ul><!--part a--><li id='a'>1</li><!--end a--></ul>")
     assert parts == {"": "<ul><a></ul>", "a": "<li id='a'>1</li>"}

@@ -1,4 +1,4 @@
-"""What the dashboard says of homes, copies, moves and backups."""
+"""The dashboard's rows for volumes: homes, copies, moves and backups."""
 
 from flota.dashboard.cluster import Watched
 from flota.dashboard.polled_state import Storage

@@ -1,5 +1,7 @@
-"""Any message of a kind, field by field from its descriptor: who adds a field to a spec and forgets its translation
-is told so by the property that uses these."""
+"""Hypothesis strategies that generate protobuf messages from their descriptors.
+
+Property tests use them to catch a new spec field that has no translation.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -21,13 +23,13 @@ _NUMBERS = {
     FieldDescriptor.TYPE_BYTES: st.binary(max_size=20),
 }
 
-# What a kind of message needs besides, by its name: it may change what was made.
+# Hooks by message name that adjust a generated message.
 Rules = Mapping[str, Callable[[st.DrawFn, Any], None]]
 
 
 @st.composite
 def messages(draw: st.DrawFn, kind: type[Message], rules: Rules) -> Any:
-    """A message with any of its fields set. Parts that would be empty are left out."""
+    """Generate a message with a random subset of its fields set. Empty submessages are omitted."""
     message = kind()
     _fill(draw, message, rules)
     return message
@@ -40,7 +42,7 @@ def _fill(draw: st.DrawFn, message: Message, rules: Rules) -> None:
         return
     for field in message.DESCRIPTOR.fields:
         if field.full_name == "flota.v1.HttpRoute.resolution":
-            # Only managers make it; no spec has it.
+            # Only managers set this field. It never appears in a spec.
             continue
         if field.containing_oneof is not None and not field.has_presence:
             continue

@@ -1,4 +1,4 @@
-"""Docker's API for other machines: who is as root there, and whose rights the managers are asked for."""
+"""Remote access to the Docker API: which certificates get root access, and which get a user's permissions."""
 
 import asyncio
 import datetime
@@ -25,7 +25,7 @@ WORKER, MANAGER = NodeRole.NODE_ROLE_WORKER, NodeRole.NODE_ROLE_MANAGER
 
 
 class Authority:
-    """The swarm's root, which somebody took for --docker-tls-dir."""
+    """The swarm's root CA, used as the CA in --docker-tls-dir."""
 
     def __init__(self, directory: Path) -> None:
         root, key = create_root()
@@ -51,7 +51,7 @@ class Authority:
 
 
 async def asked(directory: Path, client: Path, *, only_users: bool = False) -> tuple[int, str]:
-    """What a client with these files is answered."""
+    """Return the status and body that a client with the certificate in `client` receives."""
 
     async def root_only(_: object) -> web.StreamResponse:
         return nothing()
@@ -88,26 +88,26 @@ async def test_a_nodes_certificate_is_refused(tmp_path: Path) -> None:
     assert "the certificate of w1 is no user's: an admin makes one with flota user create" in said
 
 
-async def test_a_user_has_what_the_managers_say_and_not_what_root_has(tmp_path: Path) -> None:
+async def test_a_user_certificate_needs_a_manager_and_never_gets_root_access(tmp_path: Path) -> None:
     status, said = await asked(tmp_path, Authority(tmp_path).user("ann"))
     assert (status, "this machine is no manager: users' certificates are for managers" in said) == (403, True)
 
 
 @pytest.mark.parametrize("only_users", [False, True])
-async def test_one_of_another_authority_is_as_root_where_the_swarm_is_not_the_authority(
+async def test_a_certificate_of_an_external_ca_gets_root_access_unless_only_users_are_allowed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, only_users: bool
 ) -> None:
-    # An authority of its own writes no purposes of the swarm into its certificates.
+    # An external CA does not put the swarm's organizational units into its certificates.
     monkeypatch.setattr("flota.manager.ca.certificates.USER_OU", "operations")
     status, _ = await asked(tmp_path, Authority(tmp_path).user("ann"), only_users=only_users)
     assert status == (403 if only_users else 200)
 
 
-async def test_who_says_nothing_has_10_seconds_and_keeps_nobody_out(
+async def test_idle_connections_are_limited_and_closed_after_10_seconds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tls_connections, "_MAX_CONNECTIONS", 3)
-    # The clock stands still until it is put on.
+    # The test advances the clock manually.
     loop, now = asyncio.get_running_loop(), 1000.0
     monkeypatch.setattr(loop, "time", lambda: now)
     Authority(tmp_path)
@@ -117,7 +117,7 @@ async def test_who_says_nothing_has_10_seconds_and_keeps_nobody_out(
         taking = asyncio.create_task(far.run(listening))
         try:
             unreachable = [await asyncio.open_connection(*listening.getsockname()) for _ in range(4)]
-            # One more than there may be is closed at once, the others when their time is over.
+            # The connection over the limit is closed immediately. The others are closed when they time out.
             ends = [asyncio.create_task(reader.read()) for reader, _ in unreachable]
             await ends[3]
             for passed in (0, 9.99):

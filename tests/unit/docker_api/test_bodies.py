@@ -1,4 +1,4 @@
-"""How large a request's body may be on Docker's API, and what forms in it mean. Client and server are under one cap."""
+"""Docker API request bodies: the size limit and form parameters. Client and server share one memory limit."""
 
 import asyncio
 import math
@@ -29,14 +29,14 @@ async def signal(call: Call) -> web.StreamResponse:
 
 
 async def spaces(size: float) -> AsyncIterator[bytes]:
-    """So many, in pieces: the client is to take no memory."""
+    """Yield `size` spaces in chunks, so that the client uses little memory."""
     while size > 0:
         yield b" " * int(min(size, 1 << 16))
         size -= 1 << 16
 
 
 @bounded(mebibytes=96)
-async def test_16_mib(tmp_path: Path) -> None:
+async def test_a_request_body_is_limited_to_16_mib(tmp_path: Path) -> None:
     socket = str(tmp_path / "docker.sock")
     backend = Backend(f"unix://{tmp_path}/none.sock")
     runner = web.AppRunner(application(backend, [("POST", "/read", read)], lambda _: None))
@@ -55,8 +55,8 @@ async def test_16_mib(tmp_path: Path) -> None:
         await backend.close()
 
 
-async def test_parameters_of_a_form_count(tmp_path: Path) -> None:
-    """`curl -d` sends one: what it says must not be passed over."""
+async def test_form_parameters_override_query_parameters(tmp_path: Path) -> None:
+    """`curl -d` sends a form, whose parameters must not be ignored."""
     socket = str(tmp_path / "docker.sock")
     backend = Backend(f"unix://{tmp_path}/none.sock")
     runner = web.AppRunner(application(backend, [("POST", "/kill", signal)], lambda _: None))
@@ -80,7 +80,7 @@ async def test_parameters_of_a_form_count(tmp_path: Path) -> None:
 
 
 async def test_a_slow_client_may_send_the_rest_of_a_refused_upload(tmp_path: Path) -> None:
-    """Docker's client shows a broken pipe instead of the answer if the connection closes under its upload."""
+    """Docker's client reports a broken pipe instead of the response if the connection closes during its upload."""
 
     async def refuse(requests: Any, context: Any) -> None:
         await context.read()

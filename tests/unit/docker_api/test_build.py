@@ -1,4 +1,4 @@
-"""`POST /build`: its parameters, and the lines at its end."""
+"""`POST /build`: its parameters and its final output lines."""
 
 import base64
 import json
@@ -9,7 +9,7 @@ from flota.docker_api.translation.build import made, options, unused
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.v1.local_pb2 import Image
 
-# What docker 20.10 sends with `docker build .`.
+# The parameters that docker 20.10 sends for `docker build .`.
 USUAL = {
     "buildargs": "{}", "cachefrom": "[]", "cgroupparent": "", "cpuperiod": "0", "cpuquota": "0", "cpusetcpus": "",
     "cpusetmems": "", "cpushares": "0", "dockerfile": "Dockerfile", "labels": "{}", "memory": "0", "memswap": "0",
@@ -17,7 +17,7 @@ USUAL = {
 }  # fmt: skip
 
 
-def test_what_is_asked_for() -> None:
+def test_query_parameters_become_build_options() -> None:
     plain = options(USUAL, [], "")
     assert (plain.dockerfile, list(plain.references), plain.pull, dict(plain.arguments)) == (
         "Dockerfile",
@@ -40,7 +40,7 @@ def test_hosts_and_ulimits() -> None:
             options(query, [], "", hosts)
 
 
-def test_credentials_are_by_host() -> None:
+def test_credentials_are_keyed_by_registry_host() -> None:
     config = {"https://index.docker.io/v1/": {"username": "u", "password": "p"}, "reg:5000": {"auth": "eDp5"}}
     auths = options({}, [], base64.urlsafe_b64encode(json.dumps(config).encode()).decode()).registry_auths
     assert {host: json.loads(base64.urlsafe_b64decode(auth)) for host, auth in auths.items()} == {
@@ -56,12 +56,12 @@ def test_credentials_are_by_host() -> None:
         ("version", "3"), ("squash", "1"), ("outputs", '[{"Type": "local"}]'),
     ],
 )  # fmt: skip
-def test_what_is_not_supported_is_refused_by_name(name: str, value: str) -> None:
+def test_unsupported_parameters_are_refused_by_name(name: str, value: str) -> None:
     with pytest.raises(Unsupported, match=f"invalid {name} "):
         options(USUAL | {name: value}, [], "")
 
 
-def test_an_archive_for_buildkit_is_told_the_way_out() -> None:
+def test_a_buildkit_archive_upload_is_refused_with_a_workaround() -> None:
     with pytest.raises(Unsupported, match="DOCKER_BUILDKIT=0"):
         options(USUAL | {"version": "2", "remote": "upload-request"}, [], "")
 
@@ -72,7 +72,7 @@ def test_bad_input_names_the_field(name: str, value: str) -> None:
         options({name: value}, [], "")
 
 
-def test_the_last_lines() -> None:
+def test_the_final_lines_report_the_image_id_and_tags() -> None:
     image = Image(id="sha256:" + "ab" * 32)
     assert list(made(image, ["app", "reg:5000/app:2"])) == [
         {"aux": {"ID": image.id}},

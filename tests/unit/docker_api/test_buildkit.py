@@ -1,4 +1,4 @@
-"""Clients of BuildKit: a build over upgraded connections, with a client and a worker made by hand."""
+"""BuildKit clients: a build over upgraded connections, with a fake client and a fake worker."""
 
 import asyncio
 import io
@@ -49,7 +49,7 @@ LARGE = bytes(range(256)) * 40_000
 
 
 class Worker:
-    """Keeps what it gets, and builds nothing."""
+    """A fake worker that records its input and builds nothing."""
 
     def __init__(self) -> None:
         self.options = BuildImageRequest.Options()
@@ -156,7 +156,7 @@ class _Handlers(grpc.GenericRpcHandler):
 
 @asynccontextmanager
 async def joined(one: Any, other: Any) -> AsyncIterator[None]:
-    """Copies between two connections."""
+    """Relay data in both directions between two connections."""
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(1 << 16):
@@ -202,14 +202,14 @@ async def gateway(tmp_path: Path, worker: Worker) -> AsyncIterator[Path]:
 
 @asynccontextmanager
 async def connected(gateway: Path, client: Client) -> AsyncIterator[grpc.aio.Channel]:
-    """The client's session, and a channel for its requests."""
+    """Open the client's session and yield a channel for its requests."""
     async with AsyncExitStack() as stack:
         server = grpc.aio.server(handlers=[_Handlers(client.handler())])
         server.add_insecure_port(f"unix:{gateway.parent}/client.sock")
         await server.start()
         stack.push_async_callback(server.stop, None)
         own = await asyncio.open_unix_connection(gateway.parent / "client.sock")
-        # The gateway answers once it has connected, which needs no client yet.
+        # The API server responds as soon as it has connected, so the client is not needed yet.
         await stack.enter_async_context(joined(await upgraded(gateway, "/v1.50/session"), own))
         met: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         between = await asyncio.start_unix_server(
@@ -233,7 +233,7 @@ def call(channel: grpc.aio.Channel, method: str, request: Any, answer: Any) -> A
 
 
 async def build(channel: grpc.aio.Channel, **attributes: str) -> tuple[SolveResponse, list[StatusResponse]]:
-    """As buildx does it: the request goes over the gateway service."""
+    """Run a build as buildx does, through BuildKit's gateway service."""
     solving = call(
         channel,
         "Control/Solve",
@@ -261,7 +261,9 @@ def entries(data: bytes) -> Iterator[tuple[str, int, bytes | str]]:
             yield entry.name, entry.mode, content.read() if content else entry.linkname
 
 
-async def test_a_build(gateway: Path, worker: Worker) -> None:
+async def test_a_build_transfers_context_secrets_and_credentials_and_reports_progress(
+    gateway: Path, worker: Worker
+) -> None:
     context = files(
         (".dockerignore", 0o644, b"\xef\xbb\xbf# why\n/secret \n! /kept\n"),
         ("d", 1 << 31 | 0o755, b""),

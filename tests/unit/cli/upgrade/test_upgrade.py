@@ -1,4 +1,4 @@
-"""`flota upgrade` as a person sees it. What it decides: test_upgrade_plan.py."""
+"""The output and exit status of `flota upgrade`. test_upgrade_plan.py tests its decisions."""
 
 import copy
 import sys
@@ -24,7 +24,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(upgrade, "_USER_BACKUPS", tmp_path / "backups")
 
 
-def test_check_says_what_is_due(swarm: Daemon, flota: Flota) -> None:
+def test_check_lists_the_pending_upgrade_of_each_node(swarm: Daemon, flota: Flota) -> None:
     for name in ("w1", "w2"):
         swarm.run(swarm.cluster.add_node(name))
     swarm.upgrades.running["w1"] = "2.0"
@@ -43,7 +43,7 @@ def test_check_says_what_is_due(swarm: Daemon, flota: Flota) -> None:
 
 
 @pytest.mark.parametrize("offered", ["", "2.0"])
-def test_a_newer_command_brings_its_own_release(
+def test_a_newer_cli_builds_and_installs_its_own_release(
     swarm: Daemon, flota: Flota, made_packages: list[str], offered: str
 ) -> None:
     for name in ("w1", "w2"):
@@ -59,7 +59,7 @@ def test_a_newer_command_brings_its_own_release(
 @pytest.mark.parametrize(
     ("offered", "running", "due"), [("3.0", "1.0", "3.0"), ("4.0", "1.0", "4.0"), ("", "3.0+1", "")]
 )
-def test_the_command_makes_no_package_unless_it_is_the_newest(
+def test_the_cli_builds_no_package_unless_its_release_is_the_newest(
     swarm: Daemon, flota: Flota, made_packages: list[str], offered: str, running: str, due: str
 ) -> None:
     swarm.upgrades.offered, swarm.upgrades.running["m1"] = offered, running
@@ -67,7 +67,7 @@ def test_the_command_makes_no_package_unless_it_is_the_newest(
     assert (swarm.upgrades.running["m1"], made_packages) == (due or running, [])
 
 
-def test_it_ends_with_the_protections_that_are_still_off(swarm: Daemon, flota: Flota) -> None:
+def test_an_upgrade_ends_by_listing_disabled_protections(swarm: Daemon, flota: Flota) -> None:
     older = copy.deepcopy(swarm.cluster.store.cluster)
     older.spec.ClearField("volume_on_loss")
     swarm.run(swarm.cluster.put(older))
@@ -79,9 +79,9 @@ def test_it_ends_with_the_protections_that_are_still_off(swarm: Daemon, flota: F
     assert flota("upgrade").lines == ["All 1 nodes run flota 2.0."]
 
 
-def test_a_backup_then_all_nodes(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_an_upgrade_takes_a_backup_and_then_upgrades_all_nodes(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     swarm.run(swarm.cluster.add_node("w1"))
-    # Once a node has begun, the release that the command is part of may be gone from the disk.
+    # After the first node starts upgrading, the CLI's own files may be gone, so it must import nothing more.
     loaded: set[str] = set()
     swarm.upgrades.told = lambda: loaded.update(() if loaded else sys.modules)
     done = flota("upgrade")
@@ -97,12 +97,12 @@ def test_a_backup_then_all_nodes(swarm: Daemon, flota: Flota, tmp_path: Path) ->
         "All 2 nodes run flota 2.0.",
     ]
     assert {name for name in set(sys.modules) - loaded if name.startswith(("flota", "grpc", "google"))} == set()
-    # Nothing is due any longer, so nothing is saved.
+    # No node needs an upgrade now, so no backup is taken.
     assert flota("upgrade").lines == ["All 2 nodes run flota 2.0."]
     assert len(list((tmp_path / "backups").iterdir())) == 1
 
 
-def test_a_stop_says_how_to_go_back(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_a_failed_upgrade_prints_downgrade_instructions(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     swarm.upgrades.refusal = FailedPrecondition("systemd-run: Failed to connect to bus")
     done = flota("upgrade", "--backup", str(tmp_path / "saved"))
     assert done.status == 1
@@ -111,7 +111,7 @@ def test_a_stop_says_how_to_go_back(swarm: Daemon, flota: Flota, tmp_path: Path)
         assert line in done.err
 
 
-def test_nodes_that_cannot_be_upgraded_are_named(swarm: Daemon, flota: Flota) -> None:
+def test_nodes_that_cannot_be_upgraded_are_reported(swarm: Daemon, flota: Flota) -> None:
     swarm.upgrades.running["m1"] = "2.0"
     swarm.run(swarm.cluster.add_node("w1"))
     swarm.upgrades.offered = "2.0"
@@ -146,14 +146,14 @@ def test_a_file_is_uploaded_once_and_is_on_all_nodes_before_the_first_installs(
     assert "runs flota 3.0 already, from another file" in done.err
 
 
-def test_the_copies_outlast_an_election(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_package_copies_are_retried_after_an_election(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     swarm.run(swarm.cluster.add_node("w1"))
     swarm.upgrades.mishaps = [Unavailable("the swarm has no leader")]
     done = flota("upgrade", "--package", str(deb(tmp_path / "new.deb", "3.0")))
     assert (done.status, swarm.upgrades.mishaps) == (0, []), done.err
 
 
-def test_the_way_back_from_a_kept_package_needs_no_repository(swarm: Daemon, flota: Flota) -> None:
+def test_downgrade_instructions_use_the_stored_package_file(swarm: Daemon, flota: Flota) -> None:
     swarm.upgrades.kept[swarm.cluster.own_id] = [Package(version="2.0")]
     swarm.upgrades.refusal = FailedPrecondition("apt is broken")
     said = flota("upgrade", "--to", "2.0").err
@@ -168,13 +168,13 @@ def test_the_way_back_from_a_kept_package_needs_no_repository(swarm: Daemon, flo
         {"upgrade": Upgrade(state=Upgrade.STATE_INSTALLING, version="2.0")},
     ],
 )
-def test_a_node_is_not_back_while_apt_has_another_release(swarm: Daemon, flota: Flota, leftover: dict) -> None:
+def test_a_downgrade_reinstalls_a_node_with_an_unfinished_upgrade(swarm: Daemon, flota: Flota, leftover: dict) -> None:
     swarm.upgrades.leftovers[swarm.cluster.own_id] = leftover
     assert "m1: gets 1.0" in flota("upgrade", "--to", "1.0").lines
     assert flota("upgrade", "--to", "1.0").lines == ["All 1 nodes run flota 1.0."]
 
 
-def test_nodes_that_cannot_take_the_file_are_named(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_nodes_that_cannot_install_the_package_file_are_reported(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     for name in ("w1", "w2"):
         swarm.run(swarm.cluster.add_node(name))
     swarm.upgrades.architectures = {"w1": "arm64", "w2": ""}

@@ -1,4 +1,4 @@
-"""A rolling upgrade on a simulated swarm, on virtual time: the order, what is waited for, and a stop at each fault."""
+"""A rolling upgrade of a simulated swarm in virtual time: node order, health waits, and stopping on faults."""
 
 import asyncio
 from dataclasses import dataclass, field
@@ -16,7 +16,7 @@ from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER, NODE_STATE_D
 from flota.v1.upgrades_pb2 import NodeRelease, Upgrade
 
 LIMIT = 600.0
-# What befalls a node when its turn comes, and what is said of it.
+# Faults of a node during its upgrade, with the expected error messages.
 FAULTS = {
     "refuses": "its package sources have no flota 2",
     "silent": "node … cannot be reached at the moment (for …",
@@ -34,17 +34,17 @@ MANAGER_FAULTS = {
 
 @dataclass
 class SimulatedSwarm:
-    """Three managers and two workers; the command runs on m1, which leads. `faults`: node → what goes wrong there."""
+    """Three managers and two workers. The command runs on the leader, m1. `faults` maps nodes to their faults."""
 
     faults: dict[str, str] = field(default_factory=dict)
     names: tuple[str, ...] = ("m1", "m2", "m3", "w1", "w2")
     leader: str = "m1"
-    # When the order was given, by node.
+    # When each node was asked to upgrade.
     told: dict[str, float] = field(default_factory=dict)
     orders: list[str] = field(default_factory=list)
 
     def age(self, name: str) -> float:
-        """Seconds since the order: 5 to install, 3 without a daemon."""
+        """Return the seconds since the upgrade request. Installing takes 5 s, then the daemon is down for 3 s."""
         return asyncio.get_running_loop().time() - self.told[name] if name in self.told else -1.0
 
     def away(self, name: str) -> bool:
@@ -77,7 +77,7 @@ class SimulatedSwarm:
             if self.away(name) or (fault == "manager stays away" and self.age(name) >= 8):
                 status.reachability = ManagerStatus.REACHABILITY_UNREACHABLE
                 status.trouble = "its disk refuses"
-            # It catches up within four seconds.
+            # A restarted manager catches up within four seconds.
             status.behind = 5000 if 8 <= self.age(name) < (1e9 if fault == "does not catch up" else 12) else 3
         return node
 
@@ -93,7 +93,7 @@ class SimulatedSwarm:
         return Snapshot(
             nodes=[self.node(name) for name in self.names],
             releases={node_id: self.release(name)} if name else {},
-            # One that was unwell before is nothing that the upgrade did.
+            # The service `broken` was unhealthy before the upgrade, so it must not block it.
             services={"web": (3 if lost else 4, 4), "broken": (0, 2)},
         )
 
@@ -117,7 +117,7 @@ def run(swarm: SimulatedSwarm, *ids: str) -> list[str]:
     return said
 
 
-def test_workers_then_managers_then_the_leader_each_whole_before_the_next() -> None:
+def test_workers_then_followers_then_the_leader_are_upgraded_one_at_a_time() -> None:
     swarm = SimulatedSwarm()
     said = run(swarm)
     assert swarm.orders == ["w1", "w2", "m2", "m3", "m1"]
@@ -131,7 +131,7 @@ def test_workers_then_managers_then_the_leader_each_whole_before_the_next() -> N
 
 @pytest.mark.parametrize("name", ["w1", "w2", "m2", "m3", "m1"])
 @pytest.mark.parametrize("fault", FAULTS | MANAGER_FAULTS)
-def test_each_fault_stops_it_and_no_other_node_is_touched(name: str, fault: str) -> None:
+def test_each_fault_stops_the_upgrade_before_the_next_node(name: str, fault: str) -> None:
     if fault in MANAGER_FAULTS and name[0] == "w":
         return
     swarm = SimulatedSwarm({name: fault})
@@ -146,13 +146,13 @@ def test_each_fault_stops_it_and_no_other_node_is_touched(name: str, fault: str)
     assert str(stopped.value).startswith(f"stopped at node {name}: {expected.removesuffix('…')}")
 
 
-def test_an_order_whose_answer_is_lost_is_not_given_twice() -> None:
+def test_a_request_whose_response_is_lost_is_not_repeated() -> None:
     swarm = SimulatedSwarm({"w1": "answer is lost", "m1": "answer is lost"})
     run(swarm)
     assert swarm.orders == ["w1", "w2", "m2", "m3", "m1"]
 
 
-def test_taken_up_again_after_a_stop() -> None:
+def test_a_stopped_upgrade_can_be_resumed() -> None:
     swarm = SimulatedSwarm({"m2": "apt fails"})
     with pytest.raises(Stopped):
         run(swarm)
@@ -162,7 +162,7 @@ def test_taken_up_again_after_a_stop() -> None:
     assert swarm.orders == ["w1", "w2", "m2", "m2", "m3", "m1"]
 
 
-def test_a_node_that_is_removed_meanwhile_is_passed_over() -> None:
+def test_a_node_removed_during_the_upgrade_is_skipped() -> None:
     swarm = SimulatedSwarm({"w1": "daemon does not start"})
 
     async def remove() -> None:
@@ -176,8 +176,8 @@ def test_a_node_that_is_removed_meanwhile_is_passed_over() -> None:
     assert swarm.orders == ["w1", "w2", "m2", "m3", "m1"]
 
 
-def test_no_manager_goes_down_while_the_others_could_not_decide_without_it() -> None:
-    # m3 is away all the time, for reasons of its own.
+def test_no_manager_is_restarted_if_that_would_lose_the_quorum() -> None:
+    # m3 is unreachable throughout, for an unrelated reason.
     swarm = SimulatedSwarm({"m3": "manager stays away"}, told={"m3": -100.0})
     with pytest.raises(Stopped, match="only 1 of the other 2 managers are healthy, and 2 are needed"):
         run(swarm, "w1", "m2")
@@ -185,14 +185,14 @@ def test_no_manager_goes_down_while_the_others_could_not_decide_without_it() -> 
 
 
 @pytest.mark.parametrize("names", [("m1",), ("m1", "m2"), ("m1", "w1")])
-def test_swarms_that_cannot_spare_a_manager_are_upgraded_all_the_same(names: tuple[str, ...]) -> None:
+def test_swarms_with_one_or_two_managers_are_still_upgraded(names: tuple[str, ...]) -> None:
     swarm = SimulatedSwarm(names=names)
     run(swarm)
     assert swarm.orders[-1] == "m1"
     assert set(swarm.orders) == set(names)
 
 
-def test_why_a_node_is_left_out() -> None:
+def test_hindrance_explains_why_a_node_is_skipped() -> None:
     swarm = SimulatedSwarm()
     node = Node(id="w1")
     node.status.state = NODE_STATE_DOWN
@@ -201,13 +201,13 @@ def test_why_a_node_is_left_out() -> None:
     assert hindrance(node, NodeRelease(error="by hand"), "2") == "by hand"
     assert hindrance(node, known, "2") == ""
     assert hindrance(node, known, "3") == "its package sources have no flota 3"
-    # What runs already needs no source.
+    # A node that already runs the version needs no package source.
     assert hindrance(node, NodeRelease(running="3"), "3") == ""
     assert [name_of(one) for one in in_order(map(swarm.node, swarm.names))] == ["w1", "w2", "m2", "m3", "m1"]
 
 
-async def test_the_own_daemon_starts_again(tmp_path: Path) -> None:
-    """Which is no fault when its turn has come, and reads like none."""
+async def test_a_restarting_local_daemon_is_reported_as_not_started_yet(tmp_path: Path) -> None:
+    """The restart is expected during the local node's upgrade, so the message must not read like an error."""
     session = Session(f"unix://{tmp_path}/flota.sock", "linearizable")
     try:
         assert (await RealSwarm(session).poll("")).trouble == "the daemon of this machine has not started again yet"
@@ -226,7 +226,9 @@ def test_no_node_is_upgraded_while_one_is_being_rebooted() -> None:
 
 
 @pytest.mark.parametrize(("managers", "is_expected"), [(2, True), (3, False)])
-def test_no_new_cluster_is_advised_while_one_of_two_managers_restarts(managers: int, is_expected: bool) -> None:
+def test_force_new_cluster_is_not_suggested_while_one_of_two_managers_restarts(
+    managers: int, is_expected: bool
+) -> None:
     nodes = [Node(id=f"m{number}", role=NODE_ROLE_MANAGER) for number in range(managers)]
     for node in nodes:
         node.status.state, node.manager_status.reachability = NODE_STATE_READY, ManagerStatus.REACHABILITY_REACHABLE
