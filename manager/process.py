@@ -1,7 +1,7 @@
 """Assembles the manager process: Raft, store, servers, and the loops that run while it leads.
 
-Order matters at the start: the server for other nodes must answer before the Raft member begins, because the group that
-it joins calls back. Everything that needs the member refuses with "starting" until then.
+The server for other nodes must be up before the Raft member starts, because the group that it joins calls back. Until
+the member has started, calls that need it are refused with "starting".
 """
 
 import asyncio
@@ -99,19 +99,19 @@ from flota.v1.types_pb2 import Peer
 from flota.v1.volume_transfers_pb2_grpc import add_VolumeMovesServicer_to_server
 
 _log = structlog.get_logger("manager")
-# Calls that are answered when the process is told to stop get this long.
+# Seconds that calls in progress get to finish when the process stops.
 _GRACE = 0.5
 # Seconds to retry a join: a group that is electing a leader accepts a joiner a little later.
 _JOIN_TIMEOUT = 15.0
 _JOIN_PAUSE = 0.2
-# Bytes of a backup that are read in one go.
+# The chunk size in bytes for reading a backup.
 _PIECE = 1 << 20
-# The first state from the group.
+# The timeout in seconds for receiving the initial state from the Raft group.
 _STATE_TIMEOUT = 30.0
 
 
 class Manager:
-    """One manager: `serve` it, `run` it, and close the stack."""
+    """One manager. Call `serve`, then `run`, then close the exit stack."""
 
     def __init__(self, config: ManagerConfig) -> None:
         """Raises FileNotFoundError or ValueError when the identity cannot be read."""
@@ -187,10 +187,10 @@ class Manager:
         self.raft: RaftNode | None = None
 
     async def serve(self, stack: AsyncExitStack) -> None:
-        """Start everything; `stack` ends it. Returns when this manager can serve.
+        """Start all components, and register their cleanup on `stack`. Returns when this manager can serve.
 
-        Raises OSError (an address cannot be had, a disk that refuses), StorageCorrupt, StorageLocked, FlotaError
-        (the group does not take us).
+        Raises OSError (an address in use, a disk error), StorageCorrupt, StorageLocked, FlotaError (the join is
+        refused).
         """
         config = self.config
         if config.restore_file:
@@ -232,7 +232,7 @@ class Manager:
         await self._catch_up(raft)
 
     async def run(self, stopping: asyncio.Event) -> None:
-        """Run the manager until `stopping`, then transfer leadership. A defect in here is raised."""
+        """Run the manager until `stopping` is set, then transfer leadership. Unexpected exceptions propagate."""
         raft = self.raft
         assert raft is not None
         clock_steps = ClockSteps(self.store, self._clock)
@@ -324,7 +324,7 @@ class Manager:
             await asyncio.sleep(_JOIN_PAUSE)
 
     async def _bootstrap(self, raft: RaftNode, init: InitRequest) -> None:
-        """Make the cluster in the empty store of a new group."""
+        """Create the cluster in the empty store of a new Raft group."""
         if await raft.wait_for_leader():
             raise Unavailable("another manager leads this group already: it cannot be initialised anew")
         config, identity = self.config, self._identity
@@ -342,7 +342,7 @@ class Manager:
             await self.store.update(lambda tx: begin_anew(tx, config.node_id))
 
     async def _catch_up(self, raft: RaftNode) -> None:
-        """Wait until the group's state is here and we are a voter: only then do we add fault tolerance."""
+        """Wait until this manager has the group's state and is a voter. Only then does it add fault tolerance."""
         try:
             async with asyncio.timeout(_STATE_TIMEOUT):
                 await raft.wait_until_voter()
@@ -390,7 +390,7 @@ class Manager:
         )
         return loop_groups(self._operations, parts)
 
-    # What the services ask.
+    # Callbacks for the services.
 
     def _channel(self, address: str) -> grpc.aio.Channel:
         return node_channel(self._identity, address)
@@ -429,7 +429,7 @@ def _pieces_of(path: Path) -> Iterator[bytes]:
 
 
 def raft_config(config: RaftConfig, store: Store) -> RaftConfig:
-    """`config` with what the cluster's spec says."""
+    """Return `config` with the Raft settings of the cluster's spec applied."""
     cluster = store.cluster
     if cluster is None:
         return config

@@ -1,12 +1,12 @@
-"""Forwards calls that only the leader answers (rpc.gate.Router), and ends them when the leader is lost.
+"""Forwards calls that only the leader answers (rpc.interceptor.Router), and ends them when the leader is lost.
 
-A call that was forwarded to a leader that lost power would wait for TCP to time out. Once this manager knows another
-leader, calls to the old one may finish as long as the old one is heard from; then its channel is closed and they fail
-with "try again". It is closed at once when no answer will come: the old leader was replaced because it was silent, or
-this manager hears neither from its leader nor from a quorum.
+A call forwarded to a leader that lost power would otherwise wait for a TCP timeout. After a leader change, calls to the
+old leader may finish as long as it is reachable. Its channel is then closed, and remaining calls fail with "try again".
+The channel is closed at once if no answer can come: the old leader was replaced for being unreachable, or this manager
+can reach neither its leader nor a quorum.
 
-A connection shows the certificate that it was made with. When this node's certificate was replaced, new calls take a
-new connection, for a leader refuses the old certificate when another root has taken over (ca/rotation.py).
+A connection keeps the certificate that it was opened with. After this node's certificate is replaced, new calls use a
+new connection, because a leader refuses the old certificate after a root rotation (ca/rotation.py).
 """
 
 import asyncio
@@ -22,10 +22,10 @@ from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FlotaError, TurnedAway, Unavailable
 
-# Seconds that calls to a former leader get: at least, and at most while it is heard of.
+# The grace period in seconds for calls to a former leader: the minimum, and the maximum while it is reachable.
 _GRACE = 0.5
 _MAX_GRACE = 10.0
-# Some heartbeats: a leader that hands over its work is not silent for so long before.
+# A few heartbeat periods. A leader that hands over gracefully has not been idle for this long.
 _IDLE_TIMEOUT = 0.45
 # Seconds without a call after which a channel disconnects. A call that failed keeps its channel in a reference cycle,
 # and the manager of a large swarm collects old garbage rarely.
@@ -33,25 +33,25 @@ _UNUSED_TIMEOUT = 60
 
 
 class LeaderRouter:
-    """One per manager process. Calls are refused with Unavailable until `use` says which Raft member this is."""
+    """The router of one manager process. Calls are refused with Unavailable until `use` sets the Raft member."""
 
     def __init__(self, identity: Identity) -> None:
-        """`identity` is the router's own: it has to notice by itself that the certificate was replaced."""
+        """`identity` must be a dedicated instance, so that the router itself notices a replaced certificate."""
         self._identity = identity
         self._raft: RaftNode | None = None
         self._stopping = False
         self._address = ""
         self._channel: grpc.aio.Channel | None = None
         self._channel_version: tuple[int, ...] = ()
-        # Channels to the same leader with older certificates. Their calls go on; gRPC closes a channel without
-        # references.
+        # Channels to the same leader with older certificates. Their calls continue, and gRPC closes each channel once
+        # it is unreferenced.
         self._former: WeakSet[grpc.aio.Channel] = WeakSet()
         self._closing: set[asyncio.Task[None]] = set()
         # Set when forwarded calls will get no answer, or no caller waits for one.
         self._calls_abandoned = asyncio.Event()
 
     def use(self, raft: RaftNode) -> None:
-        """The member has started."""
+        """Set the Raft member, once it has started."""
         self._raft = raft
 
     def stop_forwarding(self) -> None:
@@ -62,7 +62,7 @@ class LeaderRouter:
         self._stopping = True
 
     def check_ready(self) -> None:
-        """Raises TurnedAway while this manager is starting, Unavailable when it is none any longer."""
+        """Raises TurnedAway while this manager is starting, and Unavailable once it was removed from the managers."""
         self._member()
 
     def _member(self) -> RaftNode:
@@ -73,7 +73,9 @@ class LeaderRouter:
         return self._raft
 
     async def leader_channel(self) -> grpc.aio.Channel | None:
-        """None when this manager leads. Raises Unavailable when it is starting or stopping, NoQuorum."""
+        """Return a channel to the leader, or None if this manager leads. Raises Unavailable (starting, stopping),
+        NoQuorum.
+        """
         address = await self._member().wait_for_leader()
         if not address:
             return None
@@ -91,7 +93,7 @@ class LeaderRouter:
         return self._channel
 
     def trouble(self) -> FlotaError | None:
-        """Why nothing can be decided at the moment; None when it can, as far as is known."""
+        """Return the reason why Raft cannot commit at the moment, or None if none is known."""
         return self._raft.trouble if self._raft is not None else None
 
     async def run(self) -> None:

@@ -35,18 +35,18 @@ WAITS = frozenset({
     "VolumeMove.ready_at", "VolumeMove.since", "VolumeMove.stopped_at",
     "Task.confirmation_asked_at", "Task.confirmed_until", "NodeReboot.since", "NodeReboot.back_since",
 })  # fmt: skip
-# The ends of credentials. Unlike a wait, their life must never start again.
+# Expiry times of credentials. Unlike waits, they must never be restarted.
 EXPIRIES = frozenset({"BrowserSession.expires_at", "Invitation.expires_at"})
-# Ages that promise how little data is lost. Clamping would make a copy look newer, so its age becomes unknown.
+# Ages that bound data loss. Clamping would make a copy look newer, so its age becomes unknown instead.
 AGES = frozenset({"VolumeCopy.taken_at"})
-# Times of day, and what is compared with the dates of certificates or backups. Schedules and backup plans follow a
-# corrected clock by their own rules.
+# Calendar times, and times that are compared with the dates of certificates or backups. Schedules and backup plans
+# follow a corrected clock by their own rules.
 CALENDAR = frozenset({
     "BackupStatus.due_at", "BackupStatus.overdue_at", "Cluster.removed_nodes", "JobRun.planned_at",
     "RemovedVolume.removed_at", "RestoreTest.due_at", "ScheduleStatus.next_at", "ScheduleStatus.planned_until",
     "ScheduleStatus.queued", "User.expires_at", "NodeReboot.window",
 })  # fmt: skip
-# Records for people, and readings of other nodes' clocks.
+# Times that are only displayed, and readings of other nodes' clocks.
 DISPLAY = frozenset({
     "Alert.since", "AuditRecord.at", "BackupSearch.time", "BackupSnapshot.time", "ContainerStatus.first_ended_at",
     "ContainerStatus.running_at", "ContainerStatus.started_at", "Decision.at", "FormerMachine.got_at",

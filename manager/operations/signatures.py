@@ -91,14 +91,14 @@ def needing_signatures(tx: Transaction, spec: ServiceSpec, before: ServiceSpec) 
 
 
 def _keys_for(image: str, required: Iterable[RequiredSignature]) -> tuple[bytes, ...]:
-    """Those of the longest name that the image comes from."""
+    """Return the keys of the most specific registry entry that matches the image."""
     found = [one for one in required if comes_from(image, [one.registry])]
     longest = max((len(one.registry) for one in found), default=0)
     return tuple(one.public_key for one in found if len(one.registry) == longest)
 
 
 async def prove(needed: Unproven, fetch: Fetch, proofs: Proofs) -> None:
-    """Look for the signature. Raises InvalidArgument, and what `fetch` raises."""
+    """Fetch and verify the signature, and add it to `proofs`. Raises InvalidArgument, and the errors of `fetch`."""
     image, keys = needed.wanted
     try:
         found = await fetch(image, needed.registry_auth)

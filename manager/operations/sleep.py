@@ -1,4 +1,4 @@
-"""Put services to sleep and wake them, inside a transaction. No spec changes, so there is nothing to judge or audit."""
+"""Puts services to sleep and wakes them, inside a transaction. No spec changes, so nothing is checked or audited."""
 
 import copy
 from collections.abc import Collection, Iterable
@@ -13,13 +13,15 @@ _MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
 
 
 def put_to_sleep(tx: Transaction, due: Collection[str], now: float) -> list[str]:
-    """Put those to sleep that are not being updated and run no release command; returns their names."""
+    """Put the due services to sleep, and return their names. Services with a running update or release command are
+    skipped.
+    """
     slept = []
     for service_id in due:
         service = tx.services.get(service_id)
         if service is None or is_idle(service) or service.update_status.state in _MOVING:
             continue
-        # It may outlast its update, and be a migration.
+        # A release command may outlast its update, and must not be interrupted: it may be a migration.
         if not all(map(is_terminal, tx.tasks.by("slot", (service_id, RELEASE_SLOT)))):
             continue
         changed = copy.deepcopy(service)

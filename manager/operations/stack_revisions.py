@@ -1,4 +1,6 @@
-"""Judges a stack's revision that a client writes as a config: a rollback applies it with another user's rights."""
+"""Authorizes a stack revision that a client writes as a config, since a rollback applies it with another
+user's rights.
+"""
 
 from flota.manager.access.fields import admin_fields
 from flota.manager.access.permissions import check_annotations_change, is_admin, needs_role
@@ -12,9 +14,10 @@ from flota.v1.specs_pb2 import NetworkSpec
 
 
 def check_revision(tx: Transaction, op: Operation, config: Config, before: Config | None = None) -> None:
-    """A config that becomes a revision holds only what its writer could deploy now. Raises what a deploy raises.
+    """Check that the writer of a revision config could deploy its content now. Raises the errors of a deploy.
 
-    Clients write the revision after its services, so an admin's holds that the deploy left alone pass.
+    Clients write the revision after its services, so an admin's privileged settings that the deploy left unchanged
+    pass.
     """
     caller, stored = op.caller_in(tx), from_config(config)
     if stored is None or is_admin(caller):
@@ -22,7 +25,7 @@ def check_revision(tx: Transaction, op: Operation, config: Config, before: Confi
     if before is not None and (earlier := from_config(before)) is not None and earlier.stack == stored.stack:
         return
     if (revision := unpack(stored.content)) is None:
-        # Nobody can roll back to it.
+        # An unreadable revision cannot be a rollback target.
         return
     for network in revision.networks:
         _check_network(tx, caller, network)

@@ -1,7 +1,7 @@
-"""How many tasks of a service shall run, and how many do. Pure.
+"""Counts a service's desired and running tasks. Pure.
 
-For a job these are the tasks of its current run that are under way; what has completed is counted apart. So Docker's
-`2/2 (3/10 completed)` can be said of a job of ten of which two run at a time.
+For a job, these are the unfinished tasks of its current run, and completed tasks are counted separately. A job of ten
+that runs two at a time thus shows as in Docker: `2/2 (3/10 completed)`.
 """
 
 from collections.abc import Callable, Collection
@@ -16,18 +16,16 @@ from flota.v1.types_pb2 import NodeState, TaskState
 
 
 def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str], Node | None]) -> ServiceStatus:
-    """Counts over the service's tasks. A task that gets no traffic does not count as running, though it may still be:
-    it is on its way out, or its node is unreachable.
-    """
+    """Count the service's tasks. A task that is stopping, or whose node is down, does not count as running."""
     mode = mode_of(service.spec)
     job = is_job(service)
     iteration = service.job_status.iteration.index
     running = completed = updated = 0
-    # By node: a global service's task and the one that takes its place are one.
+    # The nodes with a wanted task. A global service's task and its replacement count as one.
     places: set[str] = set()
     under_way = 0
     has_ended = False
-    # By spec version: tasks that were made from the same one are alike.
+    # Cached by spec version, since all tasks of one version have the same spec.
     outdated: dict[int, bool] = {}
     for task in tasks:
         if (job and task.job_iteration.index != iteration) or not is_replica(task):

@@ -1,6 +1,6 @@
-"""Change the swarm's address pools, and ask for networks to be renumbered, inside a transaction.
+"""Changes the swarm's address pools, and requests the renumbering of networks, inside a transaction.
 
-Only the allocator chooses subnets (allocator/networks.py); what it could not do is refused here.
+Only the allocator chooses subnets (allocator/networks.py). Requests that it could not fulfil are refused here.
 """
 
 from collections.abc import Sequence
@@ -56,7 +56,7 @@ def change_subnets(tx: Transaction, cluster: Cluster, change: SubnetChange) -> N
     taken = [*in_use(networks, tx.nodes), *([wanted] if wanted else [])]
     from_pools = [one for one in moving if wanted is None or one is not ingress]
     _check_room(pools, sum(_subnets_needed(tx, one, pools.length) for one in from_pools), taken)
-    # An earlier request that is still open stays so.
+    # Keep the networks of an earlier request that is still pending.
     waiting = [one for one in networks if awaits_renumbering(one, cluster)]
     if wanted is not None or ingress not in waiting or ingress in moving:
         cluster.renumbering.ingress_subnet = str(wanted or "")
@@ -69,12 +69,12 @@ def _ipv4_subnets(network: Network) -> list[Range]:
 
 
 def _subnets_needed(tx: Transaction, network: Network, length: int) -> int:
-    """So many that every task can be replaced. Each has a network address, a gateway and a broadcast address."""
+    """Return the subnets needed to replace every task. Each loses three addresses to network, gateway and broadcast."""
     return max(1, -(-use_of(tx, network).used // ((1 << 32 - length) - 3)))
 
 
 def _set_pools(cluster: Cluster, change: SubnetChange) -> None:
-    """The pools of an IP version that is not named stay."""
+    """Set the address pools. The pools of an IP version that `change` omits are kept."""
     named = {":" in text for text in change.address_pools}
     texts = [*change.address_pools, *(str(one) for one in Pools.of(cluster).ranges if (one.version == 6) not in named)]
     length = change.subnet_length or cluster.subnet_length
@@ -119,7 +119,7 @@ def _ingress_subnet(tx: Transaction, text: str, ingress: Network | None) -> IPv4
 
 
 def _check_nodes(tx: Transaction) -> None:
-    """An older worker would cut its tasks off from those at new addresses. Raises FailedPrecondition."""
+    """Raise FailedPrecondition if a node's release cannot renumber. Its tasks could not reach the new addresses."""
     older = sorted(
         node_name(node)
         for node in tx.nodes

@@ -1,4 +1,4 @@
-"""Turning on the tunnels between nodes."""
+"""Checks whether the tunnels between nodes can be turned on."""
 
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition
@@ -8,9 +8,9 @@ from flota.v1.types_pb2 import NodeTunnels
 
 
 def check_tunnels(tx: Transaction, wanted: NodeTunnels.ValueType, before: NodeTunnels.ValueType) -> None:
-    """A node without tunnels would be cut off, or send packets that are too large for the other nodes' tasks.
+    """Raise FailedPrecondition if tunnels are turned on while a node cannot use them. Relaxing is always allowed.
 
-    Asking for less is always allowed. Raises FailedPrecondition.
+    Such a node would be cut off, or send packets that are too large for the other nodes' tasks.
     """
     if wanted in (NodeTunnels.NODE_TUNNELS_UNSPECIFIED, before):
         return

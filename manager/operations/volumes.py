@@ -10,7 +10,10 @@ from flota.v1.types_pb2 import Mount, Volume
 
 
 def check_volume_options(tx: Transaction, spec: ServiceSpec, stored: Service) -> None:
-    """Nodes take over changed options, but not a first or no option. Raises InvalidArgument, FailedPrecondition."""
+    """Check changed volume options. Nodes can change options, but cannot add the first or remove the last.
+
+    Raises InvalidArgument, FailedPrecondition.
+    """
     before = stored.spec.task.container.mounts
     for mount in spec.task.container.mounts:
         is_kept = any((old.source, old.volume_driver) == (mount.source, mount.volume_driver) for old in before)
@@ -22,7 +25,7 @@ def check_volume_options(tx: Transaction, spec: ServiceSpec, stored: Service) ->
             if (node := tx.nodes.get(task.node_id)) is not None:
                 name = expand(mount.source, task, node)
                 for volume in node.description.volumes:
-                    # Of a node with very many volumes only the names are known.
+                    # A node with very many volumes reports only their names, without a driver.
                     if volume.name == name and volume.driver:
                         _check_same_kind(mount, volume, node.description.hostname)
 

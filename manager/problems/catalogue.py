@@ -12,7 +12,7 @@ _MODULES = [import_module(f"{rules.__name__}.{found.name}") for found in iter_mo
 
 
 def _defined(kind: type[T]) -> list[T]:
-    """A value that one module imports from another is listed once."""
+    """Return all values of this type in the rule modules. A value that several modules import is listed once."""
     values = (value for module in _MODULES for value in vars(module).values())
     return list(dict.fromkeys(value for value in values if isinstance(value, kind)))
 

@@ -22,7 +22,7 @@ M = TypeVar("M", Node, Service)
 _log = structlog.get_logger("problems")
 # The sweep evaluates SWEEP_BATCH services and as many nodes every SWEEP_INTERVAL seconds.
 SWEEP_INTERVAL, SWEEP_BATCH = 5.0, 100
-# Objects and tasks that are read before other tasks of the event loop may run.
+# The number of objects and tasks to read before yielding to the event loop.
 _MAX_STEP = 200
 
 
@@ -132,7 +132,9 @@ class Evaluator:
             self._swarm[rule] = found
 
     def _failed(self, check: Callable[..., object], error: Exception) -> Finding:
-        """A defect in one rule must neither hide the findings of the others nor pass for good health."""
+        """Report a rule's exception as a problem, so that it neither hides other findings nor looks like
+        good health.
+        """
         if check not in self._logged:
             self._logged.add(check)
             _log.error("a problem rule failed", rule=check.__name__, exc_info=error)

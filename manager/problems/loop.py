@@ -21,7 +21,7 @@ from flota.v1 import features
 from flota.v1.problems_pb2 import Problem
 
 _log = structlog.get_logger("problems")
-# The pause between two evaluations is one second for every so many services and nodes, and at least one second.
+# The pause between evaluations is one second per this many services and nodes, and at least one second.
 _OBJECTS_PER_SECOND = 1000
 
 
@@ -92,7 +92,7 @@ class Problems(WatchLoop):
         return await self._refresh()
 
     async def changed(self, known: ProblemList) -> ProblemList:
-        """Wait until the leader has another list than `known`."""
+        """Wait until the leader's list differs from `known`, and return it."""
         while (latest := self.latest) is None or latest is known:
             await self._published.wait()
         return latest
@@ -148,7 +148,7 @@ class Problems(WatchLoop):
 
 
 def _put(record: Problem, tx: Transaction) -> None:
-    """A record of the same episode stays: a user may have acknowledged the problem meanwhile."""
+    """Store a problem's record. A stored record of the same episode is kept, since it may have been acknowledged."""
     stored = tx.problems.get(record.id)
     if stored is None:
         tx.create(record)

@@ -11,7 +11,7 @@ from flota.specs.problems import severity_word, state_word
 
 
 class ProblemMetrics(Collector):
-    """Only the leader has series."""
+    """Collects the `flota_problems` metric. Only the leader exports series."""
 
     def __init__(self, problems: Problems) -> None:
         self._problems = problems

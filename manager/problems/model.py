@@ -27,7 +27,7 @@ _BATCH = 50
 
 @dataclass(frozen=True)
 class Facts:
-    """What the leader knows only in memory. Each field must be cheap to call."""
+    """The inputs of rules that exist only in the leader's memory. Each field must be cheap to call."""
 
     members: Callable[[], Sequence[MemberStatus]] = tuple
     # The addresses of the refused clones of a node, by the node's id.
@@ -73,7 +73,10 @@ SWARM = Subject("swarm", "swarm")
 
 @dataclass(frozen=True)
 class Undecided:
-    """The rule cannot judge this problem now. If it is active it stays so, and nothing new is reported."""
+    """A rule's finding that it cannot evaluate this problem now.
+
+    An active problem stays active, and no new one starts.
+    """
 
     id: str
 
@@ -94,7 +97,7 @@ class Code:
     # Further seconds for which it is listed as pending.
     delay: float = 0.0
     admin_only: bool = False
-    # The id omits the code. Notifiers of release 0.2.0 have stored their alerts under such ids.
+    # Whether the id omits the code. Notifiers of release 0.2.0 have stored their alerts under such ids.
     short_id: bool = False
 
     def problem(
@@ -188,7 +191,10 @@ def utc(at: float) -> str:
 
 
 def _one_line(text: str) -> str:
-    """Texts quote error messages of tasks and nodes, which may be long and contain control characters."""
+    """Return the text as one printable line of limited length.
+
+    Quoted errors may be long and have control characters.
+    """
     line = " ".join(text.split())
     if not line.isprintable():
         line = "".join(filter(str.isprintable, line))

@@ -100,7 +100,7 @@ class Tracker:
         return id not in self._entries
 
     def next_change(self, records: Reader[Problem], now: float) -> float:
-        """When time alone next changes the list or its records."""
+        """Return the next time at which the list or its records change without a new finding."""
         times = [seconds(one.acknowledgement.until) for one in records if one.HasField("acknowledgement")]
         for entry in self._entries.values():
             times += (entry.listed_at, entry.active_at, entry.stored_at, entry.resolved_at)

@@ -34,12 +34,12 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 from flota.v1.types_pb2 import NodeState, Volume
 
-# Seconds until a node has reported a removal.
+# The timeout in seconds for a node to report a volume's removal.
 _REPORT_TIMEOUT = 60.0
 
 
 class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
-    """Register it on a manager's servers. All calls raise FailedPrecondition in a swarm that was not recovered."""
+    """The Recoveries servicer. All calls raise FailedPrecondition in a swarm that was not recovered."""
 
     def __init__(self, operations: Operations, backups: BackupCalls, nodes: NodeCalls) -> None:
         self._operations, self._store, self._backups, self._nodes = operations, operations.store, backups, nodes
@@ -61,7 +61,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
                 await to_the_end(self._repin_revisions(renames))
 
     async def _repin_revisions(self, renames: replacements.Renames) -> None:
-        """One by one, because together they may exceed the size of a transaction."""
+        """Update the constraints in all revisions, one per transaction, since together they may be too large."""
         for id in [one.id for one in self._store.services]:
             await self._store.update(partial(replacements.repin_history, service_id=id, renames=renames))
         for id in [one.id for one in self._store.stack_revisions]:
@@ -94,7 +94,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
             holders = [one for one in holders if one.id == node_for(volume, recovery, self._store).id]
         if volume.source == LostVolume.SOURCE_EXISTING:
             return await self._keep(name, volume, holders, recovery)
-        # The volume appears only when it is complete, so an earlier call that began on its node has restored it.
+        # A volume appears only once it is complete. If it is on the recorded node, an earlier call has restored it.
         restored = next((one for one in holders if one.id == volume.node_id), None)
         node = restored or node_for(volume, recovery, self._store)
         for holder in (one for one in holders if one is not restored):
@@ -152,7 +152,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
             await self._nodes.ask(node.id, "/flota.v1.Agent/RemoveVolume", request, RemoveVolumeResponse)
         finally:
             await to_the_end(self._change(partial(mark, "")))
-        # A stale report would pass for the restored volume.
+        # Wait for the node's report, since a stale one would be mistaken for the restored volume.
         try:
             async with asyncio.timeout(_REPORT_TIMEOUT):
                 while any(one.id == node.id for one in self._store.nodes.by("volume", name)):
@@ -167,7 +167,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         await self._nodes.ask(node.id, "/flota.v1.Agent/CreateVolume", request, CreateVolumeResponse)
 
     async def StartRecoveredServices(self, request: StartRecoveredServicesRequest, context: Any) -> Recovery:
-        """Services whose volume or image is missing stay held."""
+        """Start the recovered services. Services whose volume or image is missing stay held."""
         await self._recovery()
         now, rng, missing = self._operations.clock.now(), self._operations.rng, set(request.missing_images)
         for id in [service.id for service in self._store.services]:
@@ -206,7 +206,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
 
 
 def _note_restored(location: BackupLocation, snapshot: BackupSnapshot, tx: Transaction) -> None:
-    """Make the restored backup the volume's last one, which restore tests go by. The swarm's backup may be older."""
+    """Record the restored backup as the volume's last, for restore tests. The swarm's backup may list an older one."""
     for stored in tx.backup_statuses:
         if (stored.target, stored.volume, stored.only_node_id) == (location.target, location.volume, ""):
             status = copy.deepcopy(stored)

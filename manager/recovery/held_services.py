@@ -28,7 +28,7 @@ def release(tx: Transaction, service_id: str, missing_images: Collection[str], n
     if not service.recovery_hold.reason:
         service.ClearField("recovery_hold")
         slots = list(stored.recovery_hold.slots)[: 0 if is_idle(service) else replicas_of(service)]
-        # The orchestrator would fill the lowest slots, whose volumes are others after a scale-down.
+        # Recreate the original slots. The orchestrator would fill the lowest ones, which may have other volumes.
         for slot in slots if slots != list(range(1, len(slots) + 1)) else ():
             running = TaskState.TASK_STATE_RUNNING
             tx.create(new_task(cluster, service, slot, "", running, now, rng, "the swarm was recovered"))

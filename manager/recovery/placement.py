@@ -12,9 +12,9 @@ from flota.v1.types_pb2 import NodeAvailability, NodeState
 
 
 def node_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> Node:
-    """The node of the volumes that are mounted with it, else its node's replacement, else any that the services allow.
+    """Choose a node for the volume. Raises FailedPrecondition.
 
-    Raises FailedPrecondition.
+    Prefer the node of the volumes mounted with it, then its lost node's replacement, then any that the services allow.
     """
     lost = next((one for one in recovery.nodes if one.id == volume.lost_node_id), LostNode())
     advice = f"add --map {lost.hostname}=NODE" if lost.id and not lost.replacement_id else "make a node available"
@@ -44,7 +44,9 @@ def node_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> Node
 def _check_place_is_free(
     volume: LostVolume, lost: LostNode, node: Node, recovery: Recovery, tables: ReadTables
 ) -> None:
-    """A node that replaces several can hold the volume of only one of them. Raises FailedPrecondition."""
+    """Raise FailedPrecondition if the node replaces several lost nodes, and already has another's volume
+    of this name.
+    """
     name = name_for(volume, recovery, tables)
     for other in recovery.volumes:
         is_there = other.done and other.node_id == node.id and other.lost_node_id != lost.id
@@ -56,7 +58,7 @@ def _check_place_is_free(
 
 
 def name_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> str:
-    """The volume's name, or the one that it has on its node's replacement if its mount names it after the node."""
+    """Return the volume's name. A name templated on the node is expanded for the replacement node."""
     service = tables.services.get(volume.service_ids[0]) if volume.template else None
     node = tables.nodes.get(next((one.replacement_id for one in recovery.nodes if one.id == volume.lost_node_id), ""))
     if service is None or node is None:
@@ -71,7 +73,9 @@ def _takes_tasks(node: Node) -> bool:
 
 
 def _mounted_together(volume: LostVolume, recovery: Recovery) -> list[LostVolume]:
-    """The volume, and those of the same lost node that services connect to it, directly or through others."""
+    """Return the volume and all volumes of the same lost node that share a service with it, directly or
+    transitively.
+    """
     local = [one for one in recovery.volumes if not one.per_node and one.source != LostVolume.SOURCE_SHARE]
     group = [volume]
     for member in group:

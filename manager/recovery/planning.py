@@ -14,9 +14,9 @@ from flota.v1.specs_pb2 import SecretSpec
 
 
 def update_access(tx: Transaction, op: Operation, name: str, access: BackupRepository) -> None:
-    """Point the target at the URL, and give it the secrets, with which the swarm's backup was read.
+    """Update the target to the URL and secrets with which the swarm's backup was read.
 
-    Raises FailedPrecondition for the URL of another target: both would then write to one place.
+    Raises FailedPrecondition for the URL of another target, since both would then write to the same place.
     """
     target = copy.deepcopy(find_target(tx, name))
     owners = [one.name for one in tx.backup_targets if one.url.rstrip("/") == access.url.rstrip("/")]

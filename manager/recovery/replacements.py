@@ -1,4 +1,4 @@
-"""Gives new nodes the labels of lost nodes, and their places in constraints. Pure."""
+"""Transfers the labels of lost nodes to their replacements, and updates constraints that name them. Pure."""
 
 import copy
 from collections.abc import Iterable, Mapping, MutableSequence
@@ -41,7 +41,7 @@ def replace_nodes(tx: Transaction, op: Operation, replacements: Mapping[str, str
         replaced.append((lost, node))
     renames: dict[Constraint, str] = {}
     for lost, node in replaced:
-        # Excluding the only node, or one that also replaces another, would take away nodes that were allowed.
+        # Do not rewrite `!=` constraints to exclude the only node, or one that also replaces an allowed node.
         roles = sum(one.replacement_id == node.id for one in cluster.recovery.nodes)
         for negated in (False, True) if roles == 1 and len(tx.nodes) > 1 else (False,):
             renames[Constraint("node.id", lost.id.lower(), negated)] = node.id
@@ -56,7 +56,10 @@ def replace_nodes(tx: Transaction, op: Operation, replacements: Mapping[str, str
 
 
 def _repin_service(tx: Transaction, op: Operation, stored: Service, renames: Renames) -> None:
-    """Only tasks that exist need an update: it also repeats a finished job, a release command and a canary."""
+    """Rewrite a service's constraints. Start an update only if it has live tasks.
+
+    An update would also repeat a finished job, a release command and a canary.
+    """
     service = copy.deepcopy(stored)
     _repin_specs([service.spec, service.previous_spec], renames)
     if service.spec != stored.spec and not all(map(is_terminal, tx.tasks.by("service", stored.id))):
@@ -77,7 +80,7 @@ def repin_history(tx: Transaction, service_id: str, renames: Renames) -> None:
 
 
 def repin_stack_revision(tx: Transaction, id: str, renames: Renames) -> None:
-    """Change a stack's revision, to which a rollback returns and with which git sync compares the services."""
+    """Rewrite the constraints in a stack's revision, which rollbacks restore and Git sync compares with."""
     if (stored := tx.stack_revisions.get(id)) is None or (content := unpack(stored.content)) is None:
         return
     repinned = copy.deepcopy(content)

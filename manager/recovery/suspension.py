@@ -1,4 +1,4 @@
-"""Suspends leader loops during a recovery. A swarm is suspended only from its restore on, so no loop has to stop."""
+"""Suspends leader loops during a recovery. Suspension starts with the restore, so no running loop has to be stopped."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,8 +1,7 @@
-"""Affinity between services: `service.NAME==same-node` and `service.NAME==other-node`, turned into service ids.
+"""Resolves the affinity constraints `service.NAME==same-node` and `service.NAME==other-node` to service ids.
 
-A task says beside which services' tasks it wants to be, and which it wants to avoid; avoiding is mutual: a service that
-others avoid avoids them too, whichever comes first. Only placement looks at this: a task that runs is never evicted
-because of what came later. (Docker has no such thing; asked for in swarmkit#1442.)
+Anti-affinity is symmetric: a service also avoids the services that avoid it, whichever is placed first. Affinity
+applies only at placement, and never evicts a running task. Docker has no such feature (requested in swarmkit#1442).
 """
 
 from collections.abc import Iterable
@@ -15,19 +14,19 @@ from flota.v1.objects_pb2 import Service, Task
 
 
 class Affinities:
-    """Which services care about which, kept up to date from services."""
+    """The affinities between services, updated from service events."""
 
     def __init__(self, nodes: NodeSet) -> None:
         self._nodes = nodes
         self._ids: dict[str, str] = {}
         self._names: dict[str, str] = {}
-        # Service → names of those it avoids, and the other way round; names of those it wants to be near.
+        # By service id, the names of the services that it avoids or must be near. `_avoided_by` is the reverse index.
         self._avoids: dict[str, frozenset[str]] = {}
         self._near: dict[str, frozenset[str]] = {}
         self._avoided_by: dict[str, set[str]] = {}
 
     def note(self, service: Service) -> None:
-        """A service is new, or has another spec."""
+        """Record a new or updated service."""
         name = service.spec.annotations.name
         if self._ids.get(name) != service.id:
             self._ids[name] = service.id
@@ -44,7 +43,7 @@ class Affinities:
             self._recheck()
 
     def forget(self, service_id: str) -> None:
-        """A service is gone."""
+        """Drop a removed service."""
         self._ids.pop(self._names.pop(service_id, ""), None)
         self._set_avoids(service_id, frozenset())
         self._near.pop(service_id, None)
@@ -61,20 +60,20 @@ class Affinities:
             self._avoids[service_id] = names
 
     def _recheck(self) -> None:
-        """A task of these services makes room for others that want to be beside it."""
+        """Recompute the services that others must be near. A new task of such a service may unblock pending tasks."""
         self._nodes.attracting = {
             self._ids[name] for names in self._near.values() for name in names if name in self._ids
         }
 
     def of(self, task: Task, demand: Demand) -> Demand:
-        """The demand with the affinities of the task, and those of others that concern it."""
+        """Return the demand with the task's affinities, and with other services' anti-affinities to it."""
         constraints = task.spec.placement.constraints
         avoiding = self._avoided_by.get(task.service_annotations.name, ())
         if not avoiding and not any("service." in expression for expression in constraints):
             return demand
         wanted = affinities_of(constraints)
         apart = {self._ids[each.service] for each in wanted if not each.same and each.service in self._ids}
-        # Nothing is beside a service that does not exist: that id is no service's.
+        # An unknown service gets an id that matches nothing, so no node satisfies the affinity.
         near = {self._ids.get(each.service, f"no service {each.service}") for each in wanted if each.same}
         return replace(demand, near=_sorted(near), apart=_sorted(apart | set(avoiding)))
 

@@ -1,7 +1,7 @@
-"""What a task asks of a node, read once for a whole group of identical tasks; and a node's countable things.
+"""A task's requirements on a node, computed once per group of identical tasks, and a node's generic resources.
 
-No decisions here. Generic resources follow SwarmKit's design/generic_resources.md: a node offers a count or names of a
-kind, a task asks for a number of them, and is told what it got.
+This module makes no decisions. Generic resources follow SwarmKit's design/generic_resources.md: a node offers a count
+or a list of names of each kind. A task requests a number of them, and is told which it was assigned.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -28,22 +28,25 @@ FindNetwork = Callable[[str], Network | None]
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """A volume that keeps a task to the nodes with its data (homes.py)."""
+    """A volume that restricts a task to the nodes with its data (homes.py)."""
 
     volume: str
-    # Empty if its home answers, and has lost it.
+    # Empty if the volume's home node is reachable but has lost the volume.
     node_ids: tuple[str, ...]
     hostnames: tuple[str, ...]
-    # The hostname of the node to which it is being moved; while it is `held`, the task gets no node at all.
+    # The hostname of the node to which the volume is moving. While `held` is set, the task gets no node at all.
     moves_to: str = ""
     held: bool = False
-    # For users: why no node will do for now.
+    # The reason, for users, why no node is eligible for now.
     obstacle: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """One group's needs. CPU in billionths, memory in bytes, ports as (protocol, published port)."""
+    """The requirements of a group of tasks.
+
+    CPU is in nano-CPUs, memory in bytes, ports are (protocol, published port).
+    """
 
     service_id: str = ""
     version: int = 0
@@ -56,34 +59,34 @@ class Demand:
     preferences: tuple[str, ...] = ()
     # 0 = DEFAULT_REPLICAS_PER_NODE.
     max_replicas: int = 0
-    # Its service is global, and runs on reserved nodes too.
+    # Whether the service is global, and so also runs on reserved nodes.
     is_global: bool = False
     # Fill nodes one after the other instead of spreading; only for tasks that can fill a node.
     binpack: bool = False
-    # Ids of services whose tasks it has to be beside, or away from (affinity.py).
+    # Ids of the services whose tasks must, or must not, be on the same node (affinity.py).
     near: tuple[str, ...] = ()
     apart: tuple[str, ...] = ()
-    # Named volumes whose nodes the task goes to, once there are some.
+    # Named volumes that restrict the task to the nodes which have them, once any node does.
     volumes: tuple[str, ...] = ()
     homes: tuple[Binding, ...] = ()
-    # A mount has copies or a lease, which an older worker would ignore.
+    # Whether a mount has copies or a lease, which an older worker would ignore.
     copies: bool = False
-    # Likewise, it limits who may connect.
+    # Whether the task has a network policy, which an older worker would ignore.
     policy: bool = False
-    # Likewise, a setting of its container.
+    # The feature needed for a container setting that an older worker would ignore.
     feature: Feature | None = None
-    # Network devices through which its networks are in the LAN.
+    # The parent devices of the task's LAN networks.
     devices: tuple[str, ...] = ()
-    # It is on a network that nodes carry as plain VXLAN, within a tunnel or not.
+    # Whether the task is on an unencrypted overlay network, which may or may not run through a tunnel.
     plain_networks: bool = False
-    # It adds nothing to the node that is asked about, or is a job for that very node: pressure does not count.
+    # Ignore node pressure, because the task adds no load to the candidate node, or is a job for that node.
     despite_pressure: bool = False
-    # It reserves no more memory than its predecessor did on the node that is asked about, so it may use the system's
-    # reserve: tasks from before an upgrade or a promotion may have that.
+    # Allow the system's memory reserve, because the task reserves no more than its predecessor on the candidate node.
+    # Tasks from before an upgrade or a promotion may be using that reserve.
     despite_reserve: bool = False
-    # Its predecessor makes room for it on the node that is asked about, which may have more than the default already.
+    # Ignore the default replica limit, which the node may already exceed, because the task's predecessor stops there.
     despite_default_maximum: bool = False
-    # Its volume has yet to leave the drained node that is asked about.
+    # Allow a drained candidate node, because the task's volume has not left it yet.
     despite_drain: bool = False
     # The flapping nodes to avoid, if this task replaces one that is still running.
     avoided: frozenset[str] = frozenset()
@@ -95,7 +98,7 @@ class Demand:
         strategy: "PlacementStrategy.ValueType" = SPREAD,
         find_network: FindNetwork = lambda network_id: None,
     ) -> "Demand":
-        """Read a task's needs; `strategy` is the cluster's, for tasks that say nothing."""
+        """Compute a task's requirements. `strategy` is the cluster's default placement strategy."""
         spec = task.spec
         reserved = spec.resources.reservations
         placement = spec.placement
@@ -124,18 +127,20 @@ class Demand:
 
 
 def counted_as(task: Task) -> str:
-    """The service among whose tasks it counts. A one-off task must not take a replica's place on a node."""
+    """Return the service id under which the task is counted. One-off tasks are counted apart from replicas."""
     return f"{task.service_id}/one-off" if is_one_off(task) else task.service_id
 
 
 def fills_nodes(spec: TaskSpec) -> bool:
-    """Whether a node is full after some number of such tasks; without that there is nothing to pack by."""
+    """Whether only a limited number of such tasks fits on a node, which binpacking requires."""
     reserved = spec.resources.reservations
     return bool(reserved.nano_cpus or reserved.memory_bytes or reserved.generic or spec.placement.max_replicas)
 
 
 def bound_volumes(task: Task) -> tuple[str, ...]:
-    """The volumes that a task follows. A task whose node is fixed (of a global service) follows none."""
+    """Return the volumes that restrict the task's placement. A task with a fixed node, as in a global service, has
+    none.
+    """
     return () if task.node_id else followed_volumes(task)
 
 
@@ -155,7 +160,7 @@ def _has_plain_networks(task: Task, find_network: FindNetwork) -> bool:
 
 
 def _expanded(name: str, task: Task) -> str:
-    """A volume's name, with what a template in it may ask for (see flota.specs.rules.mounts)."""
+    """Expand the templates in a volume's name (see flota.specs.rules.mounts)."""
     if "{{" not in name:
         return name
     values = {"Task.Slot": str(task.slot), "Service.Name": task.service_annotations.name, "Service.ID": task.service_id}
@@ -170,7 +175,7 @@ def _asked(generic: Iterable[GenericResource]) -> tuple[tuple[str, int], ...]:
 
 
 def host_ports(task: Task) -> tuple[Port, ...]:
-    """The ports a task takes on its node itself."""
+    """Return the task's host-mode ports."""
     ports = task.endpoint.ports or task.endpoint.spec.ports
     return tuple(
         (port.protocol, port.published_port)
@@ -180,7 +185,7 @@ def host_ports(task: Task) -> tuple[Port, ...]:
 
 
 class GenericPool:
-    """What is free of a node's generic resources."""
+    """A node's free generic resources."""
 
     __slots__ = ("_counts", "_names", "_offered")
 
@@ -199,20 +204,20 @@ class GenericPool:
         return max(len(self._names.get(kind, ())), self._counts.get(kind, 0))
 
     def has(self, asked: Iterable[tuple[str, int]]) -> bool:
-        """Whether all that is asked for is free. A kind is offered by count or by names, names first."""
+        """Whether all requested resources are free. Each kind is offered by names or by count."""
         return all(
             self._free(kind) >= (count if count != ALL_OF_NODE else max(1, self._offered.get(kind, 0)))
             for kind, count in asked
         )
 
     def is_free(self, thing: GenericResource) -> bool:
-        """Whether exactly this, which was given to a task before, is free."""
+        """Whether this specific, previously assigned resource is free."""
         if thing.name:
             return thing.name in self._names.get(thing.kind, ())
         return self._counts.get(thing.kind, 0) >= thing.count
 
     def claim(self, asked: Iterable[tuple[str, int]]) -> list[GenericResource]:
-        """Take what is asked for (`has` said it is there) and say what it is."""
+        """Allocate and return the requested resources. The caller must have checked `has`."""
         given: list[GenericResource] = []
         for kind, wanted in asked:
             count = wanted if wanted != ALL_OF_NODE else self._offered[kind]
@@ -226,7 +231,7 @@ class GenericPool:
         return given
 
     def take(self, given: Iterable[GenericResource]) -> None:
-        """Take exactly this: it was given to a task before."""
+        """Mark specific, previously assigned resources as used."""
         for thing in given:
             if thing.name:
                 names = self._names.get(thing.kind, [])
@@ -236,7 +241,7 @@ class GenericPool:
                 self._counts[thing.kind] = self._counts.get(thing.kind, 0) - thing.count
 
     def give_back(self, given: Iterable[GenericResource], offered: Mapping[tuple[str, str], bool]) -> None:
-        """A task has ended. Names the node no longer offers are not free again."""
+        """Release a terminated task's resources, except names that the node no longer offers."""
         for thing in given:
             if not thing.name:
                 self._counts[thing.kind] = self._counts.get(thing.kind, 0) + thing.count

@@ -1,9 +1,9 @@
-"""The filters, in Swarm's order and words: why a node cannot take a task.
+"""The scheduler's filters, which explain why a node cannot take a task.
 
-`placement` finds nodes quickly; this module is asked when it found none (or for one given node) and counts, filter by
-filter, what was in the way. Order and messages: SwarmKit's manager/scheduler/filter.go. Swarm's plugin filter has
-nothing to look at here: networks, volumes and logging are built into every worker. Its filter for volumes is about
-those of CSI, ours about local ones with affinity. Those after it are flota's own.
+`placement` finds nodes quickly. This module is used when it finds none, or for one given node, and counts the refusals
+per filter. The first filters have the order and messages of SwarmKit's manager/scheduler/filter.go. There is no plugin
+filter, because networks, volumes and logging are built into every worker. The volume filter is about local volumes with
+node affinity, not CSI volumes. The filters after it exist only in flota.
 """
 
 from collections import Counter
@@ -35,7 +35,10 @@ Test = Callable[[Demand, NodeInfo, NodeSet], bool]
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """One reason why not. `one` and `many` are what people read of nodes, `reason` of one node in particular."""
+    """One filter.
+
+    `one` and `many` are the messages for a count of refusing nodes, and `reason` explains a single node.
+    """
 
     name: str
     passes: Test
@@ -142,7 +145,7 @@ def _other_holders(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
 
 
 def _awaited_home(demand: Demand, nodes: NodeSet) -> str:
-    """Which volumes a task waits for, and what keeps it from their node."""
+    """Describe the volumes that a task waits for, and why it cannot run on their node."""
     where = ", ".join(f"volume {home.volume} on {' or '.join(home.hostnames)}" for home in demand.homes)
     if blocked := next((home for home in demand.homes if home.obstacle), None):
         return f"waits for volume {blocked.volume} on {' and '.join(blocked.hostnames)}: {blocked.obstacle}"
@@ -291,9 +294,9 @@ def refusals(demand: Demand, info: NodeInfo, nodes: NodeSet) -> list[Filter]:
 
 
 def fits_after(old: Task, demand: Demand, nodes: NodeSet, stops_first: bool) -> bool:
-    """Whether a task that no node can take now could have the node of `old`, if that one stopped.
+    """Whether a task that fits no node would fit on the node of `old` once `old` has stopped.
 
-    Want of CPU and memory counts only if `old` `stops_first` anyway: there may be more of both elsewhere soon.
+    CPU and memory count as freed only with `stops_first`, since more of both may soon be available elsewhere.
     """
     info = nodes.nodes.get(old.node_id)
     if info is None or not nodes.holds(old.id):

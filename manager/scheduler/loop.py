@@ -1,9 +1,9 @@
-"""The scheduler's loop: PENDING tasks get a node and become ASSIGNED, or an explanation why not.
+"""The scheduler's loop. PENDING tasks get a node and become ASSIGNED, or get the reason why no node fits.
 
-It keeps a `NodeSet` up to date from events and reacts to them at once: what arrives while a transaction is on its way
-is taken together in the next round, so bursts coalesce by themselves (Swarm waits 50 ms instead). Decisions are
-committed in transactions of at most 200 tasks, which hold only if the tasks and nodes are still as they were. Tasks
-without a suitable node wait until a node changes or something becomes free. Decisions are never revisited.
+The loop updates a `NodeSet` from events and reacts at once. Events that arrive during a commit are handled together in
+the next iteration, so bursts coalesce without a delay (Swarm waits 50 ms). Decisions are committed in transactions of
+at most 200 tasks, which succeed only if the tasks and nodes are unchanged. A task without a suitable node waits until a
+node changes or resources are freed. Decisions are never revisited.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ _log = structlog.get_logger("scheduler")
 _TASKS_PER_TRANSACTION = 200
 _BYTES_PER_TRANSACTION = 1_000_000
 _TRANSACTIONS_AT_ONCE = 4
-# Placed in one go, which holds up the event loop: some hundredths of a second.
+# The tasks placed per iteration. Placing them blocks the event loop for some hundredths of a second.
 _TASKS_AT_ONCE = 5000
 _WANTED = TaskState.TASK_STATE_RUNNING
 # Seconds between checks of old failures.
@@ -56,13 +56,15 @@ _FORGET_EVERY = 60.0
 
 
 class Scheduler(WatchLoop):
-    """A loop of the leader."""
+    """The scheduler's control loop. Runs on the leader."""
 
     name = "scheduler"
     kinds = ("task", "node", "service", "cluster", "volume_home")
 
     def __init__(self, store: Store, clock: Clock, rng: Random, trial: Transaction | None = None) -> None:
-        """With `trial` it is not run: it decides as if that transaction were committed (`read_tables`, `decide`)."""
+        """With `trial`, do not call `run`. Use `read_tables` and `decide` to plan as if that transaction were
+        committed.
+        """
         super().__init__(store, clock)
         self._tables = store if trial is None else trial
         self._rng = rng
@@ -96,14 +98,14 @@ class Scheduler(WatchLoop):
             if task.status.state in (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED):
                 self._nodes.note_failure(task)
             yield
-        # Only now is it known what is free.
+        # Reserve slot capacity last, once the free resources are known.
         for task in tasks:
             if task.desired_state <= _WANTED:
                 self._kept.note(task)
             yield
 
     async def read_tables(self) -> NodeSnapshot:
-        """Prepare a scheduler that does not run for `decide`. The snapshot follows its decisions."""
+        """Load the state for `decide` without running the loop. The returned snapshot reflects later decisions."""
         await go_through(self._begin())
         cluster = self._tables.cluster
         strategy = cluster.spec.strategy if cluster is not None else SPREAD
@@ -139,7 +141,7 @@ class Scheduler(WatchLoop):
         if asks and task.desired_state <= TaskState.TASK_STATE_COMPLETE:
             known = self._stuck.pop(task.id, None)
             if known is not None and known.status.state == state and has_time(known) == has_time(task):
-                # Our own explanation came back, or what is wanted of it changed: neither finds it a node.
+                # Only the scheduler's own message or the desired state changed. Neither makes a node fit.
                 self._stuck[task.id] = task
             else:
                 self._waiting[task.id] = task
@@ -157,7 +159,10 @@ class Scheduler(WatchLoop):
             self._nodes.note_failure(task)
 
     def _note_succession(self, task: Task, *, is_new: bool = False) -> None:
-        """A task of this one's slot may be on its way out now, or not any more. Global tasks keep to their node."""
+        """Update which tasks in this task's slot are being replaced.
+
+        Global tasks are skipped, as they keep their node.
+        """
         if not task.slot:
             return
         in_slot = self._tables.tasks.by("slot", (task.service_id, task.slot))
@@ -185,7 +190,7 @@ class Scheduler(WatchLoop):
             and old.role == node.role
             and old.reboot.phase == node.reboot.phase
         ):
-            # A new certificate, say: nothing here depends on it, but commits name the version.
+            # Nothing relevant changed (a new certificate, for example), but commits require the current version.
             info.version, info.node = node.meta.version.index, node
             return
         self._nodes.put_node(node)
@@ -196,7 +201,7 @@ class Scheduler(WatchLoop):
         return self._nodes.next_stable
 
     def _is_due(self) -> bool:
-        # A node that has become steady is room.
+        # A node that has stopped flapping may unblock stuck tasks.
         self._nodes.flapping(self._clock.now())
         if self._stuck and self._nodes.room != self._room_seen:
             self._waiting |= self._stuck
@@ -204,7 +209,7 @@ class Scheduler(WatchLoop):
         return bool(self._waiting)
 
     async def _round(self) -> float:
-        """Place what waits and commit it."""
+        """Place the waiting tasks and commit the assignments."""
         began = time.perf_counter()
         now = self._clock.now()
         if now >= self._forget_at:
@@ -228,7 +233,7 @@ class Scheduler(WatchLoop):
         return 0.0 if all(commit.result() for commit in commits) else RETRY_DELAY
 
     def decide(self, tasks: Iterable[Task], now: float) -> Outcome:
-        """Choose nodes; accounts for what it chose. Commits nothing."""
+        """Choose nodes for the tasks, and account for the choices in memory. Commits nothing."""
         outcome = Outcome()
         heirs: dict[tuple[str, int], list[Task]] = {}
         others = []
@@ -250,7 +255,7 @@ class Scheduler(WatchLoop):
         by_id = {task.id: task for task in tasks}
         served = set()
         for task in by_id.values():
-            # A task was stopped to make room for it: before others can take that.
+            # A task was stopped to free capacity for this one, so place it before others take that capacity.
             is_awaited = task.room_after and task.status.state == TaskState.TASK_STATE_PENDING
             if is_awaited and self._place_on_former_node(task, outcome):
                 served.add(task.id)
@@ -287,7 +292,7 @@ class Scheduler(WatchLoop):
                 outcome.unplaced.append((task_id, why))
 
     def _has_room_on(self, task: Task, node_id: str) -> bool:
-        """Whether all the memory that the task reserves is kept for it on the node."""
+        """Whether the slot's reservation on the node covers all the memory that the task reserves."""
         kept = self._kept.of(task)
         return (
             kept is not None
@@ -296,7 +301,9 @@ class Scheduler(WatchLoop):
         )
 
     def _place_on_former_node(self, task: Task, outcome: Outcome) -> bool:
-        """Give a task the node of the one whose place it takes, even under pressure, if it fits there otherwise."""
+        """Place a task on its predecessor's node if it fits there, ignoring node pressure. Return whether it was
+        placed.
+        """
         # After a failover or a failed move, the task's place is its volume's new home.
         forced = (one for one in homes.homes_of(task, self._tables) if one.HasField("promoted") or one.move.returning)
         info = self._nodes.nodes.get(next((home.node_id for home in forced), task.former_node_id))
@@ -322,7 +329,7 @@ class Scheduler(WatchLoop):
         return bool(attempt.placed)
 
     def _place_on_drained_home(self, task: Task, outcome: Outcome) -> bool:
-        """A service runs at its volume's home for as long as the volume is being taken away from there."""
+        """Place a task on its volume's drained home node, where it may run until the volume has moved."""
         home = next(filter(outlasts_drain, homes.homes_of(task, self._tables)), None)
         node = self._tables.nodes.get(home.node_id) if home is not None and not task.HasField("job_iteration") else None
         if node is None or node.spec.availability != NodeAvailability.NODE_AVAILABILITY_DRAIN:
@@ -344,9 +351,10 @@ class Scheduler(WatchLoop):
     # For tasks that are about to be created.
 
     def assign_new(self, new: Iterable[Task], replaced: Iterable[Task]) -> dict[str, Node]:
-        """Give nodes to tasks that are not in the store yet, in place; gives the node of each that got one.
+        """Assign nodes, in place, to tasks that are not stored yet. Return the node of each assigned task by task id.
 
-        `replaced` are tasks as they will be. `settle` has to be told of all of them when their transaction is over.
+        `replaced` has the new versions of the tasks that they replace. Pass both lists to `settle` after the
+        transaction.
         """
         tasks = {task.id: task for task in new}
         for task in replaced:
@@ -355,7 +363,7 @@ class Scheduler(WatchLoop):
             self._note_succession(task, is_new=True)
         now = self._clock.now()
         nodes: dict[str, Node] = {}
-        # One with volumes goes through `_commit`, which writes their homes.
+        # Tasks with volumes must go through `_commit`, which writes the volumes' homes.
         plain = [task for task in tasks.values() if not homes.follows_volumes(task, self._store)]
         for placed in self.decide(plain, now).placed:
             task_id, info, *_ = placed
@@ -368,7 +376,7 @@ class Scheduler(WatchLoop):
         return nodes
 
     def settle(self, new: Iterable[Task], replaced: Iterable[Task]) -> None:
-        """Account for these as the store has them now."""
+        """Update the accounting for the tasks from `assign_new` to match the store."""
         now = self._clock.now()
         for task in new:
             stored = self._store.tasks.get(task.id)
@@ -384,7 +392,7 @@ class Scheduler(WatchLoop):
                 self._note_succession(stored)
 
     def _give_back(self, task: Task) -> None:
-        """The task does not get the node that was chosen for it."""
+        """Undo the accounting for a task that does not get its chosen node."""
         self._nodes.release(task.id)
         self._kept.note(task)
 
@@ -440,12 +448,12 @@ class Scheduler(WatchLoop):
         stored = self._store.tasks.get(task_id)
         if stored is None:
             return
-        # Its commit may have been applied after all: then it is accounted for, not placed again.
+        # The commit may have been applied after all. The task is then accounted for, and not placed again.
         self._note_task(stored, None)
         self._kept.note(stored)
 
     async def _explain(self, unplaced: list[tuple[str, str]], tasks: dict[str, Task], turn: asyncio.Semaphore) -> bool:
-        """Tell people why tasks wait. A message that stands already is not written again."""
+        """Store in each unplaced task why it waits. An unchanged message is not written again."""
         for task_id, _ in unplaced:
             self._stuck[task_id] = tasks[task_id]
         DECISIONS.labels("no_node").inc(len(unplaced))
@@ -510,7 +518,7 @@ def _assign(task: Task, placed: Placed, now: Timestamp) -> None:
 
 
 def _why(task: Task, info: NodeInfo, why: Why) -> str:
-    """For people: why the task goes to this node."""
+    """Explain to users why the task goes to this node."""
     name = node_name(info.node)
     candidates, of_service, active = why
     if task.node_id:

@@ -1,4 +1,4 @@
-"""Prometheus metrics of the scheduler. One set per process: a manager that leads twice goes on counting."""
+"""Prometheus metrics of the scheduler. They are per process, so counters continue across terms of leadership."""
 
 from prometheus_client import Counter, Histogram
 

@@ -1,8 +1,8 @@
-"""Where tasks of plain networks reach each other while some nodes lack the required tunnels. Pure.
+"""Keeps tasks of unencrypted networks together while some nodes lack the required tunnels. Pure.
 
-Nodes then form two sides that send each other nothing. New tasks keep to the side that has most tasks, so neither a
-join nor a node's loss of WireGuard splits an application that works. The other side is only the last choice: a task
-may need a node there, for its volume or by a constraint.
+The nodes then form two partitions that exchange no traffic. New tasks go to the partition with the most tasks, so
+neither a join nor a node's loss of WireGuard splits a working application. The other partition is the last choice, but
+is not excluded, since a volume or constraint may require a node there.
 """
 
 from collections.abc import Callable, Collection
@@ -21,18 +21,20 @@ class Sides:
         self._nodes: dict[Standing, set[str]] = {one: set() for one in (Standing(), _FAR, _BARE, ALONE)}
 
     def put(self, node: Node, policy: NodeTunnels.ValueType) -> None:
-        """A node is new or has changed, or the policy has."""
+        """Record a new or changed node, or a changed policy."""
         self.remove(node.id)
         if node.status.state == NodeState.NODE_STATE_READY:
             self._nodes[standing_of(node, policy)].add(node.id)
 
     def remove(self, node_id: str) -> None:
-        """No error if it is not there."""
+        """Remove a node, if it is present."""
         for ids in self._nodes.values():
             ids.discard(node_id)
 
     def last_choice(self, tasks_on: Callable[[str], int], is_cut_off: Callable[[str], bool]) -> set[str]:
-        """The nodes that are apart from the side with most tasks, or else most nodes, or else with WireGuard."""
+        """Return the nodes outside the preferred partition: the one with most tasks, then most nodes,
+        then WireGuard.
+        """
         both, far, bare, alone = self._nodes.values()
         if not alone and not (far and bare):
             return set()

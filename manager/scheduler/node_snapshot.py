@@ -1,7 +1,7 @@
-"""The scheduler's picture of the nodes, made from the tables for a single look: explanations, rebalancing.
+"""A one-time copy of the scheduler's view of the nodes, for explanations and rebalancing.
 
-The scheduler's own picture belongs to its loop; "what if" questions get a separate one. It is made from the state at
-one moment, in slices, so that other work of the event loop goes on meanwhile.
+The scheduler's own view belongs to its loop, so what-if questions use a separate one. It is built from a single state
+of the store, in slices, so that the event loop is not blocked.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from flota.manager.volumes import homes
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 
-# Objects between two rounds of the event loop; some 5 ms of work.
+# Objects to process before yielding to the event loop: about 5 ms of work.
 _SLICE = 1000
 
 
@@ -30,13 +30,13 @@ class NodeSnapshot:
     tables: ReadTables | None = None
 
     def demand_of(self, task: Task) -> Demand:
-        """What a task asks of a node."""
+        """Return the task's requirements on a node."""
         demand = self.affinities.of(task, Demand.of(task, self.strategy, self.find_network))  # type: ignore[arg-type]
         return demand if self.tables is None else homes.bound(demand, task, self.tables)
 
 
 async def snapshot_of(tables: ReadTables) -> NodeSnapshot:
-    """Make one of the tables as they are now."""
+    """Build a snapshot from the current state of the tables."""
     nodes, services, tasks = list(tables.nodes), list(tables.services), list(tables.tasks)
     cluster = next(iter(tables.clusters), None)
     node_set = NodeSet()

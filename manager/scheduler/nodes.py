@@ -1,9 +1,9 @@
-"""The scheduler's picture of the nodes: what is free on each, and how many tasks of each service it has.
+"""The scheduler's view of the nodes: the free resources of each, and its number of tasks per service.
 
-Kept up to date from events, each in time independent of the number of nodes and tasks. It decides nothing. A task
-holds its node's resources from ASSIGNED until it has stopped; it counts for ranking only while it is wanted (SwarmKit's
-NodeInfo). A task whose slot has a younger one, which is to take its place (start-first), is on its way out: it counts
-for every filter, but not for ranking, so that updates leave services as evenly spread as stopping first would.
+Each event is applied in time independent of the number of nodes and tasks. This module makes no decisions. A task holds
+its node's resources from ASSIGNED until it has stopped, but counts for ranking only while it is wanted (SwarmKit's
+NodeInfo). A task is *leaving* if its slot has a newer task that will replace it (start-first). It then counts for
+filters but not for ranking, so that start-first updates spread a service as evenly as stop-first ones.
 """
 
 from collections.abc import Iterable, Iterator
@@ -34,7 +34,7 @@ ServiceVersion = tuple[str, int]
 
 @dataclass(slots=True)
 class Held:
-    """What one task holds on its node."""
+    """The resources that one task holds on its node."""
 
     node_id: str
     service_id: str
@@ -47,14 +47,14 @@ class Held:
 
     @classmethod
     def of(cls, task: Task, *, active: bool) -> "Held":
-        """What a task with a node holds, or held."""
+        """Return the resources that an assigned task holds or held."""
         reserved = task.spec.resources.reservations
         cpu, memory, given = reserved.nano_cpus, reserved.memory_bytes, tuple(task.assigned_generic)
         return cls(task.node_id, counted_as(task), cpu, memory, host_ports(task), given, active)
 
 
 class NodeInfo:
-    """One node as the scheduler sees it. CPU (billionths) and memory (bytes) are what is free."""
+    """One node as the scheduler sees it. `cpu` (nano-CPUs) and `memory` (bytes) are the free amounts."""
 
     __slots__ = (
         "active",
@@ -80,18 +80,18 @@ class NodeInfo:
 
     @property
     def volumes(self) -> frozenset[str]:
-        """Names of the volumes it has."""
+        """The names of the node's volumes."""
         return frozenset(volume.name for volume in self.node.description.volumes)
 
     def describe(self, node: Node, held: Iterable[Held]) -> None:
-        """Take over what the node now says of itself; `held` is what its tasks hold."""
+        """Update from the node's current description. `held` lists the resources of its tasks."""
         self.node = node
         self.version = node.meta.version.index
         self.available = (
             node.status.state == NodeState.NODE_STATE_READY
             and availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
         )
-        # Under pressure it keeps what it has; more would hurt that, too.
+        # A node under pressure keeps its tasks but gets no more, since those would harm the existing ones.
         self.ready = self.available and not node.description.pressures
         resources = node.description.resources
         self.cpu = resources.nano_cpus
@@ -105,7 +105,7 @@ class NodeInfo:
 
     @property
     def memory_with_reserve(self) -> int:
-        """What is free if the system's reserve counts, too."""
+        """The free memory including the system's reserve."""
         return self.memory + self.node.description.system_reserve_bytes
 
     def recent_failures(self, of: ServiceVersion, now: float) -> int:
@@ -121,36 +121,36 @@ class NodeInfo:
 
 
 class NodeSet:
-    """All nodes, and what every task holds."""
+    """All nodes, and the resources that every task holds."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, NodeInfo] = {}
         # Active tasks: service -> node -> count.
         self.by_service: dict[str, dict[str, int]] = {}
-        # Those of them that are on their way out.
+        # The active tasks that are being replaced: service -> node -> count.
         self.leaving: dict[str, dict[str, int]] = {}
         # Service versions that failed somewhere lately.
         self.failed: set[ServiceVersion] = set()
-        # Named volumes: on which nodes they are.
+        # The ids of the nodes that have each named volume.
         self.holders: dict[str, set[str]] = {}
-        # Changes whenever it may matter which nodes pass the filters that do not depend on tasks.
+        # Incremented whenever the results of the task-independent filters may have changed.
         self.epoch = 0
         # Changes whenever a task that found no node may find one.
         self.room = 0
-        # Services beside whose tasks others want to be: one more of theirs is room for those.
+        # The services that others must be near. A new task of one of them may unblock pending tasks.
         self.attracting: set[str] = set()
-        # Tasks that are set aside, by node: a node that returns takes no others until it is known which of them run on.
+        # Presumed-lost tasks by node. A returning node gets no new tasks until it is known which of these still run.
         self.set_aside: dict[str, set[str]] = {}
         self._tunnels = NodeTunnels.NODE_TUNNELS_UNSPECIFIED
         self._sides = Sides()
-        # An epoch, and the oldest node in it.
+        # A cache of the oldest node's id, with the epoch for which it is valid.
         self._oldest = (-1, "")
         self._stable_from: dict[str, float] = {}
         self._held: dict[str, Held] = {}
         self._on_node: dict[str, set[str]] = {}
 
     def put_node(self, node: Node) -> None:
-        """A node is new or has changed."""
+        """Record a new or changed node."""
         info = self.nodes.get(node.id)
         before = info.volumes if info is not None else frozenset()
         if info is None:
@@ -165,7 +165,7 @@ class NodeSet:
         self.room += 1
 
     def put_cluster(self, cluster: Cluster | None) -> None:
-        """The cluster may have changed."""
+        """Apply the cluster's tunnel policy."""
         if cluster is not None and cluster.spec.node_tunnels != self._tunnels:
             self._tunnels = cluster.spec.node_tunnels
             for info in self.nodes.values():
@@ -174,7 +174,7 @@ class NodeSet:
             self.room += 1
 
     def is_cut_off(self, info: NodeInfo) -> bool:
-        """Whether the node is apart from all others. Not the oldest: no join takes a swarm's first machine from it."""
+        """Whether the node is isolated from all others. The oldest node never is, so that a join cannot exclude it."""
         if info.node.description.reach.HasField("key") or standing_of(info.node, self._tunnels) != ALONE:
             return False
         if self._oldest[0] != self.epoch:
@@ -190,18 +190,18 @@ class NodeSet:
         return found
 
     def flapping(self, now: float) -> set[str]:
-        """The nodes that were lost again and again a short while ago; none if that is true of most."""
+        """Return the flapping nodes, or none if most nodes are flapping."""
         for node_id in [node_id for node_id, at in self._stable_from.items() if at <= now]:
             del self._stable_from[node_id]
             self.room += 1
         if len(self._stable_from) > max(1, len(self.nodes) // 2):
-            # Then the network is at fault, and avoiding them would gather all replicas on the few others.
+            # The network is at fault, and avoiding these nodes would crowd all replicas onto the few others.
             return set()
         return set(self._stable_from)
 
     @property
     def next_stable(self) -> float | None:
-        """When the next node is steady again (wall seconds); it may be over."""
+        """The wall time at which the next node stops counting as flapping. It may be in the past."""
         return min(self._stable_from.values(), default=None)
 
     def _note_presumed_lost(self, task_id: str, node_id: str, is_so: bool) -> None:
@@ -219,7 +219,7 @@ class NodeSet:
                 self.room += 1
 
     def drop_node(self, node_id: str) -> None:
-        """A node is gone; what its tasks hold is forgotten."""
+        """Drop a removed node, and release the resources of its tasks."""
         self._sides.remove(node_id)
         info = self.nodes.pop(node_id, None)
         if info is not None:
@@ -238,15 +238,15 @@ class NodeSet:
             self.holders.setdefault(name, set()).add(node_id)
 
     def has_volumes(self, node_id: str, names: Iterable[str]) -> bool:
-        """Whether the node has all of these volumes that any node has."""
+        """Whether the node has each of these volumes, ignoring volumes that no node has."""
         return all(node_id in self.holders.get(name, (node_id,)) for name in names)
 
     def hostnames_of(self, volume: str) -> list[str]:
-        """Where a volume is, for people."""
+        """Return the hostnames of the nodes that have the volume."""
         return sorted(self.nodes[one].node.description.hostname or one for one in self.holders.get(volume, ()))
 
     def put_task(self, task: Task) -> None:
-        """A task is new or has changed: account for what it holds."""
+        """Account for the resources of a new or changed task."""
         state = task.status.state
         holds = TaskState.TASK_STATE_ASSIGNED <= state <= TaskState.TASK_STATE_RUNNING and bool(task.node_id)
         held = self._held.get(task.id)
@@ -270,7 +270,7 @@ class NodeSet:
         self._hold(task.id, info, held)
 
     def keep(self, holder: str, room: Held) -> bool:
-        """Hold room for a task to come, until `release(holder)`. False if not all of it is free."""
+        """Reserve resources for a future task until `release(holder)`. Return False if they are not all free."""
         info = self.nodes.get(room.node_id)
         if (
             info is None
@@ -285,7 +285,7 @@ class NodeSet:
         return True
 
     def assume(self, task_id: str, info: NodeInfo, demand: Demand) -> tuple[GenericResource, ...]:
-        """A task of this demand was given to a node: account for it before anything is committed."""
+        """Account for a task's assignment to a node before it is committed. Return its generic resources."""
         given = tuple(info.generic.claim(demand.generic)) if demand.generic else ()
         self._hold(
             task_id, info, Held(info.id, demand.service_id, demand.cpu, demand.memory, demand.ports, given, True)
@@ -307,7 +307,7 @@ class NodeSet:
             self._count(held, 1)
 
     def note_leaving(self, task_id: str, leaving: bool) -> None:
-        """Whether a task is on its way out because another is to take its place."""
+        """Record whether a task is being replaced."""
         held = self._held.get(task_id)
         if held is None or held.leaving == leaving:
             return
@@ -333,9 +333,9 @@ class NodeSet:
             del self.leaving[held.service_id]
 
     def release(self, task_id: str, *, is_news: bool = True) -> None:
-        """The task holds nothing any longer: it stopped, is gone, or was not assigned after all.
+        """Release the resources of a task that stopped, was removed, or was not assigned after all.
 
-        Without `is_news`, tasks that found no node are not tried again.
+        If `is_news` is False, tasks that found no node are not retried.
         """
         held = self._held.pop(task_id, None)
         if held is None:
@@ -357,7 +357,7 @@ class NodeSet:
 
     @contextmanager
     def without(self, task_id: str) -> Iterator[None]:
-        """As if a task that holds something held nothing: for a look at what would be then."""
+        """Release a task's resources for the duration of the block, to check what would fit without it."""
         held, room = self._held[task_id], self.room
         self.release(task_id)
         try:
@@ -369,7 +369,7 @@ class NodeSet:
             self.room = room
 
     def forget_service(self, service_id: str) -> None:
-        """Drop the counts of a service if it has no tasks left that count."""
+        """Drop a service's counts if it has no active tasks left."""
         if not self.by_service.get(service_id, True):
             del self.by_service[service_id]
 
@@ -392,7 +392,7 @@ class NodeSet:
 
 
 def _add(counts: dict[str, int], key: str, by: int) -> None:
-    """Change a count; what is none is left out."""
+    """Add `by` to a count, and delete the entry if it becomes zero."""
     left = counts.get(key, 0) + by
     if left:
         counts[key] = left
@@ -425,7 +425,10 @@ def missing_devices(demand: Demand, info: NodeInfo) -> list[str]:
 
 
 def fullness(info: NodeInfo) -> float:
-    """How much of a node is reserved: of CPU or memory, whichever is more; 0 to 1 (and over, if it shrank)."""
+    """Return the reserved fraction of the node's CPU or memory, whichever is higher.
+
+    It exceeds 1 if the node shrank.
+    """
     cpu, memory = info.node.description.resources.nano_cpus, allocatable(info.node.description)
     return max(1 - info.cpu / cpu if cpu else 0.0, 1 - info.memory / memory if memory else 0.0)
 

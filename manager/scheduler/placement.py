@@ -1,16 +1,17 @@
-"""Where tasks go: groups of identical tasks onto nodes, spread evenly.
+"""Places groups of identical tasks on nodes, spread evenly. Pure, except that it updates the `NodeSet`.
 
-Pure over a `NodeSet`, which it updates as it goes. Rank of nodes, as in SwarmKit's manager/scheduler (nodeLess): nodes
-where this service version failed five times in five minutes go last; then fewer tasks of this service first, then
-fewer tasks in all; ties by chance. Unlike there, tasks that are about to be replaced (start-first) do not count: an
-update leaves a service as even as it found it; and their nodes win a tie, as they have fetched the update's image.
-With the strategy binpack: the fullest node that has room. Spread preferences make a tree, one level for each; every
-level deals tasks so that its branches have equally many of the service, counting existing ones, and a branch that is
-full passes its share on.
+Nodes are ranked as in SwarmKit's manager/scheduler (nodeLess). Nodes where this service version failed five times in
+five minutes come last. Then nodes with fewer tasks of this service win, then nodes with fewer tasks in all. Ties are
+broken randomly. Unlike in SwarmKit, tasks that are being replaced (start-first) do not count, so an update keeps a
+service evenly spread. Their nodes win ties, because they have prefetched the update's image. The binpack strategy
+instead picks the fullest node with enough capacity.
 
-Speed: what does not depend on tasks (ready, constraints, platform, the tree) is worked out once per kind of demand and
-kept until a node changes. A node's rank is one integer (failures, tasks of the service, tasks in all, place in the
-list), so a group costs one pass over the nodes and a heap operation per task.
+Spread preferences form a tree with one level per preference. Each level distributes tasks so that its branches have
+equally many of the service, counting existing tasks. A full branch passes its share to the others.
+
+For speed, everything that does not depend on tasks (readiness, constraints, platform, the tree) is cached per kind of
+demand until a node changes. A node's rank is one integer (failures, tasks of the service, tasks in all, list position),
+so a group costs one pass over the nodes and one heap operation per task.
 """
 
 import heapq
@@ -37,7 +38,7 @@ _ACTIVE = 1 << _PLACE_BITS
 _ACTIVE_BITS = 24
 _OF_SERVICE = 1 << (_PLACE_BITS + _ACTIVE_BITS)
 _FAILURE = 1 << (_PLACE_BITS + _ACTIVE_BITS + 24)
-# No task of the service is being replaced on the node.
+# Set in a rank if no task of the service is being replaced on the node.
 _ELSEWHERE = _ACTIVE >> 1
 _PLACE_MASK = _ELSEWHERE - 1
 _ONE_MORE = _OF_SERVICE + _ACTIVE
@@ -45,7 +46,7 @@ _ONE_MORE = _OF_SERVICE + _ACTIVE
 _NODE_LABEL = "node.labels."
 _ENGINE_LABEL = "engine.labels."
 
-# Of the node a task was given: nodes that could have taken it, tasks of its service there before, tasks there before.
+# The data behind a placement: candidate nodes, and the chosen node's prior tasks of the service and in all.
 Why = tuple[int, int, int]
 Placed = tuple[str, NodeInfo, tuple[GenericResource, ...], Why]
 
@@ -60,7 +61,7 @@ class Group:
 
 @dataclass
 class Outcome:
-    """Which task goes where, and why the others go nowhere."""
+    """The placed tasks with their nodes, and the unplaced tasks with the reasons."""
 
     placed: list[Placed] = field(default_factory=list)
     unplaced: list[tuple[str, str]] = field(default_factory=list)
@@ -77,7 +78,7 @@ class _Branch:
 
 
 class Placement:
-    """Places groups; keeps what it worked out about the nodes until they change."""
+    """Places groups of tasks. Caches the spread trees until the nodes change."""
 
     def __init__(self, nodes: NodeSet, rng: Random) -> None:
         self._nodes = nodes
@@ -93,7 +94,7 @@ class Placement:
         return outcome
 
     def place_on(self, task_id: str, demand: Demand, node_id: str, outcome: Outcome) -> None:
-        """A task whose node is fixed (global services): only check whether it fits."""
+        """Place a task on a fixed node, as for a global service, if it fits there."""
         info = self._nodes.nodes.get(node_id)
         if info is None:
             outcome.unplaced.append((task_id, "no suitable node (its node is gone)"))
@@ -106,7 +107,7 @@ class Placement:
     def _place_group(self, group: Group, now: float, outcome: Outcome) -> None:
         demand = group.demand
         if demand.service_id in demand.near and not self._nodes.by_service.get(demand.service_id):
-            # The first one decides where the others go.
+            # With affinity to its own service, the first task determines where the others go.
             first, rest = group.task_ids[:1], group.task_ids[1:]
             self._place_alike(Group(demand, first), now, outcome)
             group = Group(demand, rest)
@@ -128,7 +129,7 @@ class Placement:
             outcome.unplaced += [(task_id, why) for task_id in group.task_ids[placed:]]
 
     def _tree(self, demand: Demand) -> tuple[_Branch, dict[str, list[_Branch]]]:
-        """The usable nodes in branches, and for every node the branches it is in (also if it is not usable)."""
+        """Return the spread tree of usable nodes, and the branches that each node is in, including unusable nodes."""
         if self._epoch != self._nodes.epoch:
             self._trees.clear()
             self._epoch = self._nodes.epoch
@@ -191,7 +192,7 @@ def label_of(descriptor: str, info: NodeInfo) -> str:
 
 
 class _Run:
-    """The placing of one group: what is left to place, and the heaps of the leaves visited so far."""
+    """The state of placing one group: the remaining tasks, and the heaps of the leaves visited so far."""
 
     def __init__(
         self, nodes: NodeSet, demand: Demand, task_ids: Sequence[str], now: float, placed: list[Placed]
@@ -203,14 +204,14 @@ class _Run:
         self._now = now
         self._placed = placed
         self._heaps: dict[_Branch, list[int]] = {}
-        # No demand = no lower bound, also on a node that has less than nothing left.
+        # A task without a reservation also fits on a node whose free amount is negative.
         self._cpu = demand.cpu or -(1 << 62)
         self._memory = demand.memory or -(1 << 62)
         self._only_resources = not (demand.generic or demand.ports or demand.near or demand.apart)
         self._last_choice = nodes.last_choice(demand, now)
         self._candidates = 0
         self._undemanding = self._only_resources and not demand.cpu and not demand.memory
-        # The service's own counts; filled by NodeSet as tasks are given.
+        # The service's task counts by node. NodeSet updates them as tasks are placed.
         self._of_service = nodes.by_service.setdefault(demand.service_id, {})
         self._most = demand.max_replicas or DEFAULT_REPLICAS_PER_NODE
         self._some_are_full = max(self._of_service.values(), default=0) >= self._most
@@ -218,7 +219,7 @@ class _Run:
         self.counts: dict[_Branch, int] = {}
 
     def fill(self, branch: _Branch, wanted: int) -> int:
-        """Place up to `wanted` tasks below `branch`; gives back how many were placed."""
+        """Place up to `wanted` tasks below `branch`, and return how many were placed."""
         if not branch.children:
             return self._fill_nodes(branch, wanted)
         counts = self.counts
@@ -250,7 +251,7 @@ class _Run:
             heap = self._ranks(infos)
             self._candidates += len(heap)
             if wanted == 1 and heap and len(self._task_ids) == 1:
-                # One task is all there is: no need to order the rest.
+                # With a single task, the minimum is enough and no heap is needed.
                 self._give(infos[min(heap) & _PLACE_MASK])
                 return 1
             heapq.heapify(heap)
@@ -293,7 +294,7 @@ class _Run:
         self._placed.append((task_id, info, self._nodes.assume(task_id, info, self._demand), why))
 
     def _fits(self, info: NodeInfo) -> bool:
-        """Whether a statically fitting node has room for one (more) task of this group."""
+        """Whether a node that passes the static filters has capacity for another task of this group."""
         if self._of_service.get(info.id, 0) >= self._most:
             return False
         if self._undemanding:
@@ -308,7 +309,7 @@ class _Run:
         )
 
     def _ranks(self, infos: list[NodeInfo]) -> list[int]:
-        """A rank for every node with room, in no order. Written out by case: this is the scheduler's inner loop."""
+        """Return an unordered rank for every node with capacity. The cases are unrolled, as this is the inner loop."""
         count = self._of_service.get
         if self._undemanding:
             ranks = [
@@ -346,13 +347,13 @@ class _Run:
 
 
 def level(counts: Sequence[int], extra: int) -> list[int]:
-    """How to deal `extra` things over piles of `counts` (ascending) so that they end up as even as can be.
+    """Distribute `extra` items over bins with `counts` (ascending) as evenly as possible, and return each bin's share.
 
-    A remainder goes to the smallest piles, one each.
+    Any remainder goes to the smallest bins, one each.
     """
     reach = 0
     total = 0
-    # How many of the smallest piles get anything: as long as the next one is below the level they would reach.
+    # Find how many of the smallest bins get a share: a bin does if it is below the level that the others would reach.
     for count in counts:
         if reach and count * reach >= total + extra:
             break

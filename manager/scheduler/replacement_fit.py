@@ -1,6 +1,7 @@
-"""Whether a task without a node could have one if the task that it replaces stopped (`Task.room_after`).
+"""Decides whether an unplaced task would fit if the task that it replaces stopped (`Task.room_after`).
 
-The orchestrator stops that task on this word alone, so room that is free beside it is promised only once.
+The orchestrator stops that task based on this result alone, so a node's additional free capacity is promised to only
+one task.
 """
 
 from collections.abc import Callable
@@ -15,7 +16,7 @@ from flota.v1.types_pb2 import TaskState
 
 
 def predecessor(task: Task, tables: ReadTables) -> Task | None:
-    """The older task of its slot that still has a node."""
+    """Return the older task of the same slot that still holds a node."""
     if not task.replaces:
         return None
     placed = [
@@ -28,7 +29,7 @@ def predecessor(task: Task, tables: ReadTables) -> Task | None:
 
 
 def waits_for_addresses(task: Task, tables: ReadTables) -> bool:
-    """Whether a task on standby lacks addresses that its predecessor has: the slot's own, or a full network's last."""
+    """Whether a standby task waits for its predecessor's addresses: stable ones, or the last of a full network."""
     if not task.standby or task.status.state != TaskState.TASK_STATE_NEW:
         return False
     if any(map(keeps_address, task.spec.networks)):
@@ -38,18 +39,18 @@ def waits_for_addresses(task: Task, tables: ReadTables) -> bool:
 
 
 class Successions:
-    """Answers for the scheduler's picture of the nodes."""
+    """Evaluates replacement tasks against the scheduler's view of the nodes."""
 
     def __init__(self, nodes: NodeSet, tables: ReadTables) -> None:
         self._nodes = nodes
         self._tables = tables
-        # Node → the task that counts on more of it than its predecessor holds.
+        # Node id → the task that was promised more capacity there than its predecessor holds.
         self._promised: dict[str, str] = {}
 
     def outlook(self, task: Task, why: str, demand_of: Callable[[Task], Demand]) -> tuple[str, str]:
-        """The id of the task after which `task` has room ("" = none), and why it waits.
+        """Return the id of the task that must stop for `task` to fit ("" = none), and the reason why `task` waits.
 
-        `why` is the reason of the placement; a task without addresses has had none.
+        `why` is the reason from placement. A task without addresses has not been through placement.
         """
         old = predecessor(task, self._tables)
         if old is None:

@@ -1,8 +1,8 @@
-"""Keeps a slot's room on its node from the end of one task until its successor has a node.
+"""Reserves a slot's resources on its node from the end of one task until its replacement has a node.
 
-Otherwise a pending task of another service would take the room whenever a task crashes or is updated. The room is what
-the ended task had reserved, or what its successor asks for if that is less. It follows from the tasks in the store, so
-a new leader keeps the same room, and a slot keeps at most one task's worth.
+Otherwise a pending task of another service would take the resources whenever a task crashes or is updated. The
+reservation is the smaller of the ended task's and the replacement's. It is derived from the stored tasks, so a new
+leader makes the same reservations. A slot reserves at most one task's resources.
 """
 
 from collections.abc import Iterable, Iterator
@@ -23,7 +23,7 @@ _SlotKey = tuple[str, int | str]
 
 
 class KeptRoom:
-    """Holds the room in a `NodeSet`, like a task that counts for no service."""
+    """Holds slot reservations in a `NodeSet`, like tasks that count for no service."""
 
     def __init__(self, nodes: NodeSet, tables: ReadTables) -> None:
         self._nodes = nodes
@@ -31,18 +31,21 @@ class KeptRoom:
         self._kept: dict[_SlotKey, Held] = {}
 
     def note(self, task: Task) -> None:
-        """A task has changed or is gone: keep or free the room of its slot."""
+        """Update the slot's reservation after a task was changed or removed."""
         slot = _slot_of(task)
         if slot in self._kept or (_takes_room(task) and (task.former_node_id or is_terminal(task))):
             self._renew(slot, self._lift(slot))
 
     def of(self, task: Task) -> Held | None:
-        """The room that is kept for the task's slot."""
+        """Return the reservation of the task's slot, if any."""
         return self._kept.get(_slot_of(task))
 
     @contextmanager
     def opened_for(self, tasks: Iterable[Task]) -> Iterator[None]:
-        """The room of these tasks is free within the block. Those that get no node there keep it afterwards."""
+        """Release these tasks' reservations within the block.
+
+        Tasks that are still unplaced afterwards get them back.
+        """
         by_slot = {_slot_of(task): task for task in tasks}
         lifted = {slot: self._lift(slot) for slot in by_slot}
         try:
@@ -71,7 +74,7 @@ class KeptRoom:
         if heir is None or not is_replica(heir) or heir.HasField("job_iteration") or self._nodes.holds(heir.id):
             return None
         if is_terminal(heir):
-            # The orchestrator has yet to make its successor.
+            # The orchestrator has not created the replacement task yet.
             return _held_by(heir)
         node_id = heir.former_node_id
         if heir.status.state > TaskState.TASK_STATE_PENDING or not self._may_return(heir):
@@ -79,7 +82,7 @@ class KeptRoom:
         former = [task for task in tasks if task.node_id == node_id and task is not heir]
         if any(self._nodes.holds(task.id) for task in former):
             return None
-        # The history may be too short to have the ended task.
+        # Prefer the existing reservation, since the ended task may have been pruned from the history.
         had = before or (_held_by(former[0]) if former else None)
         return _within(had, heir) if had is not None and had.node_id == node_id else None
 
@@ -108,7 +111,7 @@ def _held_by(task: Task) -> Held:
 
 
 def _within(had: Held, heir: Task) -> Held:
-    """The part of the room that the successor needs."""
+    """Return the part of the held resources that the replacement task needs."""
     asked = heir.spec.resources.reservations
     kinds, ports = {thing.kind for thing in asked.generic}, host_ports(heir)
     return replace(

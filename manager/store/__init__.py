@@ -1,8 +1,8 @@
-"""The replicated object store: tables in memory, transactions as Raft entries, watches.
+"""The replicated object store: in-memory tables, transactions as Raft entries, and watches.
 
-Theory of operation: `schema` says what is kept and how it is found, `tables` keeps it, `transaction` collects a change,
-`store` commits and applies it, `watch` notifies all watchers, `recent_events` keeps events over restarts. A message
-that the store returned is shared and immutable: copy it before you change it.
+`schema` defines the kinds and their indices, and `tables` holds the objects. `transaction` collects a change, and
+`store` commits and applies it. `watch` notifies watchers, and `recent_events` keeps events across restarts. A message
+returned by the store is shared and immutable: copy it before you change it.
 """
 
 from flota.manager.store.schema import StoreObject

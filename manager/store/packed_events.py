@@ -1,6 +1,6 @@
-"""Past events as bytes: a changed task needs 0.8 KB so, and 5 KB as a message.
+"""Stores past events in serialized form. A task's change takes 0.8 KB serialized, and 5 KB as a message.
 
-Two states of an object that follow each other are one event's new and the next one's old state: they are kept once.
+One event's new state of an object is the next event's old state, and is stored only once.
 """
 
 from collections.abc import Collection, Iterable
@@ -35,7 +35,7 @@ class _Packed(NamedTuple):
 
 
 class PackedEvents:
-    """The events of one transaction, as `Packer` makes them."""
+    """The serialized events of one transaction, created by `Packer`."""
 
     __slots__ = ("_at", "events", "index")
 
@@ -46,11 +46,11 @@ class PackedEvents:
         return len(self.events)
 
     def of(self, words: Collection[str]) -> "PackedEvents":
-        """Those of some kinds of objects."""
+        """Return only the events about these kinds of objects."""
         return PackedEvents(self.index, self._at, [event for event in self.events if event.word in words])
 
     def unpack(self) -> list[Event]:
-        """As they were."""
+        """Deserialize the events."""
         return [
             Event(
                 event.word,
@@ -65,17 +65,17 @@ class PackedEvents:
 
 
 class Packer:
-    """Packs transactions in their order, and forgets them in the same."""
+    """Serializes the events of transactions. Call `pack` and `forget` in commit order."""
 
     def __init__(self) -> None:
-        # Kind and id → the version that was packed last. Objects of two kinds may have one id: a service and its
-        # revisions have.
+        # (kind, id) → the last packed version and its bytes. Ids are not unique across kinds: a service shares its id
+        # with its history.
         self._latest: dict[tuple[str, str], tuple[int, bytes]] = {}
         # Bytes of the new states of all packed events. An old state is usually shared with an earlier event.
         self.size = 0
 
     def pack(self, events: list[Event]) -> PackedEvents:
-        """The events of one transaction; at least one."""
+        """Serialize the events of one transaction, which must not be empty."""
         packed = []
         for event in events:
             old = None if event.old is None else self._bytes(event.word, event.old)
@@ -92,7 +92,7 @@ class Packer:
         return known[1]
 
     def forget(self, events: Iterable[_Packed]) -> None:
-        """These are no longer kept."""
+        """Drop the bookkeeping for evicted events."""
         for event in events:
             self.size -= len(event.object)
             known = self._latest.get((event.word, event.id))

@@ -1,8 +1,8 @@
-"""The latest events for users, kept over restarts and changes of the leader.
+"""Keeps the latest user-facing events across restarts and leader changes.
 
-The watch hub keeps the last changes as objects, and only as long as the process runs. A snapshot carries the newest
-summaries of those changes, so a manager that starts, or is sent a snapshot, also has the events before that. What is
-older, or would leave a gap before what the hub keeps, is forgotten.
+The watch hub keeps recent changes as objects, but only while the process runs. A snapshot carries the newest summaries
+of those changes, so a manager that restarts or installs a snapshot also has earlier events. Older events are dropped,
+and so are all of them if there would be a gap before the hub's changes.
 """
 
 import time
@@ -12,20 +12,20 @@ from itertools import chain
 from flota.manager.store.watch import Event, WatchHub
 from flota.v1.store_pb2 import SwarmEvent
 
-# What a change means to people; None = nothing.
+# Converts a change into a user-facing event, or None if users do not see it.
 Summarize = Callable[[Event], SwarmEvent | None]
 
 KEPT = 1_000
-# So many changes are told in one go, and the pause after them in seconds: the event loop's thread must not wait.
+# Changes to summarize between pauses, and the pause in seconds, so that the event loop's thread is not starved.
 _SUMMARIZED_AT_ONCE = 100
 _PAUSE = 0.0002
 
 
 class RecentEvents:
-    """The events of before what the hub keeps."""
+    """The events that precede those in the watch hub."""
 
     def __init__(self, hub: WatchHub, summarize: Summarize | None) -> None:
-        """Without `summarize`, only what a snapshot brought is handed on."""
+        """Without `summarize`, only the events from a snapshot are passed on."""
         self._hub = hub
         self._summarize = summarize
         self._before: list[SwarmEvent] = []
@@ -34,11 +34,11 @@ class RecentEvents:
 
     @property
     def before(self) -> Sequence[SwarmEvent]:
-        """What went before the first change that the hub keeps; empty when there would be a gap."""
+        """The events before the hub's oldest change, or none if there would be a gap."""
         return self._before if self._hub.complete_since == self._until else ()
 
     def freeze(self) -> Callable[[], list[SwarmEvent]]:
-        """Freeze the present state; the returned function gives the newest events, and may run in any thread."""
+        """Capture the current state. The returned function computes the newest events, and may run in any thread."""
         before, changes = list(self.before), self._hub.kept()
 
         def newest() -> list[SwarmEvent]:
@@ -55,5 +55,5 @@ class RecentEvents:
         return newest
 
     def replace(self, events: Sequence[SwarmEvent], index: int) -> None:
-        """The store was replaced by a snapshot at `index`, which carried these."""
+        """Set the events from a snapshot at `index` that has replaced the store."""
         self._before, self._until = list(events), index

@@ -61,7 +61,7 @@ class Kind:
 
     word: str
     message: type[Any]
-    # Its name, if that must be unique within the kind.
+    # Returns an object's name, for kinds with unique names.
     name: Callable[[Any], str] | None = None
     indices: dict[str, Keys] = field(default_factory=dict)
     # The keys of all indices at once, in their order, for kinds where a special function pays off.
@@ -79,7 +79,7 @@ class Kind:
 
 
 def _published_ports(service: Any) -> set[Hashable]:
-    """(protocol, number) of those a service asks for and those it was given."""
+    """Return the (protocol, number) of each port that a service requests or was allocated."""
     ports = (*service.spec.endpoint.ports, *service.endpoint.ports)
     return {(port.protocol, port.published_port) for port in ports if port.published_port}
 
@@ -98,7 +98,7 @@ def _history_name(history: ServiceHistory) -> str:
     return history.revisions[-1].spec.annotations.name if history.revisions else ""
 
 
-# Most have none of these, and tables keep what they are given: no sets for nothing.
+# Most specs have none of these references, and tables retain the keys, so avoid allocating empty sets.
 
 
 def _networks(spec: TaskSpec) -> Iterable[str]:
@@ -140,7 +140,7 @@ def _task_networks(task: Task) -> Iterable[str]:
 
 
 def _task_keys(task: Task) -> list[Iterable[Hashable]]:
-    """Tasks change more often than all else."""
+    """Return the keys of all task indices in one call, which is faster. Tasks change more often than any other kind."""
     service, node, spec = task.service_id, task.node_id, task.spec
     return [
         (service,),
@@ -171,7 +171,7 @@ def _leases(task: Task) -> Iterable[str]:
 
 
 def _volumes(service: Service) -> Iterable[str]:
-    """Names as in slot 1."""
+    """Return the names of the service's named volumes, with templates expanded for slot 1."""
     if not (mounts := lasting_volumes(service.spec.task.container.mounts)):
         return ()
     task = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=1)

@@ -1,13 +1,13 @@
-"""The replicated store: the state machine that Raft drives, and what managers read and write.
+"""The replicated store: the state machine that Raft drives, and the API through which managers read and write.
 
-Writes: `update` runs a function over the newest committed state, turns what it did into one Raft entry, and waits for
-that entry to be applied here. Applying checks every action's version again. It is deterministic, so all managers keep
-the same tables, and any number of transactions can be in flight: the one that rests on something that moved is
-refused, and its function is run again on the newer state.
+Writes: `update` runs a function on the newest committed state, turns its changes into one Raft entry, and waits for
+that entry to be applied locally. Applying is deterministic, so all managers keep the same tables. It checks every
+action's version again, so any number of transactions can be in flight. A conflicting transaction is refused, and its
+function is run again on the newer state.
 
-Reads: the tables, at once, as of the last entry applied on this manager. Call `catch_up` before answering others from
-them: a leader that was suspended still takes itself for the leader, and its tables for the newest. An update that
-commits nothing (no change, or a refused one) does so by itself.
+Reads: the tables reflect the last entry applied on this manager. Call `catch_up` before answering a request from them,
+because a leader that was suspended may not know that it was deposed and that its tables are stale. An update that
+commits nothing (no change, or a refused one) calls `catch_up` itself.
 """
 
 import time
@@ -42,22 +42,22 @@ _Action = tuple["StoreAction.Kind.ValueType", str, Any]
 
 _log = structlog.get_logger("store")
 _ACTIONS = frozenset(StoreAction.Kind.values()) - {StoreAction.KIND_UNSPECIFIED}
-# SwarmKit's MaxTransactionBytes: larger ones must be split by their makers.
+# SwarmKit's MaxTransactionBytes. Callers must split larger transactions.
 MAX_TRANSACTION_BYTES = 1_500_000
 # SwarmKit's MaxChangesPerTransaction.
 MAX_CHANGES_PER_TRANSACTION = 200
 _ATTEMPTS = 20
-# Objects of a snapshot that are written in one go, and the pause after them in seconds.
+# Objects per snapshot chunk, and the pause after each chunk in seconds.
 _WRITTEN_AT_ONCE = 100
 _PAUSE = 0.0002
 
 
 class StoreError(Exception):
-    """What can go wrong with a transaction."""
+    """The base class of transaction errors."""
 
 
 class Conflict(StoreError):
-    """An object changed, went, or appeared between the decision and its application."""
+    """An object was changed, removed or created between the transaction's read and its application."""
 
 
 class NameTaken(Conflict):
@@ -69,7 +69,7 @@ class TransactionTooLarge(StoreError):
 
 
 class Proposer(Protocol):
-    """Consensus, as the store sees it."""
+    """The store's interface to consensus."""
 
     async def propose(self, data: bytes) -> object:
         """Append `data` to the log; when it is applied on this manager, return what `apply` returned."""
@@ -81,12 +81,12 @@ class Proposer(Protocol):
 
 
 class Store:
-    """Tables in memory; see the module's docstring."""
+    """The replicated store, held in memory. The module's docstring describes reads and writes."""
 
     def __init__(
         self, clock: Clock | None = None, tell: "Callable[[Event, Store], SwarmEvent | None] | None" = None
     ) -> None:
-        """`tell` says what a change means to people; snapshots carry the newest of that."""
+        """`tell` converts a change into a user-facing event. Snapshots carry the newest of those events."""
         self._clock: Clock | WallClock = clock or SystemClock()
         self._proposer: Proposer | None = None
         self._hub = WatchHub()
@@ -100,7 +100,7 @@ class Store:
 
     def _use_tables(self, tables: dict[str, Table[Any]], unknown: dict[str, Table[Any]] | None = None) -> None:
         self._tables = tables
-        # Of kinds that this release does not know (unknown.py).
+        # The tables for kinds that this release does not know (unknown.py).
         self._unknown = unknown or {}
         self.nodes: Table[Node] = self._tables["node"]
         self.services: Table[Service] = self._tables["service"]
@@ -149,12 +149,12 @@ class Store:
             await self._proposer.read_barrier()
 
     async def update(self, change: Callable[[Transaction], R]) -> R:
-        """Run `change` on the newest state and commit what it did; returns what it returned.
+        """Run `change` on the newest state, commit its writes, and return its result.
 
-        `change` must be quick, must not await, and may run several times: each time on newer state. What it raises
-        goes to the caller, and nothing is committed. Either way the answer rests on a state that was the newest during
-        the call. Raises Conflict when the state keeps moving away, TransactionTooLarge, and whatever the proposer
-        raises (not the leader, no quorum).
+        `change` must be quick, must not await, and may run several times, each time on newer state. Its exceptions
+        propagate, and then nothing is committed. In both cases the outcome is based on a state that was the newest at
+        some point during the call. Raises Conflict after repeated conflicts, TransactionTooLarge, and the proposer's
+        errors (not the leader, no quorum).
         """
         if self._proposer is None:
             raise StoreError("this store has no way to commit anything yet")
@@ -208,9 +208,9 @@ class Store:
             await self.update(_all_of(group))
 
     def watch(self, *words: str, after: int | None = None) -> Watcher:
-        """Open a watch on these kinds (none = all). With `after`, begin with what came after that version.
+        """Open a watch on these kinds (none = all). With `after`, first replay the events after that version.
 
-        Raises Compacted when that version is too old.
+        Raises Compacted if that version is too old.
         """
         unknown = set(words) - set(KINDS)
         if unknown:
@@ -219,12 +219,12 @@ class Store:
 
     @property
     def kept_since(self) -> int:
-        """A watch may begin after this version, or any later one."""
+        """The oldest version that `watch` accepts as `after`."""
         return self._hub.complete_since
 
     @property
     def earlier_events(self) -> Sequence[SwarmEvent]:
-        """Summaries of the changes up to `kept_since`, as far as they are known; oldest first."""
+        """The known summaries of the changes up to `kept_since`, oldest first."""
         return self._memory.before
 
     # The state machine.
@@ -235,19 +235,19 @@ class Store:
         actions: list[_Action] = []
         for action in entry.actions:
             if action.kind not in _ACTIONS:
-                # What only newer releases can do is left to them; there is none while the feature level is ours.
+                # Only a newer release writes such actions, and not while the feature level is this release's.
                 _log.error("an action that this release does not know is left out: upgrade flota", kind=action.kind)
                 continue
             actions.append((action.kind, *_opened(action.object)))
         refusal = self._check(actions)
         if refusal is not None:
             return refusal
-        # A part of a message keeps all of that message in memory.
+        # A submessage keeps its whole parent in memory, so objects are copied out unless the entry has only one.
         alone = len(actions) == 1
         proposed_at = Timestamp()
         proposed_at.CopyFrom(entry.proposed_at)
         self.proposed_at = seconds(proposed_at)
-        # Managers of earlier releases do not set it, and all managers must reach the same state.
+        # Managers of earlier releases do not set the creation index, and all managers must reach the same state.
         created_index = index if features.supports(self.cluster, features.CREATION_INDEX) else 0
         events: list[Event] = []
         for kind, word, thing in actions:
@@ -329,9 +329,9 @@ class Store:
         self.reader(pieces, index)()
 
     def reader(self, pieces: Iterable[bytes], index: int) -> Callable[[], None]:
-        """Read a snapshot, in any thread; the returned function puts it in place, quickly.
+        """Parse a snapshot, in any thread. The returned function installs it quickly.
 
-        Its bytes may be cut anywhere; of the bytes no more than some pieces are in memory. Raises DecodeError.
+        `pieces` may be split anywhere, and only a few are in memory at a time. Raises DecodeError.
         """
         tables = _new_tables()
         unknown: dict[str, Table[Any]] = {}
@@ -375,16 +375,16 @@ def _new_tables() -> dict[str, Table[Any]]:
 
 
 def _detached(thing: S) -> S:
-    """A copy that stands alone: a part of a message keeps all of that message in memory."""
+    """Return a standalone copy, since a submessage keeps its whole parent in memory."""
     copy = type(thing)()
     copy.CopyFrom(thing)
     return copy
 
 
 def _written(things: list[StoreObject]) -> Iterator[bytes]:
-    """A StoreSnapshot, some objects at a time: what is repeated may be written in pieces, one after the other.
+    """Serialize a StoreSnapshot in chunks. Concatenated chunks parse as one message.
 
-    Each piece holds Python's lock for a moment only, and lets go of it: the event loop's thread must not wait.
+    Each chunk holds the GIL only briefly, so that the event loop's thread is not starved.
     """
     for first in range(0, len(things), _WRITTEN_AT_ONCE):
         part = things[first : first + _WRITTEN_AT_ONCE]
@@ -401,7 +401,7 @@ def _all_of(changes: list[Callable[[Transaction], None]]) -> Callable[[Transacti
 
 
 class LocalProposer:
-    """Consensus of one, in memory: for tests, simulations of the loops, and `flota simulate`."""
+    """A single-member, in-memory proposer for tests, simulations of the loops, and `flota simulate`."""
 
     def __init__(self, store: Store) -> None:
         self._store = store

@@ -1,7 +1,7 @@
-"""Decodes a message a few fields at a time: its bytes come in pieces, which are cut anywhere.
+"""Decodes a protobuf message a few fields at a time, from bytes that arrive in arbitrarily split pieces.
 
-Only the outermost level is looked at. What repeats may be parsed in parts, one after the other, each a message of its
-own (Protocol Buffers, "Encoding": concatenated messages merge); so a large one need never be in memory as a whole.
+Only the outermost level is parsed. Concatenated messages merge (Protocol Buffers, "Encoding"), so each run of whole
+fields is a valid message, and a large message never has to be in memory at once.
 """
 
 from collections.abc import Iterable, Iterator
@@ -13,7 +13,7 @@ _MAX_VARINT = 10
 
 
 def whole_fields(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """The same bytes, cut between fields. Raises DecodeError when they end in the middle of one, or are no message."""
+    """Yield the same bytes, split at field boundaries. Raises DecodeError if they are truncated or malformed."""
     rest = b""
     for piece in pieces:
         rest += piece
@@ -26,7 +26,7 @@ def whole_fields(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _end_of_fields(data: bytes) -> int:
-    """Where the last field that is whole ends."""
+    """Return the offset at which the last complete field ends."""
     end = 0
     while (tag := _varint(data, end)) is not None:
         kind, at = tag[0] & 7, tag[1]
@@ -51,7 +51,7 @@ def _end_of_fields(data: bytes) -> int:
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int] | None:
-    """A number and where it ends; None when it is not all there."""
+    """Return the varint at `at` and the offset after it, or None if it is incomplete."""
     value = 0
     for shift, byte in enumerate(data[at : at + _MAX_VARINT]):
         value |= (byte & 0x7F) << (7 * shift)

@@ -134,7 +134,9 @@ def of_service(service: Service, change: Change) -> Summary:
 
 
 def _runs(service: Service, old: Service) -> dict[str, str]:
-    """run.started=NAME, run.succeeded=NAME, run.skipped=NAME and so on; run.reason for what did not succeed."""
+    """Return attributes for changed runs, such as run.started=NAME and run.succeeded=NAME, and
+    run.reason for failures.
+    """
     new, before = service.schedule_status, old.schedule_status
     news = [run for run in new.history if run not in before.history] if new.history != before.history else []
     told = {f"run.{state_word(run).replace(' ', '_')}": run_name(run) for run in news}
@@ -167,7 +169,7 @@ def of_node(node: Node, change: Change) -> Summary:
 
 
 def of_notifier(notifier: Notifier, change: Change) -> Summary:
-    """Omits the reason of a failure, because viewers see events."""
+    """Summarize a notifier's change. The reason of a failure is omitted, because viewers see events."""
     made = {"name": notifier.name}
     if not isinstance(old := change.old, Notifier):
         return change.action, made

@@ -18,7 +18,7 @@ M = TypeVar("M", bound=StoreObject)
 
 
 class Reader(Protocol[M]):
-    """What can be asked of a table, in the store and within a transaction alike."""
+    """The read interface of a table, both in the store and within a transaction."""
 
     def get(self, id: str) -> M | None:
         """The object with this id."""
@@ -48,10 +48,10 @@ class Table(Generic[M]):
         self._kind = kind
         self._objects: dict[str, M] = {}
         self._names: dict[str, M] = {}
-        # Ids, in order, so that an object that changes without moving costs its indices nothing.
+        # The indices hold ordered ids, so an update that keeps an object's keys does not touch them.
         self._indices: dict[str, dict[Hashable, dict[str, None]]] = {index: {} for index in kind.indices}
         self._keys_of = kind.keys or (lambda thing: [keys_of(thing) for keys_of in kind.indices.values()])
-        # Of each object, what it is found under in each index.
+        # Each object's keys in each index, by id.
         self._keys: dict[str, list[Iterable[Hashable]]] = {}
 
     def get(self, id: str) -> M | None:
@@ -65,7 +65,7 @@ class Table(Generic[M]):
         return [self._objects[id] for id in found] if found else []
 
     def count(self, index: str, key: Hashable) -> int:
-        """How many objects `by` would give."""
+        """Return the number of objects that `by` would return."""
         return len(self._indices[index].get(key, ()))
 
     def by_prefix(self, prefix: str) -> list[M]:

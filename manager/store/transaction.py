@@ -1,7 +1,7 @@
 """A transaction: reads that see its own writes, and a list of actions that becomes one Raft entry.
 
-Transactions are optimistic. Each action names the version of the object it was decided on; the entry is checked again
-when it is applied (`Store.apply`), by every manager in the same way, so any number of them can be on their way at once.
+Transactions are optimistic. Each action names the version of the object that it is based on. Every manager checks those
+versions in the same way when it applies the entry (`Store.apply`), so any number of transactions can be in flight.
 """
 
 from collections.abc import Hashable, Iterator
@@ -77,7 +77,7 @@ class View(Generic[M]):
 
 
 class Transaction:
-    """What a change function is given. It reads, decides, and calls create, update, remove and require."""
+    """The argument of a change function, which reads from it and calls create, update, remove and require."""
 
     def __init__(self, tables: dict[str, Table[Any]], waits_restart_at: float = 0.0) -> None:
         self.waits_restart_at = waits_restart_at
@@ -102,7 +102,7 @@ class Transaction:
         self.backup_statuses: View[BackupStatus] = self._views["backup_status"]
         self.problems: View[Problem] = self._views["problem"]
         self.actions: dict[tuple[str, str], StoreAction] = {}
-        # In their order, for the audit log.
+        # All writes in order, for the audit log.
         self.writes: list[Write] = []
 
     def table(self, message: type[M]) -> View[M]:
@@ -114,7 +114,7 @@ class Transaction:
         self._write(StoreAction.KIND_CREATE, thing)
 
     def update(self, thing: StoreObject) -> None:
-        """Replace an object by a changed copy of what this transaction read (its meta.version says what that was)."""
+        """Replace an object with a changed copy. The copy's meta.version must be the version that was read."""
         key = (word_of(thing), thing.id)
         earlier = self.actions.get(key)
         created_here = earlier is not None and earlier.kind == StoreAction.KIND_CREATE

@@ -1,7 +1,7 @@
-"""Objects of kinds that only newer releases know: kept as they are, so that those find them again.
+"""Preserves objects of kinds that only newer releases know, so that those releases find them unchanged.
 
-Of such an object a release can read what all begin with (ObjectHead): its id and its version. That is enough to apply
-what newer managers write, and to hand it on in snapshots and backups. Its kind's word is "#" and the field's number.
+Every kind begins with the same fields (ObjectHead): the id and the version. They are enough to apply the writes of
+newer managers, and to include the objects in snapshots and backups. An unknown kind's word is "#" and its field number.
 """
 
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -20,7 +20,7 @@ def opened(envelope: Object) -> tuple[str, ObjectHead]:
 
 
 def closed(word: str, thing: ObjectHead) -> Object:
-    """The envelope that `opened` took apart."""
+    """Wrap an object of an unknown kind in its envelope. The inverse of `opened`."""
     data = thing.SerializeToString()
     return Object.FromString(_varint(int(word[1:]) << 3 | _BYTES) + _varint(len(data)) + data)
 

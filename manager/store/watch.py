@@ -14,14 +14,14 @@ from types import TracebackType
 from flota.manager.store.packed_events import Event as Event
 from flota.manager.store.packed_events import PackedEvents, Packer
 
-# Events that are kept as messages; older ones are packed.
+# The number of events kept as messages. Older ones are serialized.
 _UNPACKED = 200
 # Bytes of the transactions that are kept as messages, and of the packed ones. A config alone may have a megabyte.
 _MAX_UNPACKED_BYTES, _MAX_PACKED_BYTES = 4 << 20, 32 << 20
 
 
 class WatchClosed(Exception):
-    """The store was replaced (a snapshot was installed): read everything anew."""
+    """The store was replaced by a snapshot. The watcher must read all state again."""
 
 
 class Watcher:
@@ -62,17 +62,17 @@ class Watcher:
         return await self.__anext__()
 
     def drain(self) -> list[Event]:
-        """Everything that is waiting now, of all transactions, without waiting for more."""
+        """Return the pending events of all transactions, without waiting."""
         return [event for batch in self.take() for event in batch()]
 
     def take(self) -> list[Callable[[], list[Event]]]:
-        """The same by transactions, for a watch with much of the past: each costs time and memory when it is called."""
+        """Like `drain`, but return one lazy function per transaction, since unpacking a long backlog is expensive."""
         waiting: list[Callable[[], list[Event]]] = [partial(_unpacked, batch) for batch in self._waiting]
         self._waiting.clear()
         return waiting
 
     def nudge(self) -> None:
-        """Have whoever waits for the next transaction look again: somebody else took what there was."""
+        """Wake the waiter with an empty batch, because another caller has taken the pending events."""
         self._waiting.append([])
         self._wake()
 
@@ -117,7 +117,7 @@ class WatchHub:
     def __init__(self, retained: int = 10_000) -> None:
         """Keeps the last `retained` events, or fewer if they are large. A transaction may have hundreds."""
         self._watchers: list[Watcher] = []
-        # Older transactions, and the newest ones; how many events both have, and the newest ones.
+        # Older transactions are serialized in `_packed`, and the newest are messages in `_recent`.
         self._packed: deque[PackedEvents] = deque()
         self._recent: deque[list[Event]] = deque()
         # The size of each recent transaction's Raft entry, and their sum.
@@ -144,7 +144,7 @@ class WatchHub:
 
     @property
     def complete_since(self) -> int:
-        """Everything later than this version is still kept."""
+        """The version after which all events are still kept."""
         return self._complete_since
 
     def kept(self) -> list[Callable[[], list[Event]]]:
@@ -153,7 +153,7 @@ class WatchHub:
         return [partial(_unpacked, events) for events in kept]
 
     def forget(self, watcher: Watcher) -> None:
-        """The watch is not needed any longer."""
+        """Unregister a watcher."""
         if watcher in self._watchers:
             self._watchers.remove(watcher)
 
@@ -182,7 +182,7 @@ class WatchHub:
             watcher.offer(events)
 
     def reset(self, index: int) -> None:
-        """The store was replaced by a snapshot at `index`."""
+        """Drop all events and close all watchers, because the store was replaced by a snapshot at `index`."""
         self._packed.clear()
         self._recent.clear()
         self._sizes.clear()

@@ -22,13 +22,13 @@ NO_NOTIFIER = Code(
 
 
 def failed_check(rule: str, error: Exception) -> Problem:
-    """The error's message is left out: it may quote data that the reader must not see."""
+    """Build the problem for a failed rule. It omits the error's message, which may quote confidential data."""
     text = f"the check {rule} has failed with {type(error).__name__}, so problems may be missing"
     return CHECK_FAILED.problem(SWARM, text, "on the leader: journalctl -u flota", part=rule)
 
 
 @whole_swarm("notifier", "service")
 def no_notifier(view: View) -> Findings:
-    # A heartbeat tells only whether the swarm has a leader.
+    # A heartbeat notifier shows only whether the swarm has a leader.
     if len(view.store.services) and all(map(is_heartbeat, view.store.notifiers)):
         yield NO_NOTIFIER.problem(SWARM, "the swarm has no notifier: nobody is alerted", "flota notify add URL")

@@ -23,7 +23,7 @@ PATH_LOSS = Code(
 
 @whole_swarm("node", every=3600)
 def lossy_paths(view: View) -> Findings:
-    """Both ends usually report a path, and all nodes report a broken one. Each path is named once."""
+    """Report each lossy path once, although both of its ends usually report it."""
     nodes: dict[str, Node] = {}
     # For each end of a path: the other ends, with the causes.
     ends: dict[str, dict[str, str]] = {}

@@ -153,7 +153,7 @@ _WORDINGS = {
 
 @each_node
 def reported_conditions(view: View, node: Node) -> Findings:
-    """One problem for each code, however many subjects have it."""
+    """Yield one problem per condition code, however many subjects have it."""
     by_wording: dict[_Wording, list[NodeCondition]] = {}
     for condition in node.description.conditions:
         if not _has_other_rule(node, condition):
@@ -169,12 +169,15 @@ def reported_conditions(view: View, node: Node) -> Findings:
 
 
 def _episode(wording: _Wording, found: Sequence[NodeCondition]) -> str:
-    """Components fail for unrelated reasons, so the notification or acknowledgement of one does not cover another."""
+    """Return the episode key.
+
+    Components fail independently, so one's alert or acknowledgement must not cover another.
+    """
     return ", ".join(sorted(one.subject for one in found)) if wording.code is COMPONENT_FAILING else ""
 
 
 def _has_other_rule(node: Node, condition: NodeCondition) -> bool:
-    """Lossy paths are in data_path.py, a reverse proxy that does not run in routes.py, and a full disk in nodes.py."""
+    """Whether another rule reports the condition: data_path.py (lossy paths), routes.py (proxy) or nodes.py (disk)."""
     if condition.code == BALANCER_LOSS.name and condition.subject.endswith(conditions.OF_REVERSE_PROXY):
         hangs = any(one.code == conditions.Code.PROXY_DOWN for one in node.description.conditions)
         return hangs or bool(node.description.door_trouble)

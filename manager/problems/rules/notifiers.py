@@ -3,7 +3,7 @@
 from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, whole_swarm
 from flota.specs.notifications import is_heartbeat
 
-# A single failure is usually over by the next attempt.
+# A single failure is usually fixed by the next attempt.
 _MIN_FAILURES = 2
 
 NOTIFIER_FAILING = Code(

@@ -48,6 +48,6 @@ def _closed_port(view: View, task: Task) -> int:
 
 
 def _named(ports: Iterable[PortConfig]) -> str:
-    """A port in host mode may have no fixed number."""
+    """Name the lowest published port. A port in host mode may have no fixed number."""
     number = min((one.published_port for one in ports if one.published_port), default=0)
     return f"published port {number}" if number else "a published port"

@@ -62,7 +62,7 @@ def unencrypted_traffic(view: View) -> Findings:
 
 
 def _when_possible(cluster: Cluster, fix: str) -> str:
-    """Both settings came with the feature level of volume homes."""
+    """Add a note to `fix` if the cluster lacks the feature level of volume homes, which introduced both settings."""
     if features.supports(cluster, features.VOLUME_HOMES):
         return fix
     return f"ten minutes after the last manager is upgraded: {fix}"

@@ -1,4 +1,4 @@
-"""Problems of the reverse proxy (the front door): routes, backends and floating addresses."""
+"""Problems of the reverse proxy: routes, backends and floating addresses."""
 
 import re
 
@@ -107,7 +107,7 @@ def _closed_port(view: View, task: Task) -> int:
 
 @whole_swarm("service", "secret", "config", "cluster", "node", every=3600)
 async def routes(view: View) -> AsyncFindings:
-    """The routes of all services and of the dashboard, and the nodes that should answer them."""
+    """Check the routes of all services and of the dashboard, and the nodes that should serve them."""
     store = view.store
     if (cluster := store.cluster) is None:
         return
@@ -198,7 +198,7 @@ def _answers_routes(node: Node) -> bool:
 
 @each_node
 def hanging_proxy(view: View, node: Node) -> Findings:
-    """The subject of the node's condition is HAProxy's process id."""
+    """Report a hanging HAProxy. The subject of the node's condition is HAProxy's process id."""
     for condition in node.description.conditions:
         if condition.code != PROXY_DOWN.name:
             continue

@@ -51,7 +51,7 @@ HIDDEN = Code(
     remedy="Save those files while the task runs, and then mount a volume at the image's path. If those "
     "files are disposable, acknowledge the problem.",
 )
-# The other causes have rules of their own, or pass within seconds.
+# The other causes have their own rules, or resolve within seconds.
 _CODES = {Cause.LOST: LOST, Cause.ONLY_BACKUP: ONLY_BACKUP_LEFT, Cause.SEARCH_FAILED: BACKUP_UNKNOWN}
 
 

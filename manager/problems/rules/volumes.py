@@ -161,7 +161,7 @@ async def copies_and_moves(view: View) -> AsyncFindings:
 
 @whole_swarm(every=0)
 async def stalled_moves(view: View) -> AsyncFindings:
-    """A move whose tasks still run has no timeout, because it does no harm by waiting."""
+    """Report moves without progress. A move whose tasks still run has no timeout, because waiting is harmless."""
     stalled = {id: last for id, last in view.facts.move_progress().items() if view.now - last > STALL_TIMEOUT}
     async for home in each(view.store.volume_homes if stalled else ()):
         if (last := stalled.get(home.move.id)) is not None:
