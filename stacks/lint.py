@@ -45,7 +45,7 @@ class Finding:
         return one_line(f"{place}: {f'{self.key}: ' if self.key else ''}{self.message} [{self.rule}]")
 
 
-def poll(project: Project, documents: list[Map]) -> list[Finding]:
+def find_all(project: Project, documents: list[Map]) -> list[Finding]:
     """All findings of a finished project; `documents` are its parsed files."""
     found = [_finding(name, spot, text) for name, rule in RULES.items() for spot, text in rule(project.tree)]
     found += [_finding("decimal-mode", spot, text) for tree in documents for spot, text in _modes(tree)]

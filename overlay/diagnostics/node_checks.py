@@ -126,7 +126,7 @@ class Checkup:
         with ThreadPoolExecutor(_THREADS, thread_name_prefix="checkup") as pool:
             on_thread = functools.partial(loop.run_in_executor, pool)
             nodes = [CheckedNode(id=one.id, address=self._view.way_to(one.id, one.address)) for one in nodes]
-            ways = [on_thread(poll, node, (self._view.port, *PORTS)) for node in nodes]
+            ways = [on_thread(probe_path, node, (self._view.port, *PORTS)) for node in nodes]
             in_tasks = [on_thread(self._check_task, task, paths) for task, paths in self._checked_tasks()]
             trials = [on_thread(self._try_path, trial) for trial in request.trials]
             addresses = {node.id: node.address for node in request.nodes} | {self._view.node_id: "127.0.0.1"}
@@ -202,7 +202,7 @@ class Checkup:
         return found, paths
 
 
-def poll(node: CheckedNode, ports: Iterable[int]) -> CheckedWay:
+def probe_path(node: CheckedNode, ports: Iterable[int]) -> CheckedWay:
     """Probe the path to a node and the given UDP ports on that node. Blocking."""
     way = CheckedWay(node_id=node.id, address=node.address)
     try:

@@ -170,9 +170,9 @@ class Resolver:
             return records
 
     def _find(
-        self, name: str, networks: Sequence[str], poll: Callable[[NameTable, str, Stacks], T | None], stacks: Stacks
+        self, name: str, networks: Sequence[str], look_up: Callable[[NameTable, str, Stacks], T | None], stacks: Stacks
     ) -> T | None:
-        found = (poll(table, there, stacks) for table, there in self._places(name, networks))
+        found = (look_up(table, there, stacks) for table, there in self._places(name, networks))
         return next((one for one in found if one is not None), None)
 
     def _places(self, name: str, networks: Sequence[str]) -> Iterator[tuple[NameTable, str]]:

@@ -69,7 +69,7 @@ def _found(
     from flota.stacks.compose.loading import documents_of, project_folder, read_filled, with_env_files
     from flota.stacks.compose.validation import problems
     from flota.stacks.errors import ComposeError
-    from flota.stacks.lint import Finding, poll
+    from flota.stacks.lint import Finding, find_all
     from flota.stacks.translation.stack import translate
 
     errors, documents = [], []
@@ -93,7 +93,7 @@ def _found(
             errors.append(error)
     if errors:
         return sorted(Finding(each.file, each.line, each.key, "error", each.message) for each in errors)
-    return [*(_of_warning(text, paths[0]) for text in stack.warnings), *poll(project, documents)]
+    return [*(_of_warning(text, paths[0]) for text in stack.warnings), *find_all(project, documents)]
 
 
 def _of_warning(text: str, file: str) -> Finding:

@@ -42,7 +42,7 @@ def _header(stat: ReadArchiveMessage.Stat) -> str:
     return base64.b64encode(json.dumps(shape).encode()).decode()
 
 
-async def poll(call: Call) -> web.StreamResponse:
+async def stat_path(call: Call) -> web.StreamResponse:
     """Stat a path."""
     id, path = await _id_and_path(call)
     async for told in call.backend.containers.ReadArchive(ReadArchiveRequest(id=id, path=path, only_stat=True)):
@@ -88,7 +88,7 @@ async def write(call: Call) -> web.StreamResponse:
 
 
 ROUTES: list[Route] = [
-    ("HEAD", "/containers/{id}/archive", poll),
+    ("HEAD", "/containers/{id}/archive", stat_path),
     ("GET", "/containers/{id}/archive", read),
     ("PUT", "/containers/{id}/archive", write),
 ]

@@ -165,14 +165,14 @@ async def _remove_from_swarm(call: Call) -> web.StreamResponse:
     still stopping, but fails at once if a service uses the network.
     """
     request = RemoveNetworkRequest(network_id=call.name())
-    timeout_seconds = time.monotonic() + _TIMEOUT
+    deadline = time.monotonic() + _TIMEOUT
     unused = False
     while True:
         try:
             await call.backend.control.RemoveNetwork(request)
             return nothing(204)
         except grpc.aio.AioRpcError as error:
-            if error.code() != grpc.StatusCode.FAILED_PRECONDITION or time.monotonic() > timeout_seconds:
+            if error.code() != grpc.StatusCode.FAILED_PRECONDITION or time.monotonic() > deadline:
                 raise
             found = await call.backend.control.GetNetwork(GetNetworkRequest(network_id=call.name()))
             if await _has_users(call, found.network):

@@ -96,8 +96,8 @@ def check(driver: Driver) -> None:
     for option, read in _VALUES.items():
         if option in options:
             _tried(option, read, option, options[option])
-    for option, poll in _TOGETHER.get(driver.name, {}).items():
-        _tried(option, poll, options)
+    for option, check in _TOGETHER.get(driver.name, {}).items():
+        _tried(option, check, options)
 
 
 def _tried(option: str, function: Callable[..., object], *arguments: object) -> None:
@@ -218,11 +218,11 @@ def _template(option: str, value: str) -> None:
 
 
 def _not_over_tcp(option: str) -> Callable[[Mapping[str, str]], object]:
-    def poll(options: Mapping[str, str]) -> None:
+    def check(options: Mapping[str, str]) -> None:
         if option in options and gelf_address(options).scheme == "tcp":
             raise ValueError(f"{option} is for udp:// only: GELF over TCP is not compressed")
 
-    return poll
+    return check
 
 
 def _loki_url(options: Mapping[str, str]) -> None:

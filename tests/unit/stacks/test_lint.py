@@ -3,13 +3,13 @@
 import pytest
 
 from flota.stacks.compose.reading import read_document
-from flota.stacks.lint import RULES, poll
+from flota.stacks.lint import RULES, find_all
 from tests.unit.stacks.helpers import project
 
 
 def found(text: str) -> list[tuple[str, int, str]]:
     """(rule, line, key) of all findings."""
-    return [(each.rule, each.line, each.key) for each in poll(project(text), [read_document(text, "c.yml")])]
+    return [(each.rule, each.line, each.key) for each in find_all(project(text), [read_document(text, "c.yml")])]
 
 
 GOOD = """

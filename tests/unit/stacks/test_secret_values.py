@@ -10,7 +10,7 @@ from flota.stacks.compose.loading import Source, load
 from flota.stacks.encrypted_variables import hide_variables
 from flota.stacks.errors import ComposeError
 from flota.stacks.fingerprint import LABEL
-from flota.stacks.lint import poll
+from flota.stacks.lint import find_all
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import plan
 from flota.stacks.records import trim
@@ -110,7 +110,7 @@ def test_a_generated_secret_survives_pruning_removal_and_a_newer_version():
 )
 def test_lint_points_from_passwords_to_secrets(variable, advice):
     text = GENERATING.replace("image: x", f"image: 'x:1', environment: {{{variable}}}")
-    assert [advice in one.message for one in poll(project(text), [])] == [True] * bool(advice)
+    assert [advice in one.message for one in find_all(project(text), [])] == [True] * bool(advice)
 
 
 def read_encrypted(folder: Path, files: dict[str, str], name: str = "s") -> Stack:
