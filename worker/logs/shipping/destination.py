@@ -174,34 +174,39 @@ class Destination:
 
     async def _deliver(self, parts: list[tuple[Order, list[Line]]]) -> bool:
         """Retry until the collector has the lines. Returns False if `finish` was called before delivery."""
-        backoff, since = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0.5), 0
         driver = self._order.driver
-        while True:
-            try:
-                if self._collector is None:
-                    self._collector = _COLLECTORS[driver](self._order)
-                await self._collector.take(parts)
-            except (OSError, TimeoutError) as error:
-                metrics.LOGS_REFUSED.labels(driver).inc()
-                reason = str(error) or "it does not answer"
-                conditions.report(Code.LOGS_NOT_SHIPPED, driver, reason, ttl=_REFUSAL_TTL)
-                if not since:
-                    metrics.LOGS_HELD_UP.labels(driver).inc()
-                    _log.warning("log collector unreachable: buffering on disk", driver=driver, reason=reason)
-                since += 1
-                if self._collector is not None:
-                    self._collector.close()
-                if self._stopping.is_set():
+        if reason := await self._try_sending(parts):
+            _log.warning("log collector unreachable: buffering on disk", driver=driver, reason=reason)
+            backoff, attempts = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0.5), 1
+            # The gauge also has to fall when this task is cancelled during the outage.
+            with metrics.LOGS_HELD_UP.labels(driver).track_inprogress():
+                while not self._stopping.is_set():
+                    await self._pause(backoff.next_delay())
+                    if not await self._try_sending(parts):
+                        break
+                    attempts += 1
+                else:
                     return False
-                await self._pause(backoff.next_delay())
-                continue
-            break
-        if since:
-            metrics.LOGS_HELD_UP.labels(driver).dec()
             conditions.clear(Code.LOGS_NOT_SHIPPED, driver)
-            _log.info("log collector reachable again", driver=driver, attempts=since)
+            _log.info("log collector reachable again", driver=driver, attempts=attempts)
         metrics.LOGS_SENT.labels(driver).inc(sum(len(lines) for _, lines in parts))
         return True
+
+    async def _try_sending(self, parts: list[tuple[Order, list[Line]]]) -> str:
+        """Make one attempt. Returns the reason for a failure, or an empty string."""
+        driver = self._order.driver
+        try:
+            if self._collector is None:
+                self._collector = _COLLECTORS[driver](self._order)
+            await self._collector.take(parts)
+        except (OSError, TimeoutError) as error:
+            metrics.LOGS_REFUSED.labels(driver).inc()
+            reason = str(error) or "it does not answer"
+            conditions.report(Code.LOGS_NOT_SHIPPED, driver, reason, ttl=_REFUSAL_TTL)
+            if self._collector is not None:
+                self._collector.close()
+            return reason
+        return ""
 
     def _remember(self, source: Source) -> None:
         if source.spool.lost:

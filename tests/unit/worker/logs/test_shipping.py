@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from prometheus_client import REGISTRY
 
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver
@@ -324,3 +325,18 @@ def test_parts_of_lines_are_put_together(tmp_path: Path) -> None:
     assert later.lines(ended=True) is None
     assert later.finished
     later.close()
+
+
+async def test_a_collector_no_longer_counts_as_unreachable_when_shipping_to_it_ends(node: Node) -> None:
+    def unreachable() -> float:
+        return REGISTRY.get_sample_value("flota_worker_log_collectors_away", {"driver": "gelf"}) or 0
+
+    before = unreachable()
+    closed = collectors.GelfStream()
+    conmon = await node.container("one", order("gelf", **{"gelf-address": f"tcp://127.0.0.1:{closed.port}"}))
+    conmon.write("line")
+    async with asyncio.timeout(60):
+        while unreachable() == before:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    await node.shipper.stop()
+    assert unreachable() == before
