@@ -94,6 +94,12 @@ class WrittenFloat(float):
         return number
 
 
+class Normalized(str):
+    """The canonical text of a duration, size or CPU count. Errors quote `written`, the file's spelling."""
+
+    written: str
+
+
 def text_of(scalar: Any) -> str:
     """A scalar's original text."""
     if isinstance(scalar, str):

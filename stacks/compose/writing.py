@@ -81,7 +81,7 @@ def _plain(value: Any, escape: bool) -> Any:
     if isinstance(value, list):
         return [_plain(each, escape) for each in value]
     if isinstance(value, str):
-        return value.replace("$", "$$") if escape else value
+        return value.replace("$", "$$") if escape else str(value)
     if isinstance(value, bool) or value is None:
         return value
     if isinstance(value, int):

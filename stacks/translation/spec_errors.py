@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from flota.specs.errors import SpecError
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.service import SERVICE_SETTINGS
-from flota.stacks.compose.tree import Items, Map, Spot, text_of
+from flota.stacks.compose.tree import Items, Map, Normalized, Spot, text_of
 from flota.stacks.errors import ComposeError
 
 # An error text, or a function that returns one. It may use {value} and {allowed} from the validation error, and
@@ -177,9 +177,10 @@ def _explained(error: SpecError, tree: Map, spot: Spot, table: Table) -> Compose
     form = words(error) if callable(words) else "" if rest and words and not _covers_nested(words) else words
     if not form:
         form = "{value!r}: {allowed}" if error.allowed else "{message}"
-    shown = text_of(written) if not isinstance(written, Map | Items) else error.value
+    value = written.written if isinstance(written, Normalized) else error.value
+    shown = value if isinstance(written, Map | Items | Normalized) else text_of(written)
     return here.error(
-        form.format(value=error.value, allowed=error.allowed, written=shown, key=here.path[-1], message=str(error))
+        form.format(value=value, allowed=error.allowed, written=shown, key=here.path[-1], message=str(error))
     )
 
 

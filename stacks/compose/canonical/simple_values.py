@@ -17,7 +17,7 @@ from flota.specs.settings.row import Setting
 from flota.specs.settings.values import Syntax, not_one_of
 from flota.specs.syntax.units import format_cpus, format_duration, parse_cpus, parse_duration, parse_size
 from flota.stacks.compose.confidential import derived
-from flota.stacks.compose.tree import Items, Map, Spot, text_of
+from flota.stacks.compose.tree import Items, Map, Normalized, Spot, text_of
 from flota.stacks.compose.value_warnings import NO_BREAK, WEB_SPACE, note, note_quotes
 from flota.stacks.errors import ComposeError
 
@@ -88,9 +88,15 @@ def _parsed(value: Any, spot: Spot, parse: Callable[[str], Any]) -> Any:
         raise spot.bad(error) from None
 
 
+def _normalized(value: Any, canonical: str) -> str:
+    text = Normalized(canonical)
+    text.written = value.written if isinstance(value, Normalized) else text_of(value)
+    return text
+
+
 def duration(value: Any, spot: Spot) -> str:
     """Read a duration, and normalize it to Go's format."""
-    return format_duration(_parsed(value, spot, lambda text: parse_duration(text, days=True)))
+    return _normalized(value, format_duration(_parsed(value, spot, lambda text: parse_duration(text, days=True))))
 
 
 def one_of(setting: Setting) -> Reader:
@@ -116,7 +122,7 @@ def in_syntax(syntax: Syntax) -> Reader:
 
 def size(value: Any, spot: Spot) -> str:
     """A number of bytes."""
-    return str(_parsed(value, spot, parse_size))
+    return _normalized(value, str(_parsed(value, spot, parse_size)))
 
 
 def size_or_unlimited(value: Any, spot: Spot) -> str:
@@ -126,7 +132,7 @@ def size_or_unlimited(value: Any, spot: Spot) -> str:
 
 def cpus(value: Any, spot: Spot) -> str:
     """A number of CPUs."""
-    return format_cpus(_parsed(value, spot, parse_cpus))
+    return _normalized(value, format_cpus(_parsed(value, spot, parse_cpus)))
 
 
 def ratio(value: Any, spot: Spot) -> str:

@@ -10,7 +10,7 @@ from flota.specs.defaults import with_defaults
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.translation.ordering import Cycle, in_order
 from flota.v1.types_pb2 import Mount, PortConfig
-from tests.unit.stacks.helpers import spec, stack
+from tests.unit.stacks.helpers import refusal, spec, stack
 
 
 def fields(message: Any) -> Any:
@@ -245,3 +245,16 @@ def test_places_beside_services_of_the_file_are_beside_the_stacks() -> None:
     )
     web = next(spec for spec in made.services if spec.annotations.name == "s_web")
     assert list(web.task.placement.constraints) == ["service.s_db==other-node", "service.far!=same-node"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "written"),
+    [
+        ("deploy: {resources: {limits: {memory: 1m}}}", "1m"),
+        ("mem_limit: 1024K", "1024K"),
+        ("deploy: {resources: {limits: {cpus: '0.00010'}}}", "0.00010"),
+        ("healthcheck: {test: x, interval: 0.0005s}", "0.0005s"),
+    ],
+)
+def test_a_refusal_quotes_the_value_as_written(keys: str, written: str) -> None:
+    assert written in refusal(f"services: {{web: {{image: x, {keys}}}}}")
