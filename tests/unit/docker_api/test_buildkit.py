@@ -332,12 +332,12 @@ async def test_a_build_that_fails_says_why(gateway: Path, worker: Worker) -> Non
     async with connected(gateway, client) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as failure:
             await build(channel)
-        # Clients show any other status before the message.
+        # With any status other than UNKNOWN, clients print the status before the message.
         assert failure.value.code() == grpc.StatusCode.UNKNOWN
         assert failure.value.details() == "the build failed: exit status 7"
 
 
-async def test_docker_20_has_the_progress_in_the_answer(gateway: Path, worker: Worker) -> None:
+async def test_docker_20_gets_the_progress_in_the_http_response(gateway: Path, worker: Worker) -> None:
     client = Client({"context": [], "dockerfile": files(("Dockerfile", 0o644, b"FROM scratch"))})
     query = {"version": "2", "remote": "client-session", "session": SESSION, "buildid": "b", "t": "x", "target": "t"}
 
@@ -358,7 +358,7 @@ async def test_docker_20_has_the_progress_in_the_answer(gateway: Path, worker: W
         assert (await lines())[-1]["error"] == "the build failed: exit status 7"
 
 
-async def test_a_dockerfile_that_is_missing(gateway: Path) -> None:
+async def test_a_missing_dockerfile_fails_the_build(gateway: Path) -> None:
     async with connected(gateway, Client({"context": [], "dockerfile": []})) as channel:
         with pytest.raises(grpc.aio.AioRpcError, match="open Dockerfile: no such file"):
             await build(channel)
@@ -371,8 +371,8 @@ def request(**attributes: str) -> FrontendRequest:
 MOBY = SolveRequest(session="s", exporter="moby")
 
 
-def test_what_is_asked_for() -> None:
-    # As buildx 0.34 sends it for `docker build .` in a Git repository.
+def test_frontend_attributes_become_build_options() -> None:
+    # The attributes that buildx 0.34 sends for `docker build .` in a Git repository.
     usual = {
         "filename": "Dockerfile", "image-resolve-mode": "local", "vcs:revision": "1", "vcs:localdir:context": ".",
         "cache-imports": "[]", "local-sessionid:context": "shared",
@@ -386,7 +386,7 @@ def test_what_is_asked_for() -> None:
     assert (dict(full.options.labels), list(full.options.ulimits)) == ({"a": "b=c"}, ["nofile=1:2", "x=3"])
 
 
-def test_further_contexts_and_settings_of_run() -> None:
+def test_additional_contexts_and_run_settings_become_build_options() -> None:
     given = {"context:a": "local:dir", "context:b": "docker-image://b:1", "no-cache": "one,two", "shm-size": "10"}
     found = wanted(MOBY, request(**given, **{"force-network-mode": "none", "add-hosts": "node=192.0.0.8"}))
     assert (dict(found.options.contexts), found.shared) == ({"a": "", "b": "docker-image://b:1"}, {"a": ("s", "dir")})
@@ -395,7 +395,7 @@ def test_further_contexts_and_settings_of_run() -> None:
     assert found.options.hosts == ["node:host-gateway"]
 
 
-def test_caches_of_others_are_not_used_and_that_is_said() -> None:
+def test_external_caches_are_ignored_with_a_note() -> None:
     solve = SolveRequest(exporter="moby", cache=CacheOptions(exports=[TypeAndAttributes(type="inline")]))
     notes = wanted(solve, request(**{"cache-from": "a"})).notes
     assert [note.split(" ")[0] for note in notes] == ["no", "--cache-from"]
@@ -409,7 +409,7 @@ def test_caches_of_others_are_not_used_and_that_is_said() -> None:
         ("never-heard-of", "1"),
     ],
 )  # fmt: skip
-def test_what_is_not_supported_is_refused_by_name(name: str, value: str) -> None:
+def test_unsupported_attributes_are_refused_by_name(name: str, value: str) -> None:
     with pytest.raises(Unsupported, match=f"invalid {name} "):
         wanted(MOBY, request(**{name: value}))
 
@@ -426,7 +426,9 @@ def test_what_is_not_supported_is_refused_by_name(name: str, value: str) -> None
         (MOBY, FrontendRequest(frontend="dockerfile.v0", inputs={"context": b"1"})),
     ],
 )
-def test_other_builds_are_refused(solve: SolveRequest, frontend: FrontendRequest) -> None:
+def test_unsupported_exporters_frontends_and_policies_are_refused(
+    solve: SolveRequest, frontend: FrontendRequest
+) -> None:
     with pytest.raises(Unsupported):
         wanted(solve, frontend)
 
@@ -449,7 +451,7 @@ RECORDED = b"""[1/3] STEP 1/2: FROM busybox AS made
 
 
 @pytest.mark.parametrize("size", [1, 7, 10_000])
-def test_output_becomes_steps(size: int) -> None:
+def test_builder_output_is_parsed_into_steps(size: int) -> None:
     steps = Steps("ref")
     answer = StatusResponse()
     for place in range(0, len(RECORDED), size):

@@ -1,9 +1,9 @@
-"""What takes room, in sums."""
+"""Disk usage totals of the Docker API."""
 
 from flota.docker_api.translation.disk_usage import usage
 
 
-def test_sums_of_what_was_asked_for() -> None:
+def test_usage_is_summed_for_each_requested_type() -> None:
     images = [{"Size": 70, "SharedSize": -1, "Containers": 0}, {"Size": 50, "SharedSize": -1, "Containers": 2}]
     containers = [{"SizeRw": 5, "State": "running"}, {"SizeRw": 7, "State": "exited"}]
     volumes = [{"UsageData": {"Size": 9, "RefCount": 1}}, {"UsageData": {"Size": 4, "RefCount": 0}}]

@@ -1,4 +1,4 @@
-"""Filters, failures, frames, events: the small words of Docker's API."""
+"""Docker API basics: filters, error responses, stream frames and events."""
 
 import json
 
@@ -20,7 +20,7 @@ LABELS = {"tier": "front", "empty": ""}
 
 
 @pytest.mark.parametrize("text", ['{"label":["tier=front"]}', '{"label":{"tier=front":true,"x":false}}'])
-def test_filters_come_in_two_forms(text: str) -> None:
+def test_filter_values_may_be_a_list_or_a_map(text: str) -> None:
     wanted = Filters(text, ["label"])
     assert wanted.labels("label", LABELS)
     assert not wanted.labels("label", {"tier": "back"})
@@ -35,12 +35,12 @@ def test_filters_come_in_two_forms(text: str) -> None:
         ('{"colour": ["red"]}', "one of label, name"),
     ],
 )
-def test_filters_that_make_no_sense_are_refused(text: str, words: str) -> None:
+def test_invalid_filters_are_refused(text: str, words: str) -> None:
     with pytest.raises(InvalidArgument, match=words):
         Filters(text, ["label", "name"])
 
 
-def test_filters_match_as_docker_has_them() -> None:
+def test_filters_match_as_in_docker() -> None:
     wanted = Filters('{"name": ["we", "x"], "label": ["tier", "empty="], "up": ["true"]}', ["name", "label", "up"])
     assert wanted.starts("name", "web")
     assert not wanted.starts("name", "db")
@@ -62,13 +62,13 @@ def test_filters_match_as_docker_has_them() -> None:
         (FailedPrecondition('This node is not a swarm manager. Use "flota swarm init"'), 503, '"docker swarm init"'),
     ],
 )
-def test_failures_are_what_docker_answers(error: Exception, status: int, words: str) -> None:
+def test_errors_map_to_dockers_http_statuses(error: Exception, status: int, words: str) -> None:
     failure = failure_of(error)  # type: ignore[arg-type]
     assert failure.status == status
     assert words in str(failure)
 
 
-def test_every_status_has_a_code() -> None:
+def test_every_grpc_status_maps_to_an_http_error() -> None:
     class Failed(grpc.RpcError):
         def __init__(self, code: grpc.StatusCode) -> None:
             self._code = code
@@ -83,7 +83,7 @@ def test_every_status_has_a_code() -> None:
         assert 400 <= failure_of(Failed(code)).status <= 599
 
 
-def test_a_frame_is_its_stream_its_length_its_data() -> None:
+def test_a_frame_has_stream_length_and_data() -> None:
     assert frame(STDERR, b"hello") == b"\x02\0\0\0\0\0\0\x05hello"
 
 
@@ -96,7 +96,7 @@ def test_a_frame_is_its_stream_its_length_its_data() -> None:
         ("2023-11-14T23:13:20.000000001+01:00", 1_700_000_000, 1),
     ],
 )
-def test_times_are_read(text: str, seconds: int, nanos: int) -> None:
+def test_unix_and_rfc_3339_times_are_parsed(text: str, seconds: int, nanos: int) -> None:
     moment = parse_time(text)
     assert (moment.seconds, moment.nanos) == (seconds, nanos)
 
@@ -108,7 +108,7 @@ def _changed(kind: "StoreAction.Kind.ValueType") -> WatchMessage:
     return message
 
 
-def test_a_services_changes_are_told_with_what_changed() -> None:
+def test_a_service_update_event_has_the_old_and_new_values() -> None:
     message = _changed(StoreAction.KIND_UPDATE)
     message.old.CopyFrom(message.object)
     message.old.service.spec.replicated.replicas = 2
@@ -124,19 +124,19 @@ def test_a_services_changes_are_told_with_what_changed() -> None:
     }
 
 
-def test_what_users_did_not_change_is_not_told() -> None:
+def test_a_change_outside_the_spec_produces_no_event() -> None:
     message = _changed(StoreAction.KIND_UPDATE)
     message.old.CopyFrom(message.object)
     message.object.service.endpoint.virtual_ips.add(network_id="n", address="10.0.0.2/24")
     assert list(events_of(message)) == []
 
 
-def test_creation_and_removal_are_told() -> None:
+def test_creation_and_removal_produce_events() -> None:
     assert [event.action for event in events_of(_changed(StoreAction.KIND_CREATE))] == ["create"]
     assert [event.action for event in events_of(_changed(StoreAction.KIND_REMOVE))] == ["remove"]
 
 
-def test_networks_of_a_container_are_told_in_docker_s_form() -> None:
+def test_network_events_have_dockers_format() -> None:
     told = ContainerEvent(action="connect")
     told.container.task.id = "c1" * 32
     told.network.id = "n1"
@@ -151,7 +151,7 @@ def test_networks_of_a_container_are_told_in_docker_s_form() -> None:
     }
 
 
-def test_images_are_told_in_docker_s_form() -> None:
+def test_image_events_have_dockers_format() -> None:
     thing = ContainerEvent.Thing(kind="image", id="nginx:1")
     told = event_of(ContainerEvent(action="pull", thing=thing, attributes={"name": "nginx:1"}))
     shape = told.shape(0)

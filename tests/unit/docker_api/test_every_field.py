@@ -1,4 +1,4 @@
-"""Every field with which Docker's API 1.56 makes something does something, or is refused by its name."""
+"""Every field of the create requests of Docker API 1.56 has an effect or is refused by name."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,7 +22,7 @@ CONFIG: dict[str, Any] = {
     "WorkingDir": "/w", "Entrypoint": ["/x"], "NetworkDisabled": True, "Labels": {"l": "1"}, "StopSignal": "INT",
     "StopTimeout": 3, "MacAddress": "02:42:ac:11:00:99",
 }  # fmt: skip
-# What they mean is between the client and its user, or for images and Windows.
+# These fields concern only the client, images or Windows.
 SHOWN_ONLY = {
     "AttachStdin": True, "AttachStdout": True, "AttachStderr": True, "StdinOnce": True, "ArgsEscaped": True,
     "OnBuild": ["RUN x"],
@@ -81,7 +81,7 @@ def _does_something(field: str, **given: Any) -> None:
 
 
 @pytest.mark.parametrize("field", CONFIG)
-def test_of_its_config(field: str) -> None:
+def test_each_config_field_has_an_effect_or_is_refused(field: str) -> None:
     if field == "ExposedPorts":
         _does_something(field, host={"PublishAllPorts": True}, ExposedPorts=CONFIG[field])
     else:
@@ -89,7 +89,7 @@ def test_of_its_config(field: str) -> None:
 
 
 @pytest.mark.parametrize("field", HOST)
-def test_of_the_host_config(field: str) -> None:
+def test_each_host_config_field_has_an_effect_or_is_refused(field: str) -> None:
     # A volume driver matters only with a volume.
     _does_something(field, host={field: HOST[field]} | ({"Binds": ["v:/v"]} if field == "VolumeDriver" else {}))
 
@@ -101,7 +101,7 @@ def _inspected(host: dict[str, Any], **config: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("field", [*CONFIG, *HOST])
-def test_inspect_shows_what_was_given_and_changes_nothing_else(field: str) -> None:
+def test_inspect_returns_each_given_field_and_changes_nothing_else(field: str) -> None:
     usual = _inspected({})
     part, value = ("HostConfig", HOST[field]) if field in HOST else ("Config", CONFIG[field])
     with suppress(FlotaError):
@@ -122,14 +122,14 @@ def test_an_updated_quota_is_shown_and_counts_in_the_containers_own_period() -> 
 
 
 @pytest.mark.parametrize("field", ENDPOINT)
-def test_of_an_endpoint(field: str) -> None:
+def test_each_endpoint_field_has_an_effect_or_is_refused(field: str) -> None:
     _does_something(field, endpoint={field: ENDPOINT[field]})
     with pytest.raises(FlotaError, match="LinkLocalIPs"):
         made(endpoint={"IPAMConfig": {"LinkLocalIPs": ["169.254.1.1"]}})
 
 
 @pytest.mark.parametrize("field", MOUNT)
-def test_of_a_mount(field: str) -> None:
+def test_each_mount_field_has_an_effect_or_is_refused(field: str) -> None:
     kind, value = MOUNT[field]
     name, _, inner = field.partition(".")
     plain = {"Type": kind, "Target": "/t"} | ({"Source": "i"} if kind == "image" else {})
@@ -141,7 +141,7 @@ def test_of_a_mount(field: str) -> None:
         assert whole != made(host={"Mounts": [plain]}), f"{field} is taken without effect"
 
 
-def test_what_is_for_clients_and_what_inspect_shows_is_taken() -> None:
+def test_client_side_fields_and_defaults_copied_from_inspect_are_ignored() -> None:
     assert made(host=HOST_SHOWN_ONLY, **SHOWN_ONLY) == made()
     assert made(host={"Runtime": "runc", "MaskedPaths": ["/proc/kcore"], "ReadonlyPaths": ["/proc/bus"]}) == made()
     known = {"IPAddress": "172.17.0.2", "MacAddress": "02:42:ac:11:00:02", "NetworkID": "x", "Gateway": "172.17.0.1"}
@@ -183,14 +183,14 @@ def _differs(field: str, read: Callable[[Fields], Message], usual: dict[str, Any
 
 
 @pytest.mark.parametrize("field", NETWORK)
-def test_of_a_network(field: str) -> None:
+def test_each_network_field_has_an_effect_or_is_refused(field: str) -> None:
     _differs(field, network_spec, {}, {field: NETWORK[field]})
     with pytest.raises(FlotaError, match="Driver"):
         network_spec(Fields({"IPAM": {"Driver": "other"}}))
 
 
 @pytest.mark.parametrize("field", [*SERVICE, *TASK, *CONTAINER])
-def test_of_a_service(field: str) -> None:
+def test_each_service_field_has_an_effect_or_is_refused(field: str) -> None:
     if field in SERVICE:
         _differs(field, service_spec, {}, {field: SERVICE[field]})
     if field in TASK:

@@ -1,4 +1,4 @@
-"""Conversations with the worker: attached clients, and commands in containers."""
+"""Bidirectional streams to the worker, used by attach and exec."""
 
 import asyncio
 from typing import Any
@@ -7,13 +7,13 @@ from flota.docker_api.hijacked_streams import end, requests
 
 
 class Call:
-    """One that is over already: cancelling it does nothing."""
+    """A finished gRPC call, on which cancel() has no effect."""
 
     def cancel(self) -> bool:
         return False
 
 
-async def test_nobody_waits_for_requests_after_the_end() -> None:
+async def test_ending_a_call_stops_its_request_iterator() -> None:
     queue: asyncio.Queue[Any] = asyncio.Queue()
 
     async def read() -> list[str]:

@@ -1,4 +1,4 @@
-"""What a plan makes of a Docker swarm's answers."""
+"""The migration plan that is derived from a Docker swarm's objects."""
 
 import base64
 from typing import Any
@@ -42,7 +42,7 @@ def planned(secrets: dict[str, bytes] | None = None, **here: set[str]) -> Plan:
     return plan(source, {kind: here.get(kind, set()) for kind in KINDS}, secrets or {})
 
 
-def test_everything_is_made_by_name_and_in_order() -> None:
+def test_objects_are_planned_in_order_and_referenced_by_name() -> None:
     made = planned({"password": b"hidden"})
     assert [(step.kind, step.name) for step in made.steps] == [
         ("network", "back"), ("config", "page"), ("secret", "password"), ("service", "db"),
@@ -62,7 +62,7 @@ def test_everything_is_made_by_name_and_in_order() -> None:
     assert (task.container.configs[0].config_id, task.container.configs[0].config_name) == ("", "page")
 
 
-def test_labels_for_traefik_give_routes_unless_it_comes_along() -> None:
+def test_traefik_labels_become_routes_unless_traefik_is_migrated_too() -> None:
     def service(name: str, **more: Any) -> dict[str, Any]:
         return {"Spec": {"Name": name, "TaskTemplate": {"ContainerSpec": {"Image": name}}, **more}}
 
@@ -74,33 +74,33 @@ def test_labels_for_traefik_give_routes_unless_it_comes_along() -> None:
         assert note in step.notes[0]
 
 
-def test_what_a_person_must_know_is_said() -> None:
+def test_notes_mention_volumes_constraints_and_node_labels() -> None:
     made = planned({"password": b"hidden"})
     assert any("data" in note for note in made.steps[-1].notes)
     assert any("node.hostname==old" in note for note in made.steps[-1].notes)
     assert made.notes == ["flota node update --label-add zone=east old"]
 
 
-def test_a_secret_that_nobody_handed_over_blocks_who_needs_it() -> None:
+def test_a_secret_without_data_blocks_the_services_that_use_it() -> None:
     made = planned()
     assert [(step.kind, step.name) for step in made.blocked] == [("secret", "password"), ("service", "db")]
     assert "--secret password=FILE" in made.blocked[0].why
     assert "secret password" in made.blocked[1].why
 
 
-def test_what_is_here_is_left_alone() -> None:
+def test_existing_objects_are_left_unchanged() -> None:
     made = planned(network={"back"}, config={"page"}, secret={"password"}, service={"db"})
     assert [step.there for step in made.steps] == [True] * 4
     assert made.blocked == []
 
 
-def test_what_flota_does_not_have_is_refused_by_name() -> None:
+def test_unsupported_fields_block_a_service_by_name() -> None:
     service = {"Spec": {"Name": "odd", "TaskTemplate": {"ContainerSpec": {"Isolation": "hyperv"}}}}
     made = plan(DockerSwarm(services=[service]), {kind: set() for kind in KINDS}, {})
     assert "Isolation" in made.blocked[0].why
 
 
-def test_a_network_in_the_lan_has_what_this_nodes_configuration_says() -> None:
+def test_a_macvlan_network_takes_its_settings_from_the_local_config_only_network() -> None:
     ipam = {"Driver": "default", "Options": {}, "Config": [{"Subnet": "192.168.1.0/24", "IPRange": "192.168.1.64/28"}]}
     empty = {"Driver": "default", "Options": None, "Config": None}
     lan = NETWORK | {
@@ -117,7 +117,7 @@ def test_a_network_in_the_lan_has_what_this_nodes_configuration_says() -> None:
     assert "addresses are given twice" in step.notes[0]
 
 
-def test_mirrors_and_insecure_registries_become_the_swarms() -> None:
+def test_mirrors_and_insecure_registries_become_swarm_settings() -> None:
     config = {
         "Mirrors": ["https://mirror.test/", "http://known.test:5000/", "https://me:secret@old.test/"],
         "InsecureRegistryCIDRs": ["::1/128", "127.0.0.0/8", "10.0.0.0/8"],

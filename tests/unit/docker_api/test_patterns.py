@@ -1,11 +1,11 @@
-"""Expressions of filters: Go's syntax, in linear time."""
+"""Regular expressions in filters use Go's syntax and match in linear time."""
 
 import pytest
 
 from flota.docker_api.re2 import Pattern, of_path
 
 
-def test_what_takes_python_for_ever_takes_no_time() -> None:
+def test_patterns_that_backtrack_exponentially_in_python_terminate() -> None:
     assert not Pattern("(a*)*b$").is_in("a" * 200)
     assert not Pattern("(a|aa)+$").is_in("a" * 200 + "!")
 
@@ -28,12 +28,12 @@ def test_what_takes_python_for_ever_takes_no_time() -> None:
         "(" * 900,
     ],
 )
-def test_what_is_no_expression_is_refused(text: str) -> None:
+def test_invalid_or_oversized_expressions_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"\w"):
         Pattern(text)
 
 
-def test_case_and_sets() -> None:
+def test_case_flags_and_character_classes() -> None:
     assert Pattern("(?i)^WEB$").is_in("web")
     assert Pattern("^[[:alpha:]-]+$").is_in("a-b")
     assert not Pattern("^[[:alpha:]]+$").is_in("a1")
@@ -41,7 +41,7 @@ def test_case_and_sets() -> None:
     assert Pattern("^a{x$").is_in("a{x")
 
 
-def test_a_star_of_an_images_name_stops_at_a_slash() -> None:
+def test_a_star_in_an_image_pattern_does_not_match_a_slash() -> None:
     assert of_path("my*").is_in("mysql")
     assert not of_path("my*").is_in("my/app")
     assert of_path("*/a?p:[0-9]").is_in("my/app:1")

@@ -25,7 +25,7 @@ def test_only_the_slots_of_a_job_begin_at_0(slot: int, shown: int) -> None:
     assert (docker_slot(task(slot=slot, job_iteration={"index": 1})), docker_slot(task(slot=slot))) == (shown, slot)
 
 
-def test_up_to_date_follows_the_rule_of_the_orchestrator() -> None:
+def test_is_up_to_date_uses_the_orchestrators_rule() -> None:
     web, running = service(), task(slot=1)
     web.spec_version.index = 3
     web.spec.task.resources.limits.SetInParent()

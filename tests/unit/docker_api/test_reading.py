@@ -1,4 +1,4 @@
-"""`flota migrate` talks to each Docker in a version that both speak."""
+"""`flota migrate` negotiates an API version with the Docker daemon."""
 
 from pathlib import Path
 
@@ -12,7 +12,9 @@ from flota.rpc.errors import Unavailable
 @pytest.mark.parametrize(
     ("oldest", "newest", "spoken"), [("1.44", "1.60", "1.56"), ("1.12", "1.41", "1.41"), ("1.12", "", "1.24")]
 )
-async def test_a_version_of_both(tmp_path: Path, oldest: str, newest: str, spoken: str) -> None:
+async def test_an_api_version_that_both_sides_support_is_used(
+    tmp_path: Path, oldest: str, newest: str, spoken: str
+) -> None:
     asked = []
 
     async def answer(request: web.Request) -> web.Response:

@@ -1,4 +1,4 @@
-"""A user of Docker's API has what the managers say, on the machine that answers as everywhere, until they say no."""
+"""The managers authorize each call of a remote Docker API user, including calls to the local worker."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -55,7 +55,7 @@ class Containers(containers_pb2_grpc.ContainersServicer):
 
 
 class Machine:
-    """A manager, its worker, and users whom the swarm knows."""
+    """A manager and its worker, with the users in ROLES."""
 
     def __init__(self, folder: Path) -> None:
         root, key = create_root()
@@ -94,7 +94,7 @@ async def echoing(requests: "asyncio.Queue[ExecRequest]") -> AsyncIterator[ExecR
         yield await requests.get()
 
 
-async def test_a_role_counts_on_the_machine_that_answers(machine: Machine) -> None:
+async def test_roles_are_enforced_for_calls_to_the_local_worker(machine: Machine) -> None:
     viewer, admin = machine.backend("val"), machine.backend("ann")
     await viewer.containers.ListContainers(ListContainersRequest())
     for refused in (
@@ -119,7 +119,7 @@ async def test_the_audit_log_gets_the_failure_of_a_call_that_was_allowed(machine
     assert await machine.told.get() == "ann StartContainer gone: no such container"
 
 
-async def test_what_is_open_ends_when_the_user_is_removed(machine: Machine) -> None:
+async def test_open_streams_are_cancelled_when_the_user_is_removed(machine: Machine) -> None:
     admin = machine.backend("ann")
     watching = admin.containers.WatchContainers(WatchContainersRequest())
     queue: asyncio.Queue[ExecRequest] = asyncio.Queue()

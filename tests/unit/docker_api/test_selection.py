@@ -1,4 +1,4 @@
-"""Filters of lists and prunes: each one there is lets something through and keeps something back."""
+"""List and prune filters: every filter has a matching and a non-matching case."""
 
 import json
 from collections.abc import Callable
@@ -25,7 +25,7 @@ _OLD, _NEW = 1_000 * NANO, 2_000_000_000 * NANO
 
 
 def _plain(name: str = "db", image: str = "sha256:b", **task: Any) -> Container:
-    """One that runs."""
+    """Return a running standalone container."""
     made = Task(id=name, **task)
     made.service_annotations.name = name
     made.status.state = TaskState.TASK_STATE_RUNNING
@@ -103,7 +103,7 @@ _A_TASK = Container(container.Local(Task(id="t", service_id="s")))
 _MOUNT = Mount(type=Mount.TYPE_VOLUME, source="data", target="/data")
 _EVENT = Event("container", "exec_start: sh", "c1", {"name": "web", "image": "nginx:1", "l": "1"}, "local")
 _OTHER_EVENT = Event("volume", "create", "v1", {"name": "data"}, "swarm")
-# Of each table: filter → its value, what it lets through, what it keeps back (None: nothing that can be is one).
+# A filter's value, an object that matches it, and one that does not (None if every object matches).
 Case = tuple[str, Any, Any]
 CASES: list[tuple[selection.Table[Any], Any, dict[str, Case]]] = [
     (
@@ -292,15 +292,15 @@ def test_every_filter_selects(table: selection.Table[Any], blank: Any, cases: di
             assert selection.select(table, other, [chosen], blank) == [], key
 
 
-def test_the_beginning_of_a_predefined_network_s_name_selects_nothing() -> None:
-    """Their ids are their names."""
+def test_a_prefix_of_a_predefined_networks_name_selects_nothing() -> None:
+    """The ID of a predefined network is its name, so ID prefix matching must not apply."""
     one = Container(_changed(_plain(), lambda task: task.networks.add(network_id="bridge")).local, ("bridge",))
     for value, found in (("bridge", [one]), ("b", [])):
         wanted = Filters(json.dumps({"network": [value]}), selection.CONTAINERS)
         assert selection.select(selection.CONTAINERS, wanted, [one], Container(container.Local(Task()))) == found
 
 
-def test_every_table_is_walked_over() -> None:
+def test_every_filter_table_has_cases() -> None:
     tables = [value for name, value in vars(selection).items() if name.isupper() and isinstance(value, dict)]
     assert len(tables) == len(CASES)
     assert all(any(table is walked for walked, _, _ in CASES) for table in tables)
@@ -316,24 +316,24 @@ def test_every_table_is_walked_over() -> None:
         (selection.IMAGES, {"reference": ["[a"]}, "pattern"),
     ],
 )
-def test_values_that_make_no_sense_are_refused_also_when_there_is_nothing(table: Any, filters: Any, said: str) -> None:
+def test_invalid_values_are_refused_even_without_objects_to_filter(table: Any, filters: Any, said: str) -> None:
     with pytest.raises(InvalidArgument, match=said):
         selection.check(table, Filters(json.dumps(filters), table), Volume() if table is selection.VOLUMES else Image())
 
 
 @pytest.mark.parametrize("port", ["a", "80/icmp", "70000", "9-8", "0.0.0.0:80", "-1"])
-def test_ports_that_are_none(port: str) -> None:
+def test_invalid_ports_are_refused(port: str) -> None:
     with pytest.raises(InvalidArgument, match="filter publish"):
         selection.check_containers(Filters(json.dumps({"publish": [port]}), selection.CONTAINERS))
 
 
-def test_a_range_of_ports() -> None:
+def test_a_port_range_is_expanded() -> None:
     wanted = Filters('{"expose": ["79-81"]}', selection.CONTAINERS)
     selection.check_containers(wanted)
     assert wanted.get("expose") == ["79/tcp", "80/tcp", "81/tcp"]
 
 
-def test_moments_as_people_write_them() -> None:
+def test_durations_unix_times_and_dates_are_parsed() -> None:
     now = 1_700_000_000 * NANO
     assert parse_moment("24h", now) == now - 24 * HOUR
     assert parse_moment("1h30m.5s", now) == now - HOUR * 3 // 2 - NANO // 2
@@ -348,6 +348,6 @@ def test_moments_as_people_write_them() -> None:
             parse_moment(text, now)
 
 
-def test_filters_with_too_many_levels_are_refused() -> None:
+def test_deeply_nested_filters_are_refused() -> None:
     with pytest.raises(InvalidArgument, match="a JSON object of lists of strings is needed"):
         Filters("[" * 100_000, ["label"])

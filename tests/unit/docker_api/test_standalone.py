@@ -1,4 +1,4 @@
-"""What `docker run` asks for, as a container without a service."""
+"""Translation of `docker run` requests into standalone containers."""
 
 import json
 from typing import Any
@@ -21,7 +21,7 @@ def container(host: dict[str, Any] | None = None, image: dict[str, Any] | None =
     )
 
 
-def test_what_the_image_says_is_filled_in() -> None:
+def test_the_image_config_provides_defaults() -> None:
     image = {"Entrypoint": ["/e"], "Cmd": ["a"], "Env": ["X=1"], "User": "u", "WorkingDir": "/w", "Labels": {"l": "1"}}
     spec = container(image=image, Env=["X=2"]).task.spec.container
     assert (list(spec.command), list(spec.args), list(spec.env)) == (["/e"], ["a"], ["X=2"])
@@ -52,7 +52,7 @@ def test_a_port_without_a_binding_gets_any_free_one(binding: Any) -> None:
     assert (port.published_port, port.target_port) == (0, 80)
 
 
-def test_the_network_of_another_container_comes_with_its_ports_and_names() -> None:
+def test_container_network_mode_conflicts_with_ports_and_dns() -> None:
     mode = {"NetworkMode": "container:web"}
     assert [one.target for one in container(mode).task.spec.networks] == ["container:web"]
     with pytest.raises(InvalidArgument, match="port publishing"):
@@ -61,14 +61,14 @@ def test_the_network_of_another_container_comes_with_its_ports_and_names() -> No
         container(mode | {"Dns": ["192.0.2.1"]})
 
 
-def test_any_port_of_a_range_will_do() -> None:
+def test_a_host_port_range_is_kept_as_a_range() -> None:
     ports = {"80/tcp": [{"HostPort": "8000-8010"}], "81/tcp": [{"HostPort": "9-9"}]}
     made = container({"PortBindings": ports}).task.endpoint.ports
     assert [(one.published_port, one.last_published_port) for one in made] == [(8000, 8010), (9, 0)]
     assert port_map(made)["80/tcp"] == [{"HostIp": "", "HostPort": "8000-8010"}]
 
 
-def test_shared_memory_has_the_size_that_is_asked_for() -> None:
+def test_shm_size_sets_the_size_of_dev_shm() -> None:
     [mount] = container({"ShmSize": 1 << 20}).task.spec.container.mounts
     assert (mount.target, mount.tmpfs_size_bytes, mount.tmpfs_mode) == ("/dev/shm", 1 << 20, 0o1777)
     own = container({"ShmSize": 1 << 20, "Tmpfs": {"/dev/shm": "size=2m"}}).task.spec.container.mounts
@@ -76,7 +76,7 @@ def test_shared_memory_has_the_size_that_is_asked_for() -> None:
     assert not container({"ShmSize": 0}).task.spec.container.mounts
 
 
-def test_mounts_in_all_their_forms() -> None:
+def test_bind_volume_and_tmpfs_syntax_is_parsed() -> None:
     binds = ["/a:/b:cached", "/v", "data:/d:rw,delegated"]
     tmpfs = {"/run": "exec,uid=1000,size=64m,mode=755,nosuid", "/big": "size=50%,ro"}
     mounts = container({"Binds": binds, "Tmpfs": tmpfs}).task.spec.container.mounts
@@ -88,13 +88,13 @@ def test_mounts_in_all_their_forms() -> None:
         container({"Tmpfs": {"/t": "upperdir=/etc"}})
 
 
-def test_volumes_of_the_image_are_the_containers_own() -> None:
+def test_image_volumes_become_anonymous_volumes_unless_mounted() -> None:
     image = {"Cmd": ["sh"], "Volumes": {"/data/": {}, "/log": {}}}
     mounts = container({"Binds": ["mine:/data"]}, image).task.spec.container.mounts
     assert [(one.source, one.target) for one in mounts] == [("mine", "/data"), ("", "/log")]
 
 
-def test_volumes_of_other_containers() -> None:
+def test_volumes_from_copies_the_mounts_of_another_container() -> None:
     theirs = [
         Mount(type=Mount.TYPE_VOLUME, source="a1", target="/data", volume_labels={ANONYMOUS: ""}),
         Mount(type=Mount.TYPE_BIND, source="/etc", target="/host", read_only=True),
@@ -144,19 +144,19 @@ def test_restart_policies() -> None:
         ({"WorkingDir": "here"}, InvalidArgument, "the working directory 'here' is invalid"),
     ],
 )
-def test_what_cannot_be_is_refused(host: dict[str, Any], kind: type[FlotaError], said: str) -> None:
+def test_invalid_and_unsupported_settings_are_refused(host: dict[str, Any], kind: type[FlotaError], said: str) -> None:
     config = {name: host[name] for name in ("StopSignal", "WorkingDir") if name in host}
     with pytest.raises(kind, match=said):
         container(host, Hostname="web", **config)
 
 
-def test_details_of_log_lines_are_those_that_the_log_s_options_name() -> None:
+def test_log_options_select_the_labels_and_variables_for_log_details() -> None:
     options = {"labels": "tier,none", "env": "TZ"}
     made = container({"LogConfig": {"Config": options}}, Labels={"tier": "web", "x": "1"}, Env=["TZ=UTC", "A=1"])
     assert log_attributes(made.task) == {"TZ": "UTC", "tier": "web"}
 
 
-def test_an_update_changes_what_it_says_and_leaves_the_rest() -> None:
+def test_an_update_changes_only_the_given_fields() -> None:
     plain = PlainContainer()
     plain.task.id = "c1"
     plain.task.spec.resources.limits.memory_bytes = 64 << 20
@@ -174,7 +174,7 @@ def test_an_update_changes_what_it_says_and_leaves_the_rest() -> None:
         update_of(plain, Fields({"BlkioWeight": 500}))
 
 
-def test_an_endpoint_as_network_connect_asks_for_it() -> None:
+def test_a_network_connect_endpoint_becomes_an_attachment() -> None:
     ipam = {"IPv4Address": "10.0.1.9", "IPv6Address": "FD00::9"}
     endpoint = Fields({"Aliases": ["db"], "IPAMConfig": ipam, "GwPriority": -1, "Links": None, "DriverOpts": {}})
     wanted = attachment("lan", endpoint)
@@ -193,6 +193,8 @@ def test_an_endpoint_as_network_connect_asks_for_it() -> None:
         ({"GwPriority": 1 << 40}, InvalidArgument, "GwPriority"),
     ],
 )
-def test_what_cannot_be_of_an_endpoint_is_refused(endpoint: dict[str, Any], kind: type[FlotaError], said: str) -> None:
+def test_invalid_and_unsupported_endpoint_settings_are_refused(
+    endpoint: dict[str, Any], kind: type[FlotaError], said: str
+) -> None:
     with pytest.raises(kind, match=said):
         print(gateway_priority(Fields(endpoint)), attachment("lan", Fields(endpoint)))

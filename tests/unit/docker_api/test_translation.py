@@ -1,4 +1,4 @@
-"""Docker's JSON and flota's messages: nothing is lost on the way there and back, and nonsense is refused by name."""
+"""Round trips between Docker's JSON and flota's messages are lossless. Invalid fields are refused by name."""
 
 import json
 from typing import Any
@@ -24,31 +24,31 @@ def _service(draw: st.DrawFn, spec: Any) -> None:
         getattr(spec, mode).SetInParent()
     if mode == "replicated" and not spec.replicated.HasField("replicas"):
         spec.replicated.replicas = 1
-    # These are always shown.
+    # Docker's JSON always contains these parts.
     spec.annotations.SetInParent()
     spec.endpoint.SetInParent()
     spec.task.container.SetInParent()
 
 
 def _container(draw: st.DrawFn, spec: Any) -> None:
-    # It travels in a header.
+    # Registry credentials are sent in an HTTP header, not in the JSON.
     spec.registry_auth = ""
 
 
 def _mount(draw: st.DrawFn, mount: Any) -> None:
-    # Of services managers refuse them.
+    # Managers refuse tmpfs options in services.
     del mount.tmpfs_options[:]
-    # Only the options of its own kind are shown.
+    # The JSON contains only the options of the mount's own type.
     kind = types.Mount.Type.Name(mount.type).removeprefix("TYPE_").lower()
     for field in mount.DESCRIPTOR.fields:
         if field.name.startswith(("bind_", "volume_", "tmpfs_")) and not field.name.startswith(kind):
             mount.ClearField(field.name)
-    # Of services managers refuse them.
+    # Managers refuse tmpfs options in services.
     del mount.tmpfs_options[:]
 
 
 def _attachment(draw: st.DrawFn, attachment: Any) -> None:
-    # Of services managers refuse them.
+    # Managers refuse links in services.
     del attachment.links[:]
 
 
@@ -66,13 +66,13 @@ def _preference(draw: st.DrawFn, preference: Any) -> None:
 
 
 def _requirements(draw: st.DrawFn, resources: Any) -> None:
-    # Of services managers refuse them.
+    # Managers refuse these fields in services.
     for field in ("cpu_shares", "cpuset_cpus", "cpuset_mems"):
         resources.ClearField(field)
 
 
 def _route(draw: st.DrawFn, route: Any) -> None:
-    # Managers derive it for the nodes, and refuse it in a spec.
+    # Managers compute the resolution for the nodes, and refuse it in a spec.
     route.ClearField("resolution")
 
 
@@ -95,11 +95,11 @@ def over_the_wire(shape: Any) -> Fields:
 
 
 @given(messages(specs.ServiceSpec, RULES))
-def test_a_service_comes_back_as_it_was(spec: specs.ServiceSpec) -> None:
+def test_a_service_spec_round_trips(spec: specs.ServiceSpec) -> None:
     assert requests.service_spec(over_the_wire(shown_spec.service_spec(spec))) == spec
 
 
-def test_what_always_has_a_place_is_shown_also_when_it_says_nothing() -> None:
+def test_mandatory_fields_are_present_for_an_empty_spec() -> None:
     assert shown_spec.service_spec(specs.ServiceSpec()) == {
         "Name": "",
         "Labels": {},
@@ -111,7 +111,7 @@ def test_what_always_has_a_place_is_shown_also_when_it_says_nothing() -> None:
     }  # fmt: skip
 
 
-# Where flota's own words stand, which Docker's clients drop when they write what they read.
+# flota's extension fields, by parent field. Docker's clients drop them when they write a spec back.
 FLOTAS_OWN = {
     "": {"DependsOn", "Rebalance", "Routes", "Stopped"},
     "Placement": {"Strategy"},
@@ -132,8 +132,8 @@ def as_docker_writes(shape: Any, around: str = "") -> Any:
 
 
 @given(messages(specs.ServiceSpec, RULES))
-def test_a_service_that_dockers_client_reads_and_writes_comes_back_as_it_was(spec: specs.ServiceSpec) -> None:
-    # Volumes are told apart by where they are mounted.
+def test_a_service_spec_round_trips_through_dockers_client(spec: specs.ServiceSpec) -> None:
+    # Mounts are matched by their targets, so the targets must be unique.
     for number, mount in enumerate(spec.task.container.mounts):
         mount.target = f"/{number}"
     for number, port in enumerate(spec.endpoint.ports):
@@ -147,23 +147,23 @@ def test_a_service_that_dockers_client_reads_and_writes_comes_back_as_it_was(spe
 
 
 @given(messages(specs.NodeSpec, RULES))
-def test_a_node_comes_back_as_it_was(spec: specs.NodeSpec) -> None:
+def test_a_node_spec_round_trips(spec: specs.NodeSpec) -> None:
     assert requests.node_spec(over_the_wire(responses.node(objects.Node(spec=spec))["Spec"])) == _with(spec)
 
 
 @given(messages(specs.ConfigSpec, RULES))
-def test_a_config_comes_back_as_it_was(spec: specs.ConfigSpec) -> None:
+def test_a_config_spec_round_trips(spec: specs.ConfigSpec) -> None:
     assert requests.config_spec(over_the_wire(responses.config(objects.Config(spec=spec))["Spec"])) == _with(spec)
 
 
 @given(messages(specs.ClusterSpec, RULES))
-def test_a_cluster_comes_back_as_it_was(spec: specs.ClusterSpec) -> None:
+def test_a_cluster_spec_round_trips(spec: specs.ClusterSpec) -> None:
     spec.orchestration.task_history_retention_limit = 3
-    # These are never stored.
+    # The signing certificate and key are never stored in the spec.
     spec.ca.signing_certificate = spec.ca.signing_key = b""
     # Docker's defaults are stored as unset.
     assume(spec.raft.election_tick != responses.ELECTION_TICK and spec.raft.heartbeat_tick != responses.HEARTBEAT_TICK)
-    # It is never shown.
+    # The API never returns the client secret.
     spec.dashboard.sign_on.client_secret = ""
     if not spec.dashboard.sign_on.ByteSize():
         spec.dashboard.ClearField("sign_on")
@@ -173,7 +173,7 @@ def test_a_cluster_comes_back_as_it_was(spec: specs.ClusterSpec) -> None:
     assert back == _with(spec)
 
 
-def test_a_swarm_that_dockers_client_reads_and_writes_keeps_what_docker_does_not_know() -> None:
+def test_a_swarm_update_by_dockers_client_keeps_flotas_extension_fields() -> None:
     spec = specs.ClusterSpec(
         raft=specs.RaftConfig(snapshot_interval=10_000),
         encryption=specs.EncryptionConfig(encrypt_networks=True),
@@ -209,7 +209,7 @@ def test_a_swarm_that_dockers_client_reads_and_writes_keeps_what_docker_does_not
 
 
 @given(messages(specs.NetworkSpec, RULES))
-def test_a_network_comes_back_as_it_was(spec: specs.NetworkSpec) -> None:
+def test_a_network_spec_round_trips(spec: specs.NetworkSpec) -> None:
     spec.driver.name = "overlay"
     assert requests.network_spec(over_the_wire(responses.network(objects.Network(spec=spec)))) == _with(spec)
 
@@ -239,7 +239,7 @@ def test_a_secret_is_read_and_its_data_never_shown() -> None:
         ({"TaskTemplate": "web"}, "TaskTemplate 'web': a JSON object"),
     ],
 )
-def test_what_makes_no_sense_is_named(body: Any, words: str) -> None:
+def test_invalid_values_are_refused_with_their_path(body: Any, words: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
         requests.service_spec(Fields(body))
     assert words in str(refused.value)
@@ -256,13 +256,13 @@ def test_what_makes_no_sense_is_named(body: Any, words: str) -> None:
         ({"Configs": [{"Runtime": {}, "ConfigID": "x"}]}, "Runtime"),
     ],
 )
-def test_what_somebody_relies_on_is_not_just_dropped(container: Any, words: str) -> None:
+def test_unsupported_security_settings_are_refused_not_ignored(container: Any, words: str) -> None:
     with pytest.raises(Unsupported) as refused:
         requests.service_spec(Fields({"TaskTemplate": {"ContainerSpec": container}}))
     assert words in str(refused.value)
 
 
-def test_privileges_go_both_ways() -> None:
+def test_privileges_round_trip() -> None:
     privileges = {"NoNewPrivileges": True, "Seccomp": {"Mode": "unconfined"}}
     same = {"AppArmor": {"Mode": "disabled"}, "SELinuxContext": {"Disable": True}, "CredentialSpec": None}
     spec = requests.service_spec(Fields({"TaskTemplate": {"ContainerSpec": {"Privileges": privileges | same}}}))
@@ -272,7 +272,7 @@ def test_privileges_go_both_ways() -> None:
     assert shown_spec.task_spec(specs.TaskSpec(container=container))["ContainerSpec"]["Privileges"] == privileges
 
 
-def test_go_clients_and_their_nulls_and_letters_are_understood() -> None:
+def test_nulls_unknown_keys_and_any_key_case_are_accepted_as_in_go() -> None:
     spec = requests.service_spec(
         Fields(
             {
@@ -289,7 +289,7 @@ def test_go_clients_and_their_nulls_and_letters_are_understood() -> None:
     assert not spec.replicated.HasField("replicas")
 
 
-def test_an_ignored_change_of_the_authority_is_reported() -> None:
+def test_external_cas_are_refused_and_other_ca_settings_are_read() -> None:
     with pytest.raises(Unsupported, match="CAConfig"):
         requests.cluster_spec(Fields({"CAConfig": {"ExternalCAs": [{"URL": "x"}]}}))
     given = requests.cluster_spec(Fields({"CAConfig": {"ForceRotate": 1, "SigningCACert": "x", "SigningCAKey": "y"}}))
@@ -297,7 +297,7 @@ def test_an_ignored_change_of_the_authority_is_reported() -> None:
     assert not requests.cluster_spec(Fields({"CAConfig": {"ForceRotate": 0, "NodeCertExpiry": 0}})).ca.ByteSize()
 
 
-def test_networks_may_stand_where_old_clients_put_them() -> None:
+def test_the_legacy_top_level_networks_field_is_accepted() -> None:
     spec = requests.service_spec(Fields({"Networks": [{"Target": "front"}], "TaskTemplate": {}}))
     assert [network.target for network in spec.task.networks] == ["front"]
 
@@ -309,7 +309,7 @@ JSON = st.recursive(
 
 
 @given(st.dictionaries(st.sampled_from(["TaskTemplate", "Mode", "EndpointSpec", "UpdateConfig", "Labels"]), JSON))
-def test_noise_is_refused_in_one_line(body: Any) -> None:
+def test_arbitrary_json_is_accepted_or_refused_in_one_line(body: Any) -> None:
     said = "x"
     try:
         requests.service_spec(Fields(body))

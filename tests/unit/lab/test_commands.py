@@ -1,4 +1,4 @@
-"""`flota lab` while other labs come and go."""
+"""`flota lab`: listing labs during a removal, and claiming subnets."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from flota.lab import Lab, LabError, layout
 from flota.lab.__main__ import lab
 
 
-def test_a_lab_that_goes_while_labs_are_listed_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lab_removed_during_the_listing_is_omitted(monkeypatch: pytest.MonkeyPatch) -> None:
     names = iter([["gone"], []])
     monkeypatch.setattr(Lab, "names", lambda: next(names, []))
     done = CliRunner().invoke(lab, ["ls"])
@@ -17,7 +17,7 @@ def test_a_lab_that_goes_while_labs_are_listed_is_left_out(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("subnet", ["198.18.1.0/25", "10.0.0.0/24", "198.18.1.1/24", "2001:2::/64", "x"])
-def test_a_subnet_that_labs_cannot_have_is_refused_before_anything_is_made(
+def test_an_invalid_subnet_is_refused_before_anything_is_created(
     subnet: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(layout, "RUN", tmp_path / "run")
@@ -28,7 +28,7 @@ def test_a_subnet_that_labs_cannot_have_is_refused_before_anything_is_made(
 
 
 @pytest.mark.needs("ip")
-def test_a_subnet_of_another_lab_is_taken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_the_subnet_of_another_lab_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(layout, "RUN", tmp_path / "run")
     monkeypatch.setattr(layout, "STATE", tmp_path / "state")
     assert layout.claim("one", 1, 0, (), "198.19.77.0/24").addresses() == {"m1": "198.19.77.11"}

@@ -1,9 +1,9 @@
-"""The reboot command of labs does nothing outside a lab. Commands and signals are recorded here, not carried out."""
+"""The lab's reboot command does nothing outside a lab. These tests only record commands and signals."""
 
 from flota.lab import power_off
 
 
-def test_it_refuses_where_process_1_is_not_a_labs(monkeypatch, capsys):
+def test_power_off_is_refused_unless_pid_1_belongs_to_a_lab(monkeypatch, capsys):
     done = []
     monkeypatch.setattr(power_off.machine, "processes", lambda: {4711: ("lab", "w1")})
     monkeypatch.setattr(power_off.blocking_programs, "run", lambda *args, **kwargs: done.append(args))

@@ -1,4 +1,4 @@
-"""`flota lab up --site`: which node is where."""
+"""`flota lab up --site`: the assignment of nodes to sites."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from flota.lab.sites import parse, ports_of
 NODES = ["m1", "w1", "w2", "w3"]
 
 
-def test_nodes_that_no_site_names_are_public_and_homes_are_treated_alike():
+def test_nodes_without_a_site_are_public_and_homes_share_a_private_address():
     plan = Plan(1, 3, "198.18.0.0/24", site_specs=("nat=w1", "home=w2", "home=w3"))
     assert plan.addresses() == {"m1": "203.0.113.11", "w1": "203.0.113.101", "w2": "192.168.1.10", "w3": "192.168.1.10"}
     assert plan.sites[0].local_address("w1") == "172.16.1.101"
@@ -30,7 +30,7 @@ def test_a_bad_site_is_refused(texts, why):
         parse(texts, NODES)
 
 
-def test_a_partition_takes_a_site_as_a_whole():
+def test_a_partition_cannot_split_a_site():
     sites = parse(["nat=w1,w2"], NODES)
     assert "r1" in ports_of(["w1", "w2"], sites)
     with pytest.raises(LabError, match="cannot split"):

@@ -1,4 +1,4 @@
-"""Where a node listens and is reached: what a person typed, and what machines have."""
+"""Choosing a node's listen, advertise and data path addresses from flags and interfaces."""
 
 import socket
 from collections.abc import Sequence
@@ -45,11 +45,11 @@ async def nobody_asks() -> Sequence[Interface]:
         ("[2001:db8::1]", "[2001:db8::1]:2377"),
     ],
 )
-async def test_an_address_to_listen_on(text: str, address: str) -> None:
+async def test_a_listen_address_is_normalized_with_the_default_port(text: str, address: str) -> None:
     assert await addresses.listen_address(text, nobody_asks) == address
 
 
-async def test_an_interface_stands_for_its_address() -> None:
+async def test_an_interface_name_resolves_to_its_address() -> None:
     assert await addresses.listen_address("eth1:99", having(ETH0, ETH1)) == "198.51.100.7:99"
     assert await addresses.advertise_address("eth0", "0.0.0.0:5", "", having(ETH0, ETH1)) == "192.0.2.2:5"
     assert await addresses.data_path_address("eth1", "192.0.2.2:5", having(ETH0, ETH1)) == "198.51.100.7"
@@ -70,29 +70,29 @@ async def test_an_interface_stands_for_its_address() -> None:
         ("fe80::1", "it is a link-local address"),
     ],
 )
-async def test_what_cannot_be_listened_on_is_named(text: str, words: str) -> None:
+async def test_invalid_listen_addresses_are_refused(text: str, words: str) -> None:
     with pytest.raises(InvalidArgument, match=words):
         await addresses.listen_address(text, having(ETH0))
 
 
-async def test_an_interface_without_one_address_is_refused() -> None:
+async def test_an_interface_without_exactly_one_address_is_refused() -> None:
     with pytest.raises(InvalidArgument, match=r"interface eth2 has several addresses, name one: 192.0.2.3, 192.0.2.4"):
         await addresses.advertise_address("eth2", "0.0.0.0:2377", "", having(TWO))
     with pytest.raises(InvalidArgument, match="interface tun0 has no IP address"):
         await addresses.advertise_address("tun0", "0.0.0.0:2377", "", having(Interface("tun0", "", ())))
 
 
-async def test_nobody_can_be_told_the_unspecified_address() -> None:
+async def test_the_unspecified_address_cannot_be_advertised() -> None:
     with pytest.raises(InvalidArgument, match=r"invalid advertise address '0.0.0.0': it is no address that others"):
         await addresses.advertise_address("0.0.0.0", "0.0.0.0:2377", "", nobody_asks)
 
 
-async def test_the_port_to_advertise_is_the_one_listened_on_unless_given() -> None:
+async def test_the_advertised_port_defaults_to_the_listen_port() -> None:
     assert await addresses.advertise_address("192.0.2.2", "0.0.0.0:99", "", nobody_asks) == "192.0.2.2:99"
     assert await addresses.advertise_address("192.0.2.2:5", "0.0.0.0:99", "", nobody_asks) == "192.0.2.2:5"
 
 
-async def test_who_listens_on_one_address_is_reached_there() -> None:
+async def test_a_specific_listen_address_is_advertised() -> None:
     assert await addresses.advertise_address("", "127.0.0.1:99", "192.0.2.1:2377", nobody_asks) == "127.0.0.1:99"
 
 
@@ -108,16 +108,16 @@ async def test_a_joiner_advertises_the_address_it_reaches_the_manager_with() -> 
     [
         ([LO, ETH0], "192.0.2.2:2377"),
         ([LO, VETH], "198.18.0.11:2377"),
-        # Beside real hardware, the ends of containers' cables do not count.
+        # Container veth interfaces are ignored if there is a physical interface.
         ([LO, ETH0, Interface("veth1", "veth", ("10.0.0.1",)), DOCKER], "192.0.2.2:2377"),
-        # Real hardware without an address of its own, in a bridge that has one.
+        # A physical interface without an address, enslaved to a bridge that has one.
         ([LO, Interface("eth0", "", ()), LAN_BRIDGE], "192.0.2.9:2377"),
         ([LO, Interface("eth0", "", ("2001:db8::7",))], "[2001:db8::7]:2377"),
-        # IPv4 goes before IPv6.
+        # IPv4 is preferred to IPv6.
         ([LO, ETH1], "198.51.100.7:2377"),
     ],
 )
-async def test_the_only_address_there_is(machine: list[Interface], address: str) -> None:
+async def test_the_only_candidate_address_is_advertised(machine: list[Interface], address: str) -> None:
     assert await addresses.advertise_address("", "0.0.0.0:2377", "", having(*machine)) == address
 
 
@@ -133,12 +133,12 @@ async def test_the_only_address_there_is(machine: list[Interface], address: str)
         ([LAN_BRIDGE, DOCKER], r"192.0.2.9 on br0, 172.17.0.1 on docker0"),
     ],
 )
-async def test_several_addresses_are_listed(machine: list[Interface], words: str) -> None:
+async def test_no_or_several_candidate_addresses_are_an_error(machine: list[Interface], words: str) -> None:
     with pytest.raises(FailedPrecondition, match=words):
         await addresses.advertise_address("", "0.0.0.0:2377", "", having(*machine))
 
 
-async def test_networks_traffic_goes_to_the_advertised_address_unless_told() -> None:
+async def test_the_data_path_address_defaults_to_the_advertise_address() -> None:
     assert await addresses.data_path_address("", "[2001:db8::7]:2377", nobody_asks) == "2001:db8::7"
     assert await addresses.data_path_address("192.0.2.5", "192.0.2.2:2377", nobody_asks) == "192.0.2.5"
     with pytest.raises(FlotaError, match=r"invalid data path address '192.0.2.5:1'"):
@@ -168,16 +168,16 @@ GONE = Interface("eth0", "", ())
 @pytest.mark.parametrize(
     ("interface", "there", "advertised", "listens", "data_path"),
     [
-        # A new lease; what was the old address is the new one.
+        # A new DHCP lease: every use of the old address changes to the new one.
         ("eth0", [LO, MOVED], "192.0.2.200:2377", "192.0.2.200:2378", "192.0.2.200"),
-        # Still there; not there yet; not beyond doubt; never ours.
+        # No change: the address is still there, the interface has none, it has several, or no interface is recorded.
         ("eth0", [LO, ETH0], "192.0.2.2:2377", "192.0.2.2:2378", "192.0.2.2"),
         ("eth0", [LO, GONE], "192.0.2.2:2377", "192.0.2.2:2378", "192.0.2.2"),
         ("eth2", [LO, TWO], "192.0.2.2:2377", "192.0.2.2:2378", "192.0.2.2"),
         ("", [LO, MOVED], "192.0.2.2:2377", "192.0.2.2:2378", "192.0.2.2"),
     ],
 )
-async def test_a_new_address_is_followed_when_it_is_beyond_doubt(
+async def test_an_address_change_is_followed_only_when_unambiguous(
     interface: str, there: list[Interface], advertised: str, listens: str, data_path: str
 ) -> None:
     record = NodeRecord(
@@ -205,25 +205,25 @@ def record_at(host: str, **more: str) -> NodeRecord:
     return NodeRecord(**(fields | {"advertise_interface": "eth0", "data_path_interface": "eth0"} | more))
 
 
-async def test_an_address_of_the_other_family_is_no_new_lease() -> None:
+async def test_an_address_of_the_other_family_is_not_followed() -> None:
     record, there = record_at("192.0.2.2"), having(Interface("eth0", "", ("2001:db8::7",)))
     assert not await addresses.followed(record, there)
     assert await addresses.missing(record, there) == {"192.0.2.2": ("--advertise-addr", "eth0")}
 
 
-async def test_of_several_new_addresses_the_one_toward_the_managers_is_taken() -> None:
+async def test_among_several_new_addresses_the_one_that_routes_to_the_managers_is_chosen() -> None:
     record = record_at("192.0.2.2")
     assert await addresses.followed(record, having(Interface("eth0", "", ("192.0.2.9", "127.0.0.1"))), ["127.0.0.1:1"])
     assert record == record_at("127.0.0.1")
 
 
-async def test_a_data_path_on_another_interface_is_followed_alone() -> None:
+async def test_a_data_path_on_another_interface_is_followed_independently() -> None:
     record = record_at("192.0.2.2", data_path_address="198.51.100.1", data_path_interface="eth1")
     assert await addresses.followed(record, having(ETH0, ETH1))
     assert (record.advertise_address, record.data_path_address) == ("192.0.2.2:2377", "198.51.100.7")
 
 
-def test_a_floating_address_is_none_of_the_machines() -> None:
+def test_a_floating_address_is_not_listed_as_an_interface_address() -> None:
     own, floating = (
         {"local": "192.0.2.2", "prefixlen": 32},
         {"local": "192.0.2.80", "prefixlen": 32, "deprecated": True},
@@ -255,7 +255,7 @@ async def test_a_dns_name_is_advertised(dns: dict[str, list[str]], named: list[s
     record = await addresses.new_record(InitRequest(advertise_address="m1.example:99"), interfaces=having(LO, ETH0))
     assert (addresses.advertised(record), record.advertise_address) == ("m1.example:99", f"{host}:99")
     assert (record.data_path_address, record.advertise_interface) == (host, interface)
-    # It is followed only where no interface can be.
+    # A DNS change is followed only if the address belongs to no local interface.
     dns["m1.example"] = ["203.0.113.6"]
     await addresses.followed(record, having(LO, ETH0))
     assert record.data_path_address == (host if interface else "203.0.113.6")
@@ -266,14 +266,14 @@ async def test_a_name_that_does_not_resolve_is_refused(dns: dict[str, list[str]]
         await addresses.new_record(InitRequest(advertise_address="eht0"), interfaces=having(ETH0))
 
 
-async def test_a_member_that_is_given_a_nats_address_no_longer_follows_its_interface() -> None:
+async def test_a_node_that_advertises_a_nat_address_no_longer_follows_its_interface() -> None:
     record = record_at("192.0.2.2", listen_address="192.0.2.2:2377", listen_interface="eth0")
     await addresses.change(record, InitRequest(advertise_address="203.0.113.5"), interfaces=having(ETH0))
     assert addresses.hosts(record) == ["203.0.113.5", "203.0.113.5", "192.0.2.2"]
     assert await addresses.missing(record, having(ETH0)) == {}
 
 
-async def test_an_address_that_returns_is_preferred_to_the_one_that_stood_in() -> None:
+async def test_a_node_reverts_to_its_former_address_when_that_reappears() -> None:
     former, record = record_at("192.0.2.2"), record_at("192.0.2.2")
     second, both = Interface("eth0", "", ("10.17.0.5",)), Interface("eth0", "", ("10.17.0.5", "192.0.2.2"))
     assert await addresses.followed(record, having(second))
@@ -289,7 +289,7 @@ async def test_a_name_is_not_followed_into_the_other_family(dns: dict[str, list[
 
 
 @pytest.mark.parametrize(("is_at_home", "count"), [(True, 0), (False, 1)])
-def test_managers_need_not_know_the_address_that_a_node_has_behind_a_router(is_at_home: bool, count: int) -> None:
+def test_a_private_address_behind_nat_is_not_reported_as_a_mismatch(is_at_home: bool, count: int) -> None:
     session = SessionMessage()
     session.node.id, session.node.status.address = "w1", "203.0.113.9"
     session.node.description.reach.local_address = "192.168.1.10"

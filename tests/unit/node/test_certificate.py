@@ -1,4 +1,4 @@
-"""What people are told of a certificate that is not good at the moment."""
+"""The messages for a node certificate that is expired or not yet valid."""
 
 import time
 from datetime import UTC, datetime, timedelta
@@ -16,7 +16,7 @@ ADVICE = "run flota swarm leave, then what flota swarm join-token worker prints 
 
 
 def certificate() -> x509.Certificate:
-    """Good until the end of August."""
+    """Return a certificate that is valid from NOW until 30 August."""
     root, key = create_root()
     request, _ = create_request()
     return x509.load_pem_x509_certificate(
@@ -31,7 +31,7 @@ MINE = certificate()
     ("now", "theirs", "said"),
     [
         (NOW, None, ""),
-        # Once the local clock is correct, a wrong time that was heard earlier is not reported.
+        # Once the local clock is correct, a wrong time received earlier is not reported.
         (NOW, NOW + YEAR, ""),
         (
             NOW + YEAR,
@@ -59,13 +59,15 @@ MINE = certificate()
         ),
     ],
 )
-def test_a_wrong_clock_is_told_from_a_long_absence(now: datetime, theirs: datetime | None, said: str) -> None:
-    """`theirs`: what a manager's clock says."""
+def test_a_wrong_clock_is_distinguished_from_an_expired_certificate(
+    now: datetime, theirs: datetime | None, said: str
+) -> None:
+    """`theirs` is the time of a manager's clock."""
     other = None if theirs is None else OtherClock("10.0.0.1:2377", theirs, time.monotonic())
     assert problem(MINE, now, other) == said
 
 
-def test_a_manager_is_never_told_to_leave() -> None:
-    """The last one would take the swarm with it."""
+def test_a_manager_is_never_advised_to_leave() -> None:
+    """If the last manager left, the swarm would be lost."""
     said = problem(MINE, NOW + YEAR, None, "the disk cannot be read")
     assert said.endswith(": this manager cannot sign another one (the disk cannot be read)")

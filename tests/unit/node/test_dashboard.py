@@ -1,4 +1,4 @@
-"""The dashboard that managers serve: users come with their certificates, and may do there what their roles allow."""
+"""The dashboard that managers serve: login with client certificates, and enforcement of roles."""
 
 import asyncio
 import os
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.needs("pgrep")
 
 @pytest.fixture
 def daemon(tmp_path: Path) -> Iterator[Daemon]:
-    """A manager that also answers other machines."""
+    """A manager that also listens on a TLS port."""
     with Daemon(tmp_path) as daemon:
         daemon.begin()
         cluster, address = daemon.cluster.store.cluster, free_address()
@@ -58,7 +58,7 @@ def daemon(tmp_path: Path) -> Iterator[Daemon]:
 
 
 def browser(folder: Path, name: str, password: str, server: Path) -> ssl.SSLContext:
-    """What a browser does that has imported the file; the server's own certificate is taken as it is."""
+    """Return the TLS context of a browser that has imported the user's browser.p12 and trusts `server`."""
     data = (folder / name / "browser.p12").read_bytes()
     key, certificate, chain = pkcs12.load_key_and_certificates(data, password.encode())
     assert key is not None
@@ -74,7 +74,7 @@ def browser(folder: Path, name: str, password: str, server: Path) -> ssl.SSLCont
 
 
 async def through_a_front_door(flota, folder: Path, port: int, direct: aiohttp.ClientSession, stranger) -> None:
-    """The relay skips a dead manager; a session has its user's rights, and counts only at the route."""
+    """Check that the relay skips a dead manager, and that a session has its user's role and works only on the route."""
 
     async def inside(function):
         return function()
@@ -87,7 +87,7 @@ async def through_a_front_door(flota, folder: Path, port: int, direct: aiohttp.C
     connector = aiohttp.UnixConnector(f"\0{relays.RELAY}".ljust(108, "\0"), force_close=True)
     try:
         async with aiohttp.ClientSession("http://admin.test", connector=connector) as door:
-            # Until the dashboard has heard of its route.
+            # Wait until the dashboard knows its route.
             while (await door.get("/")).status == 421:
                 pass
             entered = await door.post(f"/invite/{secret}", allow_redirects=False)
@@ -101,11 +101,11 @@ async def through_a_front_door(flota, folder: Path, port: int, direct: aiohttp.C
         relay.close()
 
 
-async def test_managers_serve_it_and_roles_count(
+async def test_a_manager_serves_the_dashboard_and_enforces_roles(
     daemon: Daemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    # Abstract names are common to all processes of a network namespace.
+    # Abstract socket names are shared by all processes in a network namespace.
     monkeypatch.setattr(relays, "RELAY", f"flota-test-{os.getpid()}")
 
     async def flota(*argv: str) -> str:
@@ -134,7 +134,7 @@ async def test_managers_serve_it_and_roles_count(
         async with aiohttp.ClientSession() as client:
 
             async def ask(role: str) -> str:
-                """Ask for the command that adds a node, which only admins may have."""
+                """Request the join command as `role`. Only admins are allowed to."""
                 mine = browser(tmp_path, role, passwords[role], tmp_path / "tls/cert.pem")
                 async with client.get(url + "nodes", ssl=mine) as answer:
                     text = await answer.text()
@@ -153,13 +153,13 @@ async def test_managers_serve_it_and_roles_count(
                 assert "Who are you?" in await answer.text()
             async with client.post(url + "hooks/guess", ssl=stranger) as answer:
                 assert answer.status == 404
-            # A node's certificate is no person's.
+            # A node's certificate does not authenticate a user.
             node = ssl.create_default_context(cafile=tmp_path / "tls/cert.pem")
             node.load_cert_chain(tmp_path / "identity/cert.pem", tmp_path / "identity/key.pem")
             async with client.get(url, ssl=node) as answer:
                 assert answer.status == 401
             await through_a_front_door(flota, tmp_path, int(port), client, stranger)
-            # Who was removed is refused at once.
+            # A removed user is refused immediately.
             mine = browser(tmp_path, "admin", passwords["admin"], tmp_path / "tls/cert.pem")
             await flota("user", "rm", "admin")
             async with client.get(url, ssl=mine) as answer:
@@ -171,6 +171,6 @@ async def test_managers_serve_it_and_roles_count(
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
         await channel.close()
-    # Its process is gone by the time that `run` has ended.
+    # The dashboard process has exited by the time `run` returns.
     found = await asyncio.to_thread(subprocess.run, ["pgrep", "-f", f"listen=127.0.0.1:{port}"], check=False)
     assert found.returncode == 1

@@ -1,4 +1,4 @@
-"""Docker's socket as the daemon opens it."""
+"""The permissions of the Docker API socket."""
 
 import os
 from pathlib import Path
@@ -10,7 +10,9 @@ from flota.node.docker_socket import Gateway
 
 
 @pytest.mark.parametrize("mask", [0o022, 0])
-def test_it_is_roots_alone_whatever_the_umask(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mask: int) -> None:
+def test_the_socket_has_mode_0600_regardless_of_the_umask(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mask: int
+) -> None:
     monkeypatch.setattr(socket_files, "GROUP", "nobody-made-this-one")
     path, before = tmp_path / "docker.sock", os.umask(mask)
     gateway = Gateway((), path, tmp_path / "flota.sock")

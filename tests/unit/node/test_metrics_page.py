@@ -1,4 +1,4 @@
-"""The reference of metrics is what the code says."""
+"""The metrics reference matches the code."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ def test_the_page_is_current() -> None:
 
 
 def test_names_follow_the_rules_of_prometheus() -> None:
-    """Docker's and cAdvisor's are as they are; promtool has its say in tests/cluster/worker/test_restart.py."""
+    """Docker's and cAdvisor's names are exempt. tests/cluster/worker/test_restart.py also runs promtool."""
     for row in {*manager_rows(), *worker_rows()}:
         assert row.text, row
         if row.name.startswith("flota_"):

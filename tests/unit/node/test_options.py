@@ -1,4 +1,4 @@
-"""What `flota daemon` may be told about Docker's clients on other machines."""
+"""Parsing and validation of `flota daemon` options."""
 
 from pathlib import Path
 
@@ -10,12 +10,12 @@ from flota.node.paths import CannotStart
 from flota.v1.process_pb2 import SubordinateIds
 
 
-def test_an_address_for_dockers_clients_is_host_and_port(tmp_path: Path) -> None:
+def test_docker_listen_needs_host_and_port(tmp_path: Path) -> None:
     with pytest.raises(CannotStart, match="invalid --docker-listen 'everywhere': host:port is needed"):
         DaemonOptions(docker_listen="everywhere", docker_tls_directory=tmp_path).check()
 
 
-def test_nobody_listens_without_certificates(tmp_path: Path) -> None:
+def test_docker_listen_needs_certificates(tmp_path: Path) -> None:
     options = DaemonOptions(docker_listen="0.0.0.0:2376", docker_tls_directory=tmp_path)
     (tmp_path / "ca.pem").touch()
     (tmp_path / "cert.pem").touch()
@@ -25,9 +25,7 @@ def test_nobody_listens_without_certificates(tmp_path: Path) -> None:
     options.check()
 
 
-def test_users_of_containers_have_the_ids_that_the_machine_gives_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_userns_remap_reads_its_ids_from_subuid_and_subgid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     users, groups = tmp_path / "subuid", tmp_path / "subgid"
     monkeypatch.setattr("flota.node.options._SUBUID", users)
     monkeypatch.setattr("flota.node.options._SUBGID", groups)
@@ -42,7 +40,7 @@ def test_users_of_containers_have_the_ids_that_the_machine_gives_them(
             DaemonOptions(userns_remap="flota").check()
 
 
-def test_dockers_own_socket_is_named_in_full() -> None:
+def test_docker_socket_needs_an_absolute_path() -> None:
     with pytest.raises(CannotStart, match=r"invalid --docker-socket 'docker\.sock': an absolute path is needed"):
         DaemonOptions(docker_socket=Path("docker.sock")).check()
 
@@ -57,7 +55,7 @@ def test_dockers_own_socket_is_named_in_full() -> None:
         ("", "0.0.0.0", ""),
     ],
 )
-def test_metrics_are_for_this_machine_unless_one_flag_says_more(given: str | None, host: str, expected: str) -> None:
+def test_metrics_listen_on_loopback_unless_a_flag_overrides_it(given: str | None, host: str, expected: str) -> None:
     assert _address(given, DaemonOptions().worker_metrics, host) == expected
 
 

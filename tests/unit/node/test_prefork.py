@@ -1,4 +1,4 @@
-"""What the daemon has imported when it forks worker and manager. Each of the two has a process of its own here."""
+"""The modules that the daemon imports before it forks the worker and the manager, each checked in a new process."""
 
 import json
 import subprocess
@@ -17,18 +17,18 @@ print(json.dumps([sorted(before), sorted(set(sys.modules) - before)]))
 
 
 def imports(program: str) -> tuple[set[str], set[str]]:
-    """Modules that are there before the fork, and those that the program adds."""
+    """Return the modules loaded before the fork, and the modules that `program` imports afterwards."""
     done = subprocess.run([sys.executable, "-c", IMPORTS, program], capture_output=True, text=True, check=True)
     before, added = json.loads(done.stdout)
     return set(before), set(added)
 
 
-def test_libraries_of_both_are_imported_before_the_fork_and_their_own_modules_after() -> None:
+def test_shared_libraries_are_imported_before_the_fork_and_program_modules_after() -> None:
     before, workers = imports("flota.worker")
     _, managers = imports("flota.manager")
     assert {name for name in workers & managers if not name.startswith("flota.")} == set()
     assert {name for name in before if name.startswith(("flota.worker", "flota.overlay"))} == set()
     assert {"flota.worker.process", "flota.overlay.network"} <= workers
     assert "flota.manager.process" in managers
-    # Only a mistake in a spec needs it.
+    # difflib is needed only to report an error in a spec.
     assert "difflib" not in before | workers | managers

@@ -1,4 +1,4 @@
-"""What an init may ask for, when a manager may go, when a certificate is renewed, what a service manager hears."""
+"""Init validation, the conditions for a manager to leave, certificate renewal times, and systemd notification."""
 
 import datetime
 import os
@@ -30,7 +30,7 @@ def refused(change: Callable[[InitRequest], object]) -> str:
     return str(caught.value)
 
 
-def test_an_init_is_checked_before_anything_is_made() -> None:
+def test_an_init_request_is_validated() -> None:
     check_init(InitRequest())
     check_init(
         InitRequest(
@@ -65,16 +65,16 @@ def manager(id: str, reachable: bool = True) -> Node:
     return node
 
 
-def test_a_manager_may_go_when_the_others_can_decide() -> None:
+def test_a_manager_may_leave_when_the_others_keep_a_quorum() -> None:
     workers = [Node(id="w1"), Node(id="w2")]
     assert check_departure("m1", [manager("m1"), manager("m2"), *workers]) == ""
     assert check_departure("m1", [manager("m1"), manager("m2"), manager("m3"), *workers]) == ""
-    # What the one that goes can be reached like does not matter.
+    # The reachability of the leaving manager does not matter.
     assert check_departure("m1", [manager("m1", False), manager("m2"), manager("m3")]) == ""
     assert check_departure("m1", [manager("m1"), manager("m2"), manager("m3"), manager("m4", False)]) == ""
 
 
-def test_the_last_manager_and_one_that_is_needed_may_not() -> None:
+def test_the_last_manager_or_one_needed_for_the_quorum_may_not_leave() -> None:
     last = check_departure("m1", [manager("m1"), Node(id="w1")])
     assert last == (
         "You are attempting to leave the swarm on a node that is participating as a manager. Removing the last manager "
@@ -97,7 +97,7 @@ def test_a_certificate_is_renewed_between_half_and_four_fifths_of_its_life() -> 
     assert 0.75 < max(parts) <= 0.8
 
 
-def test_a_service_manager_hears_of_it_when_there_is_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readiness_is_sent_to_notify_socket_if_it_is_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     Notifier().notify(READY)
     for address in (str(tmp_path / "notify"), f"@flota-test-{tmp_path.name}"):

@@ -1,4 +1,4 @@
-"""Forwarding rules as the overlay wants them."""
+"""A helper that computes the desired forwarding entries for a list of peers."""
 
 from flota.overlay.vxlan.forwarding import Forwarding, ForwardingTable, Viewpoint
 

@@ -1,4 +1,4 @@
-"""Tracked connections as the kernel lists them."""
+"""Parsing and selecting the kernel's conntrack entries."""
 
 import socket
 import struct
@@ -21,7 +21,7 @@ def way(kind: int, source: str, destination: str, protocol: int, ports: tuple[in
     return attribute(kind, attribute(1, ip, 0x8000) + attribute(2, proto, 0x8000), 0x8000)
 
 
-def test_an_entry_is_named_by_its_reply_direction_zone_and_id() -> None:
+def test_an_entrys_key_is_its_reply_tuple_zone_and_id() -> None:
     original = way(1, "192.0.2.9", "169.254.192.1", 6, (40000, 8080))
     reply, zone, id = way(2, "10.0.0.5", "192.0.2.9", 6, (80, 40000)), attribute(18, b"\0\7"), attribute(12, b"abcd")
     entry = original + reply + zone + attribute(3, b"\0\0\0\0") + id
@@ -32,7 +32,7 @@ def test_an_entry_is_named_by_its_reply_direction_zone_and_id() -> None:
     assert found.reply == (socket.inet_aton("10.0.0.5"), socket.inet_aton("192.0.2.9"), 6, 40000)
 
 
-def test_a_connection_without_ports_and_half_an_entry() -> None:
+def test_a_portless_entry_is_parsed_and_an_incomplete_entry_is_skipped() -> None:
     ping = way(1, "192.0.2.9", "10.0.0.5", 1, None)
     entry = ping + way(2, "10.0.0.5", "192.0.2.9", 1, None)
     found = conntrack._connection(entry, 0, len(entry))
@@ -41,14 +41,14 @@ def test_a_connection_without_ports_and_half_an_entry() -> None:
     assert conntrack._connection(ping, 0, len(ping)) is None
 
 
-def test_a_refusal_is_one_line_unless_it_is_expected() -> None:
+def test_a_kernel_error_is_raised_unless_it_is_expected() -> None:
     gone = struct.pack("=IHHII", 36, 2, 0, 1, 0) + struct.pack("=i", -2)
     conntrack._check(gone, 2)
     with pytest.raises(KernelRefused, match="connection tracking: No such file or directory"):
         conntrack._check(gone)
 
 
-def test_publishing_a_port_leaves_connections_to_that_port_of_other_machines(monkeypatch) -> None:
+def test_publishing_a_port_keeps_connections_to_that_port_on_other_machines(monkeypatch) -> None:
     def untranslated(server: str) -> conntrack._Connection | None:
         entry = way(1, "192.0.2.9", server, 17, (40000, 53)) + way(2, server, "192.0.2.9", 17, (53, 40000))
         return conntrack._connection(entry, 0, len(entry))

@@ -1,4 +1,4 @@
-"""Forwarding entries, addresses and names of interfaces: the arithmetic every node must agree on."""
+"""Forwarding entries, addresses and interface names, which every node must compute identically."""
 
 import ipaddress
 
@@ -46,13 +46,13 @@ def test_both_addresses_of_a_dual_stack_peer_lead_to_one_mac() -> None:
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_the_ready_one_of_two_peers_with_one_address_has_it(order: int) -> None:
+def test_the_ready_peer_wins_when_two_share_an_address(order: int) -> None:
     peers = [a_peer("a", "10.0.1.5/24", 2, ready=False), a_peer("b", "10.0.1.5/24", 3)][::order]
     assert wanted(peers, *HERE).endpoints["02:42:0a:00:01:05"] == "192.0.2.3"
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_an_address_that_came_here_no_longer_leads_away(order: int) -> None:
+def test_an_address_that_moved_to_this_node_is_no_longer_forwarded(order: int) -> None:
     peers = [a_peer("a", "10.0.1.5/24", 2, ready=False), a_peer("b", "10.0.1.5/24", 1)][::order]
     entries = wanted(peers, *HERE)
     assert "02:42:0a:00:01:05" not in entries.endpoints
@@ -63,7 +63,7 @@ maps = st.dictionaries(st.sampled_from("abcdef"), st.sampled_from("xyz"))
 
 
 @given(maps, maps, maps, maps)
-def test_a_difference_leads_from_old_to_new(
+def test_applying_a_difference_turns_old_into_new(
     endpoints: dict[str, str], neighbours: dict[str, str], new_endpoints: dict[str, str], new_neighbours: dict[str, str]
 ) -> None:
     old, new = Forwarding(endpoints, neighbours), Forwarding(new_endpoints, new_neighbours)
@@ -80,7 +80,7 @@ def test_a_difference_leads_from_old_to_new(
 
 
 @given(st.sets(st.integers(0, addresses.MAX_UPLINKS - 1), max_size=50), st.integers(0, 2**24 - 1))
-def test_a_way_out_never_gets_a_number_that_is_taken(taken: set[int], vni: int) -> None:
+def test_an_uplink_never_gets_an_index_that_is_taken(taken: set[int], vni: int) -> None:
     index = addresses.uplink_index(vni, taken)
     assert index not in taken
     near, far = addresses.uplink_addresses(index)
@@ -90,7 +90,7 @@ def test_a_way_out_never_gets_a_number_that_is_taken(taken: set[int], vni: int) 
     assert ipaddress.ip_address(far) in ipaddress.ip_network(addresses.UPLINK_RANGE)
 
 
-def test_no_way_out_takes_the_clouds_metadata_address() -> None:
+def test_the_uplink_range_excludes_the_cloud_metadata_address() -> None:
     assert ipaddress.ip_address("169.254.169.254") not in ipaddress.ip_network(addresses.UPLINK_RANGE)
 
 
@@ -100,7 +100,7 @@ def test_macs_are_unicast_local_and_differ_within_a_subnet() -> None:
     assert all(int(mac[:2], 16) & 3 == 2 for mac in found)
 
 
-def test_interface_names_fit() -> None:
+def test_interface_names_have_at_most_15_characters() -> None:
     assert len(addresses.uplink_name("x" * 25)) <= 15
     assert len(addresses.port_name("x" * 25)) <= 15
 
@@ -118,13 +118,13 @@ def test_on_the_ingress_network_a_remote_task_is_behind_its_nodes_mac() -> None:
     assert entries.entries == {gate}
 
 
-def test_a_node_without_a_task_is_an_entry_of_the_ingress_network_and_nothing_elsewhere() -> None:
+def test_a_node_without_a_task_is_an_entry_point_only_on_the_ingress_network() -> None:
     nodes = [NetworkPeer(task_id=f"node{n}", node_id=f"node{n}", vtep=f"192.0.2.{n}") for n in (1, 2, 3)]
     entries = wanted(nodes, *HERE, ingress=True)
     assert entries.entries == {"02:66:c0:00:02:02", "02:66:c0:00:02:03"}
     assert wanted(nodes, *HERE) == Forwarding()
 
 
-def test_a_mark_is_put_again_when_it_stands_for_another_node() -> None:
+def test_a_mark_is_rewritten_when_it_maps_to_another_node() -> None:
     change = difference(Forwarding(marks={1: "a", 2: "b", 3: "c"}), Forwarding(marks={1: "a", 2: "d"}))
     assert (change.put_marks, change.drop_marks) == ((2,), (3,))

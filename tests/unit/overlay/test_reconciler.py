@@ -1,6 +1,6 @@
-"""Rounds that bring the kernel after what is wanted: when they run, what waits for them, what is tried again.
+"""The reconciler's sync cycles: when they run, what waits for them, and retries.
 
-On virtual time, with fakes for the kernel's parts that only record their calls.
+The tests run in virtual time. The kernel-facing components are fakes that only record their calls.
 """
 
 import asyncio
@@ -17,17 +17,17 @@ from tests.unit.overlay.inputs import Here, a_network, a_peer, a_task
 
 
 class Parts:
-    """Kernel thread, segments, encryption, balancer and publisher in one."""
+    """One fake for the kernel thread, segments, encryption, balancer and publisher."""
 
     def __init__(self) -> None:
         self.done: list[str] = []
-        # What is refused, how often.
+        # How many more times each operation fails.
         self.refuses: dict[str, int] = {}
-        # What a round waits for before it asks the kernel.
+        # A sync cycle waits for this event before it calls the kernel.
         self.gate = asyncio.Event()
         self.gate.set()
         self.put_off: set[str] = set()
-        # Tasks whose namespace was not looked at yet.
+        # Tasks whose namespace has not been checked yet.
         self.new: set[str] = set()
         self.takes_a_round = False
 
@@ -70,10 +70,10 @@ class Parts:
         return False
 
     async def update(self, first: Any, *rest: Any) -> None:
-        # The publisher's begins with all ports, the balancer's with a task.
+        # The first argument is the ports for the publisher, and a task ID for the balancer.
         self._do(f"balance {first}" if isinstance(first, str) else f"publish {' '.join(first)}")
 
-    # Both.
+    # Balancer and Publisher.
     async def withdraw(self, first: Any, *rest: Any) -> bool:
         self._do(f"withdraw {first if isinstance(first, str) else 'ports'}")
         return not self.takes_a_round
@@ -84,7 +84,7 @@ class Parts:
 
 
 class Machine:
-    """A reconciler that runs, on a node with one task on `app`."""
+    """A running reconciler on a node with one task on the network `app`."""
 
     def __init__(self) -> None:
         self.here = Here(a_network("app"), a_peer("app", "t2", 2, "10.0.1.6/24"))
@@ -96,7 +96,7 @@ class Machine:
         self.reconciler = Reconciler(wanted, parts, parts, parts, parts, parts, parts)
 
     def spoken(self) -> None:
-        """A manager has."""
+        """Mark the first complete assignment as received."""
         self.model.complete = True
 
     async def __aenter__(self) -> "Machine":
@@ -108,14 +108,14 @@ class Machine:
         await asyncio.gather(self._running, return_exceptions=True)
 
     async def touch(self, *networks: str) -> list[str]:
-        """What was done because of it."""
+        """Mark the networks as changed, wait for the sync, and return the operations performed."""
         self.parts.done.clear()
         self.reconciler.touch(networks)
         await self.reconciler.settled()
         return list(self.parts.done)
 
 
-def test_until_a_manager_has_spoken_the_kernel_stays_as_it_is() -> None:
+def test_the_kernel_is_untouched_until_the_first_complete_assignment() -> None:
     async def story() -> None:
         async with Machine() as machine:
             assert await machine.touch("app") == []
@@ -125,7 +125,7 @@ def test_until_a_manager_has_spoken_the_kernel_stays_as_it_is() -> None:
     run(story())
 
 
-def test_only_what_was_touched_and_is_in_use_here_is_done() -> None:
+def test_only_changed_networks_that_are_in_use_are_synced() -> None:
     async def story() -> None:
         async with Machine() as machine:
             machine.spoken()
@@ -137,7 +137,7 @@ def test_only_what_was_touched_and_is_in_use_here_is_done() -> None:
     run(story())
 
 
-def test_the_ingress_network_is_held_while_there_is_one_and_another_takes_its_place() -> None:
+def test_the_ingress_network_is_kept_without_tasks_and_can_be_replaced() -> None:
     async def story() -> None:
         async with Machine() as machine:
             machine.spoken()
@@ -154,7 +154,7 @@ def test_the_ingress_network_is_held_while_there_is_one_and_another_takes_its_pl
     run(story())
 
 
-def test_what_the_kernel_refuses_is_tried_again_a_second_later_and_nothing_else_waits() -> None:
+def test_a_failed_operation_is_retried_every_second_without_blocking_others() -> None:
     async def story() -> None:
         async with Machine() as machine:
             machine.spoken()
@@ -179,7 +179,7 @@ def test_what_the_kernel_refuses_is_tried_again_a_second_later_and_nothing_else_
     run(story())
 
 
-def test_in_force_waits_for_the_round_that_is_under_way_and_for_what_came_meanwhile() -> None:
+def test_in_force_waits_for_the_current_sync_and_for_changes_made_during_it() -> None:
     async def story() -> None:
         async with Machine() as machine:
             machine.spoken()
@@ -198,7 +198,7 @@ def test_in_force_waits_for_the_round_that_is_under_way_and_for_what_came_meanwh
     run(story())
 
 
-def test_what_is_withdrawn_leaves_the_rules_while_a_round_waits_for_the_kernel() -> None:
+def test_withdrawals_apply_while_a_sync_is_blocked_on_the_kernel() -> None:
     async def story() -> None:
         async with Machine() as machine:
             machine.spoken()
@@ -218,7 +218,7 @@ def test_what_is_withdrawn_leaves_the_rules_while_a_round_waits_for_the_kernel()
     run(story())
 
 
-def test_in_force_does_not_wait_for_what_may_wait_but_settled_does() -> None:
+def test_settled_waits_for_deferred_updates_but_in_force_does_not() -> None:
     async def story() -> None:
         async with Machine() as machine:
             machine.spoken()
@@ -238,7 +238,7 @@ def test_in_force_does_not_wait_for_what_may_wait_but_settled_does() -> None:
     run(story())
 
 
-def test_a_task_that_was_detached_meanwhile_is_no_refusal() -> None:
+def test_a_failure_for_a_detached_task_is_not_retried() -> None:
     async def story() -> None:
         async with Machine() as machine:
             machine.spoken()
@@ -262,7 +262,7 @@ def test_a_task_that_was_detached_meanwhile_is_no_refusal() -> None:
     run(story())
 
 
-def test_a_network_whose_last_task_goes_during_a_round_is_left_alone() -> None:
+def test_a_task_removed_during_a_sync_is_not_balanced() -> None:
     async def story() -> None:
         async with Machine() as machine:
             machine.spoken()

@@ -58,7 +58,7 @@ def test_a_small_swarm_is_covered_by_every_sample():
     ]
 
 
-def test_any_three_samples_in_a_row_cover_384_nodes_whichever_networks_have_their_turn():
+def test_any_three_consecutive_samples_cover_384_nodes_across_networks():
     sampler, paths = Sampler(Random(1)), {"a": peers("a", range(300)), "b": peers("b", range(200, 384))}
     samples = [{peer.node_id for peer in sampler.tasks(lambda: paths, ["a"])} for _ in range(8)]
     assert [len(set().union(*samples[first : first + 3])) for first in range(6)] == [384] * 6
@@ -91,7 +91,7 @@ def test_a_range_of_ports_needs_no_listener():
     assert without_ranges({21, 80, 81, *range(21000, 21011)}) == {21, 80, 81}
 
 
-def test_networks_take_turns():
+def test_networks_are_sampled_in_rotation():
     sampler, networks = Sampler(Random(1)), {f"net{number}" for number in range(2 * MAX_NETWORKS + 1)}
     turns = [sampler.networks(networks) for _ in range(3)]
     assert [len(turn) for turn in turns] == [MAX_NETWORKS] * 3

@@ -1,4 +1,4 @@
-"""What `wg show all dump` says, as a report tells it."""
+"""Parsing `wg show all dump` for a network report."""
 
 from flota.overlay.diagnostics.node_checks import is_shaking_hands, tunnels_of
 
@@ -13,7 +13,7 @@ def test_a_node_with_two_keys_is_one_tunnel() -> None:
     assert tunnels_of("", 1000) == []
 
 
-def test_a_trial_waits_only_for_a_peer_that_is_heard() -> None:
+def test_a_trial_waits_for_a_handshake_only_if_the_peer_has_sent_data() -> None:
     line = "fw1abc\tkey\t(none)\t192.0.2.2:51820\tfd7a::1/128\t{}\t{}\t296\t25\n"
     states = {"blocked": (0, 0), "heard": (0, 148), "just done": (999, 240), "long done": (990, 240)}
     assert [name for name, one in states.items() if is_shaking_hands(line.format(*one), 1000)] == ["heard", "just done"]

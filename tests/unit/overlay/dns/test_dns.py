@@ -1,4 +1,4 @@
-"""DNS: our bytes against dnslib's reading of them, what a task may see, and how other servers are asked."""
+"""DNS: the wire format (checked against dnslib), name visibility per task, and upstream queries."""
 
 import asyncio
 import struct
@@ -25,7 +25,7 @@ LIMITLESS = None
 
 
 def a_model(*peers: tuple[str, str, str]) -> Model:
-    """Networks n1 (app) and n2 (other), and (network, service, address) on them."""
+    """Return a model with networks n1 (app) and n2 (other), and peers given as (network, service, address)."""
     model = Model()
     changes = [AssignmentChange() for _ in range(2 + len(peers))]
     for change, (number, name) in zip(changes, ((1, "app"), (2, "other")), strict=False):
@@ -48,7 +48,7 @@ def a_model(*peers: tuple[str, str, str]) -> Model:
 
 
 def ask(model: Model, name: str, kind: str = "A", *, networks: list[str], limit: int | None = LIMITLESS) -> Any:
-    """(response code, data of the answers) or None when the question is not ours."""
+    """Return the response code and the record data, or None if the query must be forwarded upstream."""
     answer = Resolver(model, Random(1)).answer(question(name, kind), networks, limit)
     if answer is None:
         return None
@@ -56,7 +56,7 @@ def ask(model: Model, name: str, kind: str = "A", *, networks: list[str], limit:
     return RCODE[record.header.rcode], sorted(str(one.rdata) for one in record.rr)
 
 
-def test_srv_is_read_by_others_as_it_was_meant() -> None:
+def test_dnslib_parses_srv_answers() -> None:
     model = a_model(("n1", "web", "10.0.1.2/24"))
     told = AssignmentChange()
     told.service.CopyFrom(NetworkService(network_id="n1", service_id="web", service_name="web"))
@@ -107,7 +107,7 @@ def test_questions_are_read_as_dnslib_writes_them(name: list[str], kind: str, id
 
 
 @given(st.binary(max_size=80))
-def test_no_datagram_does_worse_than_being_malformed(data: bytes) -> None:
+def test_arbitrary_datagrams_raise_only_malformed(data: bytes) -> None:
     try:
         answer = wire.reply(wire.parse(data), wire.NXDOMAIN)
     except wire.Malformed as error:
@@ -115,13 +115,13 @@ def test_no_datagram_does_worse_than_being_malformed(data: bytes) -> None:
     assert answer[:2] == data[:2]
 
 
-def test_answers_to_answers_are_never_given() -> None:
+def test_a_response_is_never_answered() -> None:
     with pytest.raises(wire.Malformed) as caught:
         wire.parse(wire.reply(question("web"), wire.NOERROR, [wire.address_record("10.0.0.1", 1)]))
     assert caught.value.reply is None
 
 
-def test_an_answer_is_what_dnslib_reads() -> None:
+def test_dnslib_parses_a_reply() -> None:
     asked = question("WeB.App", edns=1232)
     record = DNSRecord.parse(wire.reply(asked, wire.NOERROR, [wire.address_record("10.0.0.1", 2)], asked.limit))
     assert (record.header.id, record.header.aa, record.header.ra, record.header.rd) == (asked.id, 1, 1, 1)
@@ -131,7 +131,7 @@ def test_an_answer_is_what_dnslib_reads() -> None:
 
 
 @pytest.mark.parametrize(("edns", "fit"), [(0, 30), (1232, 75)])
-def test_what_does_not_fit_is_left_out_and_said(edns: int, fit: int) -> None:
+def test_an_oversized_reply_is_truncated_and_sets_tc(edns: int, fit: int) -> None:
     records = [wire.address_record(f"10.0.0.{number}", 2) for number in range(200)]
     asked = question("web", edns=edns)
     answer = wire.reply(asked, wire.NOERROR, records, asked.limit)
@@ -148,19 +148,19 @@ def test_a_task_sees_the_names_of_its_networks_only() -> None:
     assert ask(model, "web", networks=["n1"]) == ("NOERROR", ["10.0.1.5"])
     assert ask(model, "db", networks=["n1"]) is None
     assert ask(model, "web.other", networks=["n1"]) is None
-    # On both networks the first one answers, unless the asker names the other.
+    # For a task on both networks, the first network wins unless the query names the other.
     assert ask(model, "web", networks=["n2", "n1"]) == ("NOERROR", ["10.0.2.5"])
     assert ask(model, "web.app", networks=["n2", "n1"]) == ("NOERROR", ["10.0.1.5"])
     assert ask(model, "tasks.web.App.", networks=["n2", "n1"]) == ("NOERROR", ["10.0.1.5"])
 
 
-def test_a_name_of_ours_without_an_address_of_that_kind_is_not_nxdomain() -> None:
+def test_a_known_name_without_records_of_the_type_is_not_nxdomain() -> None:
     model = a_model(("n1", "web", "10.0.1.5/24"))
     assert ask(model, "web", "AAAA", networks=["n1"]) == ("NOERROR", [])
     assert ask(model, "web", "TXT", networks=["n1"]) == ("NOERROR", [])
 
 
-def test_answers_come_in_every_order() -> None:
+def test_answers_are_shuffled() -> None:
     model = a_model(*(("n1", "web", f"10.0.1.{number}/24") for number in range(5, 9)))
     resolver = Resolver(model, Random(1))
     firsts = set()
@@ -174,14 +174,14 @@ def test_answers_come_in_every_order() -> None:
 def test_reverse_names() -> None:
     model = a_model(("n1", "web", "10.0.1.5/24"))
     assert ask(model, "5.1.0.10.in-addr.arpa", "PTR", networks=["n1"]) == ("NOERROR", ["web.0.t0.app."])
-    # A free address of our subnet is nobody's; one of another network, or of the world, is not ours to judge.
+    # An unused address in the task's subnet is NXDOMAIN. Queries for any other address are forwarded.
     assert ask(model, "6.1.0.10.in-addr.arpa", "PTR", networks=["n1"]) == ("NXDOMAIN", [])
     assert ask(model, "5.1.0.10.in-addr.arpa", "PTR", networks=["n2"]) is None
     assert ask(model, "1.1.1.1.in-addr.arpa", "PTR", networks=["n1"]) is None
     assert ask(model, "x.in-addr.arpa", "PTR", networks=["n1"]) is None
 
 
-def test_before_a_manager_has_spoken_no_service_is_denied() -> None:
+def test_service_names_get_servfail_before_the_first_assignment() -> None:
     assert ask(Model(), "web", networks=["n1"]) == ("SERVFAIL", [])
     assert ask(Model(), "www.example.org", networks=["n1"]) is None
 
@@ -195,7 +195,7 @@ def test_resolv_conf() -> None:
 
 
 class Answering(asyncio.DatagramProtocol):
-    """A server that answers every question with one address, and counts; it misses the first `missed`."""
+    """A DNS server that counts queries and answers each with one address. It drops the first `missed` queries."""
 
     def __init__(self, unreachable: bool, tamper: Callable[[bytes], bytes], missed: int) -> None:
         self.asked = 0
@@ -235,7 +235,7 @@ def a_query(name: str = "www.example.org") -> tuple[bytes, wire.Question]:
 
 
 class Hand:
-    """A clock that is moved by hand."""
+    """A manually advanced clock."""
 
     now = 1000.0
 
@@ -243,7 +243,7 @@ class Hand:
         return self.now
 
 
-async def test_an_answer_is_kept_for_its_time_and_grows_older() -> None:
+async def test_an_answer_is_cached_for_its_ttl_which_counts_down() -> None:
     clock = Hand()
     async with serving("127.0.0.1") as (server, port):
         upstream = Upstream(port=port, clock=clock)
@@ -276,8 +276,8 @@ async def test_an_unreachable_server_is_asked_last_for_a_while() -> None:
 
 
 @pytest.mark.usefixtures("quick")
-async def test_names_nobody_answers_for_do_not_take_others_away() -> None:
-    """A resolver says nothing for a name whose own servers are dead; it is the only one, and answers the next."""
+async def test_a_timeout_for_one_name_does_not_disable_the_only_server() -> None:
+    """A resolver does not respond for a name whose authoritative servers are down, but it answers other names."""
     async with serving("127.0.0.1", unreachable=True) as (server, port):
         upstream = Upstream(port=port)
         dead = await upstream.ask(*a_query("dead.example.org"), ["127.0.0.1"], stream=False)
@@ -296,7 +296,7 @@ async def test_a_lost_datagram_is_sent_again(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.usefixtures("quick")
-async def test_a_refusal_counts_only_if_nobody_knows_better() -> None:
+async def test_refused_is_returned_only_if_no_other_server_answers() -> None:
     def refused(answer: bytes) -> bytes:
         return answer[:3] + bytes((answer[3] & 0xF0 | wire.REFUSED,)) + answer[4:]
 
@@ -315,7 +315,7 @@ async def test_a_refusal_counts_only_if_nobody_knows_better() -> None:
             assert DNSRecord.parse(answer).header.rcode == code
 
 
-async def test_what_is_kept_is_told_in_the_askers_letters() -> None:
+async def test_a_cached_answer_uses_the_letter_case_of_the_query() -> None:
     async with serving("127.0.0.1") as (server, port):
         upstream = Upstream(port=port)
         for name in ("www.example.org", "wWw.eXample.oRg"):
@@ -323,7 +323,7 @@ async def test_what_is_kept_is_told_in_the_askers_letters() -> None:
             answer = await upstream.ask(data, parsed, ["127.0.0.1"], stream=False)
             assert parsed.section in answer
             assert len(DNSRecord.parse(answer).rr) == 1
-        # A question with other wishes (signatures, a cookie of its own) is another question.
+        # A query with other EDNS options (signatures, a cookie) has a separate cache entry.
         record = DNSRecord.question("www.example.org")
         record.add_ar(EDNS0(udp_len=1232))
         data = bytes(record.pack())
@@ -332,7 +332,7 @@ async def test_what_is_kept_is_told_in_the_askers_letters() -> None:
 
 
 @pytest.mark.usefixtures("quick")
-async def test_an_answer_with_the_wrong_number_is_no_answer() -> None:
+async def test_an_answer_with_the_wrong_id_is_ignored() -> None:
     def forged(answer: bytes) -> bytes:
         (number,) = struct.unpack("!H", answer[:2])
         return struct.pack("!H", number ^ 1) + answer[2:]
@@ -342,7 +342,7 @@ async def test_an_answer_with_the_wrong_number_is_no_answer() -> None:
         assert DNSRecord.parse(answer).header.rcode == RCODE.SERVFAIL
 
 
-async def test_without_servers_there_is_an_answer() -> None:
+async def test_queries_fail_with_a_response_when_there_are_no_servers() -> None:
     upstream = Upstream()
     for name, code in (("www.example.org", RCODE.SERVFAIL), ("nobody", RCODE.NXDOMAIN)):
         answer = await upstream.ask(*a_query(name), [], stream=False)
@@ -350,7 +350,7 @@ async def test_without_servers_there_is_an_answer() -> None:
 
 
 def chained(depth: int, records: int) -> bytes:
-    """An answer whose names lead from one to the next, `depth` deep, `records` times."""
+    """Return an answer with `records` records whose names each follow a chain of `depth` compression pointers."""
     question = b"\x01a\x00" + struct.pack("!HH", 1, 1)
     at = 12 + len(question) + 11
     parts, before = [b"\x01a\x00"], at
@@ -364,8 +364,8 @@ def chained(depth: int, records: int) -> bytes:
     return struct.pack("!HHHHHH", 1, 0x8180, 1, records + 1, 0, 0) + question + first + others
 
 
-def test_no_name_of_another_servers_answer_is_followed() -> None:
-    """Counted, not timed: dnslib made seven million steps of it."""
+def test_compression_pointers_in_upstream_answers_are_not_followed() -> None:
+    """The test counts steps instead of measuring time. dnslib needed seven million steps for this answer."""
     answer, steps = chained(900, 3500), 0
 
     class Counted(bytes):
@@ -381,7 +381,7 @@ def test_no_name_of_another_servers_answer_is_followed() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_no_answer_does_worse_than_being_refused(data: bytes) -> None:
+def test_arbitrary_upstream_answers_raise_only_value_error(data: bytes) -> None:
     question = wire.parse(bytes(DNSRecord.question("a").pack()))
     head = struct.pack("!HHHHHH", 1, 0x8180, 1, 3, 2, 0) + question.section
     for answer in (head + data, data.rjust(12, b"x")):
@@ -389,7 +389,7 @@ def test_no_answer_does_worse_than_being_refused(data: bytes) -> None:
             wire.aged(answer, wire.times(answer, question), 5, question)
 
 
-def test_how_long_a_name_does_not_exist_is_kept() -> None:
+def test_nxdomain_is_cached_for_the_soa_minimum() -> None:
     query = DNSRecord.question("no.example.org")
     answer = query.reply()
     answer.header.rcode = RCODE.NXDOMAIN

@@ -1,4 +1,4 @@
-"""What a name stands for, and what the model forgets."""
+"""Name resolution in the name table, and updates of the overlay model."""
 
 from random import Random
 
@@ -60,7 +60,7 @@ def test_a_service_in_a_stack_is_found_under_all_its_names(name: str, addresses:
     assert table.lookup(name) is not None
 
 
-def test_names_follow_whatever_changes_between_two_questions() -> None:
+def test_incremental_updates_match_a_freshly_built_table() -> None:
     random, table = Random(1), NameTable()
     there: dict[int, NetworkPeer | None] = {}
     for step in range(3000):
@@ -80,7 +80,7 @@ def test_names_follow_whatever_changes_between_two_questions() -> None:
                 assert (table.lookup(name) is None) is (fresh.lookup(name) is None)
 
 
-def test_a_name_nobody_has_is_something_else_than_one_with_nothing_ready() -> None:
+def test_an_unknown_name_differs_from_a_name_without_ready_tasks() -> None:
     table = NameTable()
     table.change_peer(None, a_peer(1, ready=False))
     assert table.lookup("web") == ()
@@ -91,7 +91,7 @@ def test_a_name_nobody_has_is_something_else_than_one_with_nothing_ready() -> No
     assert table.reverse("10.0.1.2") is None
 
 
-def test_a_container_without_a_service_has_its_name_only_while_it_is_ready() -> None:
+def test_a_standalone_container_resolves_only_while_it_is_ready() -> None:
     table = NameTable()
     place = NetworkPeer(network_id="n1", task_id="p1", task_name="db", addresses=["10.0.1.9/24"], ready=True)
     table.change_peer(None, place)
@@ -108,7 +108,7 @@ def test_names_do_not_depend_on_letter_case() -> None:
     assert table.lookup("web") == table.lookup("front") == ("10.0.1.2",)
 
 
-def test_two_services_with_one_alias_share_it_until_one_goes() -> None:
+def test_two_services_share_an_alias_until_one_is_removed() -> None:
     table = NameTable()
     blue, green = a_peer(1, service="blue", aliases=("app",)), a_peer(2, service="green", aliases=("app",))
     table.change_peer(None, blue)
@@ -118,7 +118,7 @@ def test_two_services_with_one_alias_share_it_until_one_goes() -> None:
     assert table.lookup("app") == ("10.0.1.3",)
 
 
-def test_a_virtual_address_stands_before_tasks_unless_dnsrr() -> None:
+def test_a_service_name_resolves_to_the_virtual_ip_unless_dnsrr() -> None:
     table = NameTable()
     service = NetworkService(network_id="n1", service_id="s", service_name="shop_web", virtual_ip="10.0.1.99/24")
     table.change_peer(None, a_peer(1))
@@ -132,7 +132,7 @@ def test_a_virtual_address_stands_before_tasks_unless_dnsrr() -> None:
     assert table.lookup("shop_web") == ("10.0.1.2",)
 
 
-def test_a_peer_that_changes_leaves_none_of_its_old_names() -> None:
+def test_an_updated_peer_loses_its_old_names() -> None:
     model = Model()
     model.apply(changes(UPDATE, Network(id="n1"), a_peer(1, aliases=("old",))), complete=True)
     touched = model.apply(changes(UPDATE, a_peer(1, aliases=("new",))), complete=False)
@@ -143,7 +143,7 @@ def test_a_peer_that_changes_leaves_none_of_its_old_names() -> None:
     assert names.lookup("new") == ("10.0.1.2",)
 
 
-def test_saying_the_same_again_touches_nothing() -> None:
+def test_a_repeated_assignment_changes_nothing() -> None:
     model = Model()
     everything = changes(UPDATE, Network(id="n1"), a_peer(1), a_peer(2))
     assert model.apply(everything, complete=True) == {"n1"}
@@ -153,7 +153,7 @@ def test_saying_the_same_again_touches_nothing() -> None:
     assert model.revision == revision
 
 
-def test_a_complete_set_forgets_what_it_does_not_name() -> None:
+def test_a_complete_assignment_removes_the_objects_it_omits() -> None:
     model = Model()
     service = NetworkService(network_id="n1", service_id="shop_web", service_name="shop_web")
     model.apply(changes(UPDATE, Network(id="n1"), Network(id="n2"), a_peer(1), a_peer(2), service), complete=True)
@@ -167,7 +167,7 @@ def test_a_complete_set_forgets_what_it_does_not_name() -> None:
     assert names.lookup("web") == ("10.0.1.3",)
 
 
-def test_tasks_and_secrets_are_none_of_its_business() -> None:
+def test_the_model_ignores_task_assignments() -> None:
     model = Model()
     other = AssignmentChange(action=UPDATE)
     other.task.id = "t"
@@ -191,14 +191,14 @@ def test_srv_names_ready_tasks_and_their_ports() -> None:
     assert table.service("_http._udp.web") == []
     assert table.service("_http.web") is None
     assert table.service("_http._tcp.other") is None
-    # The name of a target is one of the table's.
+    # An SRV target resolves in the same table.
     assert table.lookup(first) == ("10.0.1.2",)
     table.remove_service(service)
     table.change_peer(a_peer(1), None)
     assert table.service("web") == []
 
 
-def test_by_ipv6_a_name_leads_to_tasks_and_by_ipv4_to_the_virtual_address() -> None:
+def test_a_service_name_resolves_to_tasks_in_ipv6_and_to_the_virtual_ip_in_ipv4() -> None:
     table = NameTable()
     for slot in (1, 2):
         peer = a_peer(slot, ready=slot == 1)
@@ -211,7 +211,7 @@ def test_by_ipv6_a_name_leads_to_tasks_and_by_ipv4_to_the_virtual_address() -> N
     assert table.lookup("tasks.shop_web") == ("10.0.1.2", "fd00::1")
 
 
-def test_hostnames_and_slots_lead_to_a_starting_task_until_one_is_ready() -> None:
+def test_hostnames_and_slots_resolve_to_a_starting_task_until_one_is_ready() -> None:
     table, starting, ready = NameTable(), a_peer(1, ready=False), a_peer(2)
     starting.starting, ready.slot = True, 1
     starting.hostname = ready.hostname = "Node-1"
@@ -224,7 +224,7 @@ def test_hostnames_and_slots_lead_to_a_starting_task_until_one_is_ready() -> Non
     assert (table.host("node-1"), table.lookup("web.1")) == (None, None)
 
 
-def test_a_hostname_that_is_the_services_name_leads_to_its_task_until_that_is_ready() -> None:
+def test_a_hostname_equal_to_the_service_name_resolves_to_the_task_until_it_is_ready() -> None:
     table, starting, ready = NameTable(), a_peer(1, ready=False), a_peer(1)
     starting.starting = True
     starting.hostname = ready.hostname = "web"

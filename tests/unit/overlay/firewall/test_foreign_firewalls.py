@@ -1,4 +1,4 @@
-"""What is said to iptables, by what it shows: a way through where somebody is in the way, and nothing twice."""
+"""The iptables rules that let flota's traffic through other firewalls. They are added only if needed, and once."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def lines(commands: str) -> list[str]:
 
 
 def after(listing: str, commands: str) -> str:
-    """What iptables would show after these commands."""
+    """Return the iptables listing that would result from these commands."""
     shown = [line for line in listing.splitlines() if "FLOTA" not in line]
     for line in lines(commands):
         if line.startswith("-A "):
@@ -39,7 +39,7 @@ def after(listing: str, commands: str) -> str:
     return "\n".join(["-N FLOTA-FORWARD", *shown]) + "\n"
 
 
-def test_nobody_in_the_way() -> None:
+def test_an_open_forward_chain_needs_no_rules() -> None:
     assert rules_to_add(OPEN) == ""
     assert rules_to_remove(OPEN) == ""
 
@@ -48,17 +48,17 @@ def test_nobody_in_the_way() -> None:
     ("listing", "place"),
     [(CLOSED, 1), (OPEN + "-A FORWARD -j REJECT\n", 1), (DOCKER, 2), (UFW, 3), (DOCKER + UFW, 7)],
 )
-def test_ours_comes_after_what_administrators_say(listing: str, place: int) -> None:
+def test_the_jump_is_inserted_after_the_administrators_chains(listing: str, place: int) -> None:
     said = rules_to_add(listing)
     assert f"-I FORWARD {place} -j FLOTA-FORWARD" in lines(said)
     there = after(listing, said)
     assert rules_to_add(there) == ""
-    # Somebody put theirs in front, or emptied our chain.
+    # A rule missing from flota's chain is restored.
     assert rules_to_add(there.replace("-A FLOTA-FORWARD -i fl-+ -j ACCEPT\n", ""))
     assert "-X FLOTA-FORWARD" in lines(rules_to_remove(there))
 
 
-def test_what_docker_guards_is_left_to_docker() -> None:
+def test_traffic_to_dockers_bridge_is_left_to_dockers_rules() -> None:
     rules = [line for line in lines(rules_to_add(DOCKER)) if line.startswith("-A FLOTA-FORWARD -i")]
     assert rules == ["-A FLOTA-FORWARD -i fl-+ -o docker0 -j RETURN", "-A FLOTA-FORWARD -i fl-+ -j ACCEPT"]
 
@@ -69,7 +69,7 @@ def test_a_jump_that_others_have_moved_is_moved_back() -> None:
     assert said.index("-D FORWARD -j FLOTA-FORWARD") < said.index("-I FORWARD 2 -j FLOTA-FORWARD")
 
 
-def test_tunnels_between_nodes_get_in_after_what_administrators_tell_ufw() -> None:
+def test_tunnel_traffic_is_accepted_after_the_administrators_ufw_rules() -> None:
     assert tunnel_rules("-P INPUT ACCEPT\n", 4789) == tunnel_rules(OPEN, 0) == ""
     ufw = "-P INPUT DROP\n-A INPUT -j ufw-before-input\n-A INPUT -j ufw-reject-input\n"
     said = lines(tunnel_rules(ufw, 4790))

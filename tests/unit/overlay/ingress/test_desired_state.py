@@ -1,4 +1,4 @@
-"""What should be on a node: the model through the rules, for the tasks that are here."""
+"""A node's desired network state, computed from the model and the local tasks."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from flota.v1.types_pb2 import NetworkAttachment, PortConfig
 from tests.unit.overlay.inputs import Here, a_network, a_peer, a_task
 
 
-def test_networks_of_the_tasks_that_are_here_and_the_one_that_publishes_are_in_use() -> None:
+def test_the_networks_of_local_tasks_and_the_ingress_network_are_in_use() -> None:
     here = Here(a_network("app"), a_network("other"), a_network("mesh", ingress=True))
     assert here.wanted.in_use() == {"mesh"}
     here.tasks["t1"] = a_task("t1", app="10.0.1.5/24")
@@ -19,7 +19,7 @@ def test_networks_of_the_tasks_that_are_here_and_the_one_that_publishes_are_in_u
     assert here.wanted.in_use() == set()
 
 
-def test_ways_lead_to_tasks_of_other_nodes_and_on_the_ingress_network_to_nodes() -> None:
+def test_forwarding_entries_point_to_remote_tasks_and_on_ingress_to_nodes() -> None:
     here = Here(
         a_network("app"), a_network("mesh", ingress=True),
         a_peer("app", "t1", 1, "10.0.1.5/24"), a_peer("app", "t2", 2, "10.0.1.6/24"),
@@ -35,7 +35,7 @@ def test_ways_lead_to_tasks_of_other_nodes_and_on_the_ingress_network_to_nodes()
     assert here.wanted.forwarding("unknown").neighbours == {}
 
 
-def test_ways_are_made_once_for_many_tasks_and_anew_after_a_change() -> None:
+def test_forwarding_entries_are_cached_until_a_change() -> None:
     here = Here(a_network("app"), a_peer("app", "t2", 2, "10.0.1.6/24"))
     before = here.wanted.forwarding("app")
     assert here.wanted.forwarding("app") is before
@@ -44,7 +44,7 @@ def test_ways_are_made_once_for_many_tasks_and_anew_after_a_change() -> None:
 
 
 @pytest.mark.parametrize("ipv6", [True, False])
-def test_neighbours_are_of_the_versions_that_network_and_kernel_have(ipv6: bool) -> None:
+def test_neighbours_use_the_ip_versions_that_network_and_kernel_support(ipv6: bool) -> None:
     peer = a_peer("mesh", "t2", 2, "10.0.0.6/24")
     peer.addresses.append("fd00::6/64")
     here = Here(a_network("mesh", ingress=True, ipv6=True), peer, ipv6=ipv6)
@@ -52,7 +52,7 @@ def test_neighbours_are_of_the_versions_that_network_and_kernel_have(ipv6: bool)
     assert found == ({False, True} if ipv6 else {False})
 
 
-def test_on_an_encrypted_network_there_is_no_way_before_the_other_node_has_told_its_key() -> None:
+def test_an_encrypted_network_forwards_nothing_until_the_peers_key_is_known() -> None:
     here = Here(a_network("app", encrypted=True), a_peer("app", "t2", 2, "10.0.1.6/24"))
     assert not here.wanted.forwarding("app").endpoints
     with_key = a_peer("app", "t2", 2, "10.0.1.6/24")
@@ -62,7 +62,7 @@ def test_on_an_encrypted_network_there_is_no_way_before_the_other_node_has_told_
     assert end.startswith("fd7a:f107:"), "within the tunnel"
 
 
-def test_virtual_addresses_of_several_networks_with_the_ready_tasks_behind_them() -> None:
+def test_virtual_ips_of_several_networks_map_to_their_ready_tasks() -> None:
     here = Here(
         a_network("a"), a_network("b"),
         NetworkService(network_id="a", service_id="web", virtual_ip="10.0.1.2/24"),
@@ -76,14 +76,14 @@ def test_virtual_addresses_of_several_networks_with_the_ready_tasks_behind_them(
     assert here.wanted.balance_of(on_both, balances) == {"10.0.1.2": ("10.0.1.5",), "10.0.2.2": ("10.0.2.7",)}
 
 
-def test_ports_are_those_of_the_ingress_network_alone() -> None:
+def test_only_the_ingress_network_publishes_ports() -> None:
     ports = [PortConfig(target_port=80, published_port=8080)]
     services = [NetworkService(network_id=on, service_id="web", ports=ports) for on in ("app", "mesh")]
     here = Here(a_network("app"), a_network("mesh", ingress=True), *services, a_peer("mesh", "t2", 2, "10.0.0.6/24"))
     assert here.wanted.mesh() == {"mesh": {("tcp", 8080): Target(("10.0.0.6",), 80)}}
 
 
-def test_alive_are_tasks_of_this_node_and_whoever_is_on_its_networks() -> None:
+def test_alive_has_the_addresses_of_local_tasks_and_of_peers_on_their_networks() -> None:
     here = Here(
         a_network("app"), a_network("other"),
         a_peer("app", "t2", 2, "10.0.1.6/24", "fd00::6/64", ready=False), a_peer("other", "t3", 3, "10.0.2.7/24"),
@@ -92,7 +92,7 @@ def test_alive_are_tasks_of_this_node_and_whoever_is_on_its_networks() -> None:
     assert here.wanted.alive() == {"10.0.1.5", "10.0.1.6", "fd00::6"}, "stopping ones too: they finish what they have"
 
 
-def test_a_peer_with_addresses_or_keys_that_are_none_harms_nobody() -> None:
+def test_a_peers_invalid_addresses_and_keys_are_dropped() -> None:
     bad = a_peer("app", "bad", 2, "10.0.1.9/24", "nonsense")
     bad.vtep = "fe80::1%1]:51820\nAllowedIPs = ::/0"
     bad.tunnel_keys.add(public_key=b"short", port=1)
@@ -100,6 +100,6 @@ def test_a_peer_with_addresses_or_keys_that_are_none_harms_nobody() -> None:
     assert list(here.wanted.forwarding("app").neighbours) == ["10.0.1.8"]
     (known,) = (peer for peer in here.model.peers("app") if peer.task_id == "bad")
     assert (known.vtep, list(known.addresses), list(known.tunnel_keys)) == ("", ["10.0.1.9/24"], [])
-    # It goes as it came.
+    # The invalid peer can still be removed.
     here.model.apply([AssignmentChange(action=AssignmentChange.ACTION_REMOVE, peer=bad)], complete=False)
     assert [peer.task_id for peer in here.model.peers("app")] == ["good"]

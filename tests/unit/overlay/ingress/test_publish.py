@@ -1,4 +1,4 @@
-"""Published ports: what stands behind each, and the commands that lead from one state to the next."""
+"""Published ports: their backends, and the nft commands for each change."""
 
 from random import Random
 
@@ -49,7 +49,7 @@ def a_service(service: str, *ports: PortConfig) -> NetworkService:
     [
         ({WEB: Target(("b", "c"), 80)}, {WEB: Target(("b",), 80)}),
         ({WEB: Target((), 80)}, {WEB: Target((), 80)}),
-        # Nobody is refused while one takes another's place; a port that goes is more than a task that does.
+        # No shortcut if the last backend is replaced (clients would be refused), or if the port changes or is removed.
         ({WEB: Target(("c",), 80)}, None),
         ({WEB: Target(("a", "b"), 81)}, None),
         ({}, None),
@@ -62,7 +62,7 @@ def test_a_withdrawn_task_leaves_its_ports_at_once(wanted: Ports, rest: Ports | 
 @pytest.mark.parametrize(
     ("where", "at", "way"), [("local", "127.0.0.1", "169.254.192.1"), ("local6", "::1", "fd7a:f108::1")]
 )
-def test_a_port_of_one_address_is_in_a_map_of_its_own(where: str, at: str, way: str) -> None:
+def test_a_port_bound_to_one_address_uses_a_separate_map(where: str, at: str, way: str) -> None:
     there = {("tcp", 8080, at): (inner(way, 81),)}
     assert node_change({}, there) == (f"add element inet flota {where} {{ tcp . 8080 . {at} : {way} . 81 }}\n")
     assert node_loaded(f"elements = {{ tcp . 8080 . {at} : {way} . 81 }}") == there
@@ -73,7 +73,7 @@ def test_a_port_of_one_address_is_in_a_map_of_its_own(where: str, at: str, way: 
     ]
 
 
-def test_ready_tasks_of_a_service_stand_behind_its_ports() -> None:
+def test_the_ready_tasks_of_a_service_are_the_backends_of_its_ports() -> None:
     web = a_service(
         "web",
         PortConfig(target_port=80, published_port=8080),
@@ -95,7 +95,7 @@ def test_a_port_is_published_on_both_of_its_addresses() -> None:
     assert list(in_node) == [(*WEB, "127.0.0.1"), (*WEB, "::1")]
 
 
-def test_a_port_without_a_ready_task_is_there_and_leads_nowhere() -> None:
+def test_a_port_without_a_ready_task_has_an_empty_chain() -> None:
     ports = ingress_ports([a_service("web", PortConfig(target_port=80, published_port=8080))], [])
     assert ports == {WEB: Target((), 80)}
     assert network_change({}, ports, Random(1)) == (
@@ -127,7 +127,7 @@ def test_a_port_that_moves_to_another_network_leaves_the_first() -> None:
     ]
 
 
-def test_a_port_is_led_on_by_each_version_that_its_network_has() -> None:
+def test_a_port_is_forwarded_for_each_ip_version_of_its_network() -> None:
     both = {WEB: ("169.254.192.1", "fd7a:f108::1")}
     assert node_change({WEB: ("169.254.192.1",)}, both) == (
         "add element inet flota published6 { tcp . 8080 : fd7a:f108::1 }\n"
@@ -140,7 +140,7 @@ def test_a_port_is_led_on_by_each_version_that_its_network_has() -> None:
     ]
 
 
-def test_datagram_ports_that_lead_somewhere_now_and_did_not_before_are_opened() -> None:
+def test_udp_ports_that_gain_their_first_backend_count_as_opened() -> None:
     shut, opened = Target((), 53), Target(("10.0.0.5",), 53)
     more = Target(("10.0.0.5", "10.0.0.6"), 53)
     udp, tcp = ("udp", 53), ("tcp", 53)
@@ -165,7 +165,7 @@ targets = st.builds(
 
 
 @given(old=st.dictionaries(keys, targets, max_size=4), new=st.dictionaries(keys, targets, max_size=4))
-def test_any_change_leaves_one_chain_and_one_element_for_each_port_that_is_wanted(old: Ports, new: Ports) -> None:
+def test_any_change_leaves_one_chain_and_one_element_per_desired_port(old: Ports, new: Ports) -> None:
     elements = {f"{protocol} . {port}" for protocol, port in old}
     chains = {f"pub_{protocol}_{port}" for protocol, port in old}
     for line in network_change(old, new, Random(1)).splitlines():
@@ -206,7 +206,7 @@ table inet flota {
 """
 
 
-def test_what_an_earlier_process_loaded_is_recognised_and_differs_from_all_that_is_wanted() -> None:
+def test_rules_loaded_by_an_earlier_process_are_parsed_and_reconciled() -> None:
     loaded = network_loaded(LISTING)
     assert loaded.keys() == {WEB, ("udp", 53)}
     assert addresses_loaded(LISTING) == {f"{start}{one}" for start in ("10.0.0.", "fd00::") for one in (5, 6, 7)}
@@ -218,7 +218,7 @@ def test_what_an_earlier_process_loaded_is_recognised_and_differs_from_all_that_
     }
 
 
-def test_the_mesh_answers_at_the_one_address_that_is_asked_for() -> None:
+def test_a_port_with_an_address_or_interface_is_published_only_there() -> None:
     port = PortConfig(target_port=80, published_port=8080)
     local, local6 = PortConfig(), PortConfig()
     for one, number, address in ((local, 81, "127.0.0.1"), (local6, 82, "::1")):
@@ -255,7 +255,7 @@ def publisher(tmp_path_factory: pytest.TempPathFactory) -> Publisher:
     return Publisher(tmp_path_factory.mktemp("run"), NamespaceThreads(0), Random(1), listening)
 
 
-def test_host_ports_are_all_held_or_none(publisher: Publisher) -> None:
+def test_host_ports_are_reserved_all_or_none(publisher: Publisher) -> None:
     with pytest.raises(PortTaken, match="published port 22 in host mode cannot be used: a program of this node"):
         publisher.hold_ports(host_task("one", 8080, 22), BOTH)
     assert publisher.is_idle()
@@ -265,7 +265,7 @@ def test_host_ports_are_all_held_or_none(publisher: Publisher) -> None:
     assert publisher.hold_ports(host_task("one"), frozenset()) == []
 
 
-def test_a_port_is_held_by_one_at_each_address(publisher: Publisher) -> None:
+def test_a_host_port_is_reserved_exclusively_per_address(publisher: Publisher) -> None:
     def at(name: str, *addresses: str) -> Task:
         one = host_task(name, *(8080 for _ in addresses))
         one.service_id = ""
@@ -287,7 +287,7 @@ def test_a_port_is_held_by_one_at_each_address(publisher: Publisher) -> None:
     assert publisher.is_idle()
 
 
-def test_host_ports_that_were_not_chosen_are_all_different(publisher: Publisher) -> None:
+def test_automatically_assigned_host_ports_are_distinct(publisher: Publisher) -> None:
     held = publisher.hold_ports(host_task("one", 0, 0, 8080), BOTH)
     numbers = [port.published_port for port in held]
     assert numbers[2] == 8080
@@ -297,7 +297,7 @@ def test_host_ports_that_were_not_chosen_are_all_different(publisher: Publisher)
     assert publisher.is_idle()
 
 
-def test_of_a_range_the_first_free_port_is_taken(publisher: Publisher) -> None:
+def test_the_first_free_port_of_a_range_is_taken(publisher: Publisher) -> None:
     def ranged(name: str) -> Task:
         one = host_task(name, 21)
         one.endpoint.ports[0].last_published_port = 23

@@ -1,4 +1,4 @@
-"""Passing on: every byte and each side's end, however slowly the other side takes them."""
+"""The relay forwards every byte and each half-close, however slowly the receiver reads."""
 
 import asyncio
 import socket
@@ -12,14 +12,14 @@ SMALL = 4096
 
 
 class Ends:
-    """A client and a program, as this side of each connection (`client`, `program`) and as the other side's socket."""
+    """The relay's streams (`client`, `program`) and the sockets at their far ends."""
 
     def __init__(self, client: Stream, program: Stream, far_client: socket.socket, far_program: socket.socket) -> None:
         self.client, self.program = client, program
         self.far_client, self.far_program = far_client, far_program
 
     async def read(self, far: socket.socket, count: int = 0) -> bytes:
-        """What arrives at the other side: `count` bytes, or everything until the end."""
+        """Read from a far end: `count` bytes, or until EOF if `count` is 0."""
         loop, found = asyncio.get_running_loop(), b""
         while (not count or len(found) < count) and (data := await loop.sock_recv(far, 65536)):
             found += data
@@ -31,7 +31,7 @@ async def ends() -> AsyncIterator[Ends]:
     pairs = [socket.socketpair() for _ in range(2)]
     for one in (one for pair in pairs for one in pair):
         one.setblocking(False)
-        # What does not fit stays with the writer.
+        # A small send buffer keeps the excess data in the writer.
         one.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SMALL)
     streams = [Stream(*await asyncio.open_connection(sock=near)) for near, _ in pairs]
     yield Ends(*streams, *(far for _, far in pairs))
@@ -42,13 +42,13 @@ async def ends() -> AsyncIterator[Ends]:
 
 
 async def turns(count: int = 100) -> None:
-    """Let everything happen that can: nothing in these tests waits for a time."""
+    """Run the event loop until it is idle. Nothing in these tests waits for a timer."""
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-async def test_a_client_that_has_not_read_the_last_of_an_answer_gets_it(ends: Ends) -> None:
-    """The program has ended, and so has the client's own half: the rest of the answer is with us alone."""
+async def test_a_slow_client_receives_the_end_of_the_response(ends: Ends) -> None:
+    """Both sides have half-closed, and the rest of the response is only in the relay's buffer."""
     answer = bytes(range(256)) * 128
     relaying = asyncio.create_task(relay(ends.client, ends.program, b""))
     ends.far_client.shutdown(socket.SHUT_WR)
@@ -62,7 +62,7 @@ async def test_a_client_that_has_not_read_the_last_of_an_answer_gets_it(ends: En
     await relaying
 
 
-async def test_a_program_answers_whom_it_has_heard_to_the_end(ends: Ends) -> None:
+async def test_a_program_can_respond_after_the_client_half_closes(ends: Ends) -> None:
     relaying = asyncio.create_task(relay(ends.client, ends.program, b"PROXY "))
     loop = asyncio.get_running_loop()
     await loop.sock_sendall(ends.far_client, b"question")
@@ -76,7 +76,7 @@ async def test_a_program_answers_whom_it_has_heard_to_the_end(ends: Ends) -> Non
     await relaying
 
 
-async def test_whoever_ends_it_closes_both(ends: Ends) -> None:
+async def test_cancelling_the_relay_closes_both_connections(ends: Ends) -> None:
     relaying = asyncio.create_task(relay(ends.client, ends.program, b"PROXY "))
     assert await ends.read(ends.far_program, 6) == b"PROXY "
     relaying.cancel()

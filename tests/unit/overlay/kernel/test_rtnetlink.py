@@ -62,11 +62,11 @@ MAC = "02:42:0a:00:01:03"
     ],
     ids=["pair", "route", "port", "entry"],
 )
-def test_messages_are_as_the_kernel_wants_them(message: netlink.Message, written: str) -> None:
+def test_messages_match_the_reference_bytes(message: netlink.Message, written: str) -> None:
     assert message.data.hex() == written
 
 
-def test_what_is_encoded_is_decoded() -> None:
+def test_encode_and_decode_round_trip() -> None:
     data = rtnetlink.encode(
         rtnetlink.RTM_NEWNEIGH,
         0,
@@ -80,21 +80,21 @@ def test_what_is_encoded_is_decoded() -> None:
 
 @pytest.mark.parametrize("mac", ["", MAC])
 @pytest.mark.parametrize("address", ["", "10.1.2.3", "fd00::9"])
-def test_neighbours_have_a_quick_way_with_the_same_result(mac, address):
+def test_the_neighbour_fast_path_matches_the_generic_encoder(mac, address):
     attributes = [(name, value) for name, value in (("NDA_LLADDR", mac), ("NDA_DST", address)) if value]
     fields = {"family": socket.AF_INET6, "ifindex": 7, "state": 0x80, "flags": 2}
     quick = rtnetlink.neighbour(rtnetlink.RTM_DELNEIGH, 5, socket.AF_INET6, 7, 0x80, 2, mac, address)
     assert quick == rtnetlink.encode(rtnetlink.RTM_DELNEIGH, 5, fields, attributes)
 
 
-def test_attributes_of_others_are_skipped() -> None:
+def test_unknown_attributes_are_skipped() -> None:
     data = bytes(rtnetlink.encode(rtnetlink.RTM_NEWLINK, 0, {"index": 2}, [("IFLA_IFNAME", "eth0")]))
     unknown = bytes([8, 0, 200, 0, 1, 2, 3, 4])
     assert rtnetlink.decode(data + unknown).attributes == {"IFLA_IFNAME": "eth0"}
-    # The kernel never writes this, but nothing may hang on it.
+    # The kernel never sends a zero-length attribute, but the decoder must not loop on one.
     assert rtnetlink.decode(data + bytes(4)).attributes == {"IFLA_IFNAME": "eth0"}
 
 
-def test_a_field_that_is_not_there_is_a_defect() -> None:
+def test_an_unknown_field_raises_value_error() -> None:
     with pytest.raises(ValueError, match="has no field colour"):
         rtnetlink.encode(rtnetlink.RTM_NEWLINK, 0, {"colour": 1}, [])

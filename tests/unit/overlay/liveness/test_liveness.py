@@ -1,4 +1,4 @@
-"""Which tasks get connections, by what the node knows itself."""
+"""Local health information removes tasks from load balancing, independently of the managers."""
 
 from flota.overlay.liveness.readiness import Readiness
 from flota.overlay.liveness.suspicion import MISSES, Suspicion
@@ -24,7 +24,7 @@ class Node:
         return "".join(sorted(one.task_id for one in self.model.peers("net") if one.ready))
 
 
-def test_an_own_task_that_is_down_stays_out_whatever_the_managers_repeat():
+def test_a_local_task_that_is_down_stays_unready_despite_assignments():
     node = Node("a", "b")
     node.readiness.set_down("a", True)
     assert node.ready == "b"
@@ -34,7 +34,7 @@ def test_an_own_task_that_is_down_stays_out_whatever_the_managers_repeat():
     assert node.ready == "ab"
 
 
-def test_a_task_is_never_made_ready_against_the_managers():
+def test_a_task_that_the_managers_mark_unready_is_never_made_ready():
     node = Node("a", "b")
     node.readiness.suspect({("net", "a")})
     assert node.ready == "b"
@@ -43,7 +43,7 @@ def test_a_task_is_never_made_ready_against_the_managers():
     assert node.ready == "b"
 
 
-def test_suspects_are_used_while_the_service_has_nothing_else():
+def test_suspects_are_used_only_if_the_service_has_no_other_task():
     node = Node("a", "b", "c")
     node.readiness.suspect({("net", "a"), ("net", "b")})
     assert node.ready == "c"
@@ -61,7 +61,7 @@ def rounds(suspicion, peers, count, dead=(), alone=True):
     return {peers["net"][task_id].node_id for _, task_id in suspicion.suspects(alone)}, len(suspicion.suspects(alone))
 
 
-def test_all_tasks_of_a_dead_node_are_found_quickly_among_thousands_and_so_is_its_return():
+def test_a_dead_node_and_its_recovery_are_detected_quickly_among_thousands_of_tasks():
     peers = {"net": {f"t{number}": peer(f"t{number}", f"n{number // 40}") for number in range(4000)}}
     suspicion = Suspicion()
     assert rounds(suspicion, peers, MISSES - 1, dead={"n70"}) == (set(), 0)

@@ -1,4 +1,4 @@
-"""What stands behind virtual addresses, which changes of it cannot wait, and what the kernel is told of long rows."""
+"""The backends of virtual IPs: which changes are urgent, and incremental updates of large backend maps."""
 
 from random import Random
 
@@ -12,33 +12,35 @@ from flota.overlay.load_balancing.rules import Balance, Command, Do, Rows, chang
     [
         ({"10.0.0.2": ("a", "b")}, {"10.0.0.2": ("a", "b", "c")}, True),
         ({"10.0.0.2": ("a",), "10.0.0.3": ()}, {"10.0.0.2": ("a", "b"), "10.0.0.3": ()}, True),
-        # Somebody is sent to a task that is gone.
+        # Connections would go to a removed task.
         ({"10.0.0.2": ("a", "b")}, {"10.0.0.2": ("b", "c")}, False),
         ({"10.0.0.2": ("a",)}, {"10.0.0.2": ()}, False),
-        # Somebody is refused.
+        # Connections would be refused.
         ({"10.0.0.2": ()}, {"10.0.0.2": ("a",)}, False),
         ({"10.0.0.2": ("a",), "10.0.0.3": ()}, {"10.0.0.2": ("a", "b"), "10.0.0.3": ("c",)}, False),
         ({}, {"10.0.0.2": ("a",)}, False),
         ({"10.0.0.2": ("a",)}, {}, False),
     ],
 )
-def test_only_more_tasks_to_share_the_work_can_wait(old: Balance, new: Balance, grows: bool) -> None:
+def test_only_adding_backends_can_be_deferred(old: Balance, new: Balance, grows: bool) -> None:
     assert only_grows(old, new) is grows
 
 
 @pytest.mark.parametrize(
     ("old", "wanted", "rest"),
     [
-        # Who comes has to be reachable first; who goes can go at once.
+        # A new backend must become reachable first. A removed backend can be dropped immediately.
         ({"10.0.0.2": ("a", "b")}, {"10.0.0.2": ("b", "c")}, {"10.0.0.2": ("b",)}),
         ({"10.0.0.2": ("a",)}, {"10.0.0.2": ()}, {"10.0.0.2": ()}),
         ({"10.0.0.2": ("a",)}, {}, {"10.0.0.2": ()}),
         ({"10.0.0.2": ()}, {"10.0.0.2": ("a",)}, None),
-        # One takes another's place: nobody is refused meanwhile.
+        # The only backend is replaced: it stays for now, so that no connection is refused.
         ({"10.0.0.2": ("a",)}, {"10.0.0.2": ("b",)}, None),
     ],
 )
-def test_who_is_withdrawn_waits_for_nobody_but_a_successor(old: Balance, wanted: Balance, rest: Balance | None) -> None:
+def test_a_withdrawn_backend_is_dropped_at_once_unless_its_replacement_is_pending(
+    old: Balance, wanted: Balance, rest: Balance | None
+) -> None:
     assert without(old, wanted) == rest
 
 
@@ -47,17 +49,17 @@ TASKS = [f"10.0.1.{number}" for number in range(1, 200)]
 
 
 class Kernel:
-    """What becomes of one virtual address's rule and map by the commands that it is sent."""
+    """A model of the kernel's rule and map for one virtual IP."""
 
     def __init__(self) -> None:
         self.is_there = False
         self.map: dict[int, str] | None = None
         self.turn: list[str] = []
-        # Of how many places the rule that uses the map knows.
+        # The number of map entries that the rule selects from.
         self.length = 0
 
     def take(self, commands: list[Command]) -> int:
-        """Carry them out; how many elements of the map they name."""
+        """Apply the commands, and return the number of map elements that they mention."""
         named = 0
         for do, _, tasks, length in commands:
             match do:
@@ -85,12 +87,12 @@ class Kernel:
         return named
 
     def turns(self) -> list[str]:
-        """Who gets connections, one after the other."""
+        """Return the backends in round-robin order."""
         return self.turn or [(self.map or {})[place] for place in range(self.length)]
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_comes_and_goes_each_task_has_its_turn_once(seed: int) -> None:
+def test_after_any_change_each_task_is_in_the_rotation_exactly_once(seed: int) -> None:
     random, kernel = Random(seed), Kernel()
     old: Balance = {}
     rows: Rows = {}
@@ -99,7 +101,7 @@ def test_whatever_comes_and_goes_each_task_has_its_turn_once(seed: int) -> None:
         few = (*old.get(VIRTUAL, ()), *some[:1])[random.randrange(3) :]
         new = {VIRTUAL: tuple(sorted(set(random.choice((some, few)))))} if random.random() < 0.95 else {}
         if step and random.random() < 0.1:
-            # Another process goes on with what the kernel has.
+            # Simulate a new process that takes over the kernel's state.
             names = "chain vip_10.0.0.2 {\n" * (VIRTUAL in old) + "map row_10.0.0.2 {\n" * (kernel.map is not None)
             old, rows = loaded(names)
         commands, rows = change(old, new, rows, random)
@@ -109,7 +111,7 @@ def test_whatever_comes_and_goes_each_task_has_its_turn_once(seed: int) -> None:
         old = new
 
 
-def test_of_a_long_row_only_what_changes_is_told() -> None:
+def test_a_large_backend_map_is_updated_incrementally() -> None:
     kernel, random = Kernel(), Random(1)
     everybody = {VIRTUAL: tuple(TASKS)}
     commands, rows = change({}, everybody, {}, random)

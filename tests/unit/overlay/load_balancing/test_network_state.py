@@ -1,4 +1,4 @@
-"""A network's state that follows changes one by one is that of all its peers and services at once."""
+"""A network's incrementally updated state equals the state computed from scratch."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -33,7 +33,7 @@ SERVICES = st.builds(a_service, FEW, st.sampled_from(Balance.values()))
 
 
 @given(st.lists(st.lists(st.tuples(PEERS | SERVICES, st.booleans()))), st.booleans())
-def test_the_order_of_changes_leaves_no_trace(batches, ingress):
+def test_incremental_updates_match_a_freshly_built_state(batches, ingress):
     here = Viewpoint("n1", "192.0.2.1", ingress)
     state, peers, services = NetworkState(here), {}, {}
     for batch in batches:
@@ -51,7 +51,7 @@ def test_the_order_of_changes_leaves_no_trace(batches, ingress):
         assert state.addresses == {one.partition("/")[0] for peer in peers.values() for one in peer.addresses}
 
 
-def test_what_a_change_does_not_concern_is_not_made_again():
+def test_unaffected_parts_are_not_recomputed():
     state, services = NetworkState(HERE), {"s1": a_service(1), "s2": a_service(2)}
     peers = {"a": a_peer("a", ready=False), "b": a_peer("b", hosts=[6], service=2)}
     state.follow(peers, services)

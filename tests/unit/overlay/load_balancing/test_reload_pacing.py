@@ -1,4 +1,4 @@
-"""When the rules of a network's virtual addresses are loaded while tasks come. Pure."""
+"""Batching of virtual IP rule reloads while tasks become ready. Pure."""
 
 from flota.overlay.load_balancing.reload_pacing import LONGEST, QUIET, QUIET_AGAIN, Growth, may_wait
 
@@ -10,7 +10,7 @@ def behind(count: int) -> dict[str, tuple[str, ...]]:
 
 
 def loads_during(seconds: float, step: float) -> int:
-    """How often rules are loaded while another task becomes ready every `step` seconds, and just after."""
+    """Count the reloads while a task becomes ready every `step` seconds, including the final reload."""
     growth, count, now, loaded, loads = Growth(), int(seconds / step), 0.0, 1, 0
     for number in range(count + int(2 * QUIET_AGAIN / step) + 1):
         ready = 2 + min(number, count)
@@ -22,12 +22,12 @@ def loads_during(seconds: float, step: float) -> int:
     return loads
 
 
-def test_a_burst_of_replicas_is_loaded_once_in_a_while() -> None:
+def test_a_burst_of_replicas_is_batched_up_to_a_maximum_delay() -> None:
     assert loads_during(0.8 * LONGEST, 0.02) == 1
     assert loads_during(2.5 * LONGEST, 0.02) == 3, "the first of them do not wait for the last"
 
 
-def test_a_single_task_waits_for_others_only_for_a_moment() -> None:
+def test_a_single_new_task_is_delayed_only_briefly() -> None:
     growth = Growth()
     growth.note(behind(3), 0.0)
     assert growth.goes_on
@@ -35,7 +35,7 @@ def test_a_single_task_waits_for_others_only_for_a_moment() -> None:
     assert not growth.goes_on
 
 
-def test_what_must_not_be_used_any_longer_does_not_wait() -> None:
+def test_removed_backends_first_backends_and_new_services_are_not_deferred() -> None:
     assert may_wait(behind(3), behind(4))
     assert not may_wait(behind(3), behind(2))
     assert not may_wait({VIRTUAL: ()}, behind(1)), "the first one is waited for"
@@ -43,7 +43,7 @@ def test_what_must_not_be_used_any_longer_does_not_wait() -> None:
     assert may_wait(behind(3), {}), "most of its tasks end before they forget its address"
 
 
-def test_each_task_is_checked_after_a_change_that_some_may_not_wait_for() -> None:
+def test_each_task_is_checked_after_a_change_that_is_urgent_for_some() -> None:
     growth = Growth()
     growth.note(behind(3), 0.0)
     assert growth.goes_on
@@ -59,7 +59,7 @@ def test_each_task_is_checked_after_a_change_that_some_may_not_wait_for() -> Non
     assert not growth.goes_on
 
 
-def test_tasks_of_a_removed_service_have_time_to_end() -> None:
+def test_the_reload_for_a_removed_service_is_deferred() -> None:
     growth = Growth()
     growth.note(behind(3), 0.0)
     growth.note(behind(3), 1.0)

@@ -1,4 +1,4 @@
-"""Clients stay with their tasks, and those of one node can be preferred."""
+"""Sticky load balancing, and the preference for tasks on the same node."""
 
 from random import Random
 
@@ -11,7 +11,7 @@ from flota.v1.types_pb2 import Balance, PortConfig
 TASKS = tuple(f"10.0.0.{number}" for number in range(2, 12))
 
 
-def test_only_clients_of_a_task_that_goes_get_another() -> None:
+def test_only_the_clients_of_a_removed_task_are_reassigned() -> None:
     before = sticky.slots(TASKS)
     after = sticky.slots(tuple(reversed(TASKS[1:])))
     moved = {one for one, other in zip(before, after, strict=True) if one != other}
@@ -42,7 +42,7 @@ def test_tasks_of_the_same_node_come_first() -> None:
     assert balance.wanted([service(Balance.BALANCE_IN_TURN)], peers(), "a") == {"10.0.0.2": both}
 
 
-def test_a_task_asks_one_task_of_a_sticky_service() -> None:
+def test_a_client_task_always_gets_the_same_backend_of_a_sticky_service() -> None:
     services = [service(Balance.BALANCE_STICKY)]
     wanted, these = balance.wanted(services, peers()), balance.sticky_addresses(services)
     found = [balance.for_client(f"client{number}", wanted, these)["10.0.0.2"] for number in range(20)]
@@ -51,7 +51,7 @@ def test_a_task_asks_one_task_of_a_sticky_service() -> None:
     assert balance.for_client("one", {"10.0.0.2": ()}, these) == {"10.0.0.2": ()}
 
 
-def test_a_sticky_port_is_dealt_out_by_the_clients_address() -> None:
+def test_a_sticky_port_hashes_the_clients_address() -> None:
     ports = publish.ingress_ports([service(Balance.BALANCE_STICKY)], peers())
     rules = publish.network_change({}, ports, Random(1))
     assert "dnat ip to jhash ip saddr mod 1024 seed 1 map { 0 : 10.0.0." in rules

@@ -1,4 +1,4 @@
-"""Whatever is derived from an address or a hash is valid for every input, and distinct where it has to be."""
+"""Values derived from an address or a hash are valid for every input, and unique where required."""
 
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address, ip_network
 from itertools import islice
@@ -29,12 +29,12 @@ any_address = st.ip_addresses().map(str)
 four_bytes = st.lists(st.sampled_from([0, 1, 10, 127, 169, 192, 224, 248, 254, 255]), min_size=4, max_size=4).map(bytes)
 macs = st.sets((four_bytes | st.binary(min_size=4, max_size=4)).map(lambda four: f"02:66:{four.hex(':')}"))
 subnets = st.lists(st.sampled_from(["10.0.0.0/24", "10.0.0.0/8", "192.0.0.0/16", "248.0.0.0/24"]))
-# Many of these give the same four bytes.
+# Many of these addresses map to the same four bytes.
 similar_ipv6 = st.builds("fd00:0:0:{:x}::{:x}".format, st.sampled_from([0, 4, 8]), st.sampled_from([1, 5, 9]))
 
 
 @given(macs, macs, subnets, subnets)
-def test_marks_are_valid_next_hops_tables_and_zones_and_stay(before, after, old_subnets, new_subnets):
+def test_marks_are_stable_and_give_valid_next_hops_and_zones(before, after, old_subnets, new_subnets):
     known = assign(before, {}, old_subnets)
     nodes = after | set(sorted(before)[::2])
     marks = assign(nodes, known, new_subnets)
@@ -79,7 +79,7 @@ def test_a_node_of_an_earlier_release_keeps_the_mac_that_it_derives():
 
 
 @given(any_address, st.integers(0, 2**32 - 1))
-def test_macs_are_local_unicast_and_tell_tasks_from_nodes(address, suffix):
+def test_macs_are_local_unicast_and_distinguish_tasks_from_nodes(address, suffix):
     task, node = (bytes.fromhex(one.replace(":", "")) for one in (mac_of(address), addresses.node_mac(address, suffix)))
     assert (len(task), len(node), task[0] & 3, node[0] & 3) == (6, 6, 2, 2)
     assert node[:2] == addresses.NODE_MAC_PREFIX != task[:2]
@@ -87,7 +87,7 @@ def test_macs_are_local_unicast_and_tell_tasks_from_nodes(address, suffix):
 
 
 @given(ids, any_address, st.integers(1, 2**31))
-def test_addresses_within_tunnels_are_single_machines_of_their_range(node_id, vtep, generation):
+def test_tunnel_addresses_are_host_addresses_in_their_ranges(node_id, vtep, generation):
     own = ip_network(node_reach.OWN_RANGE_IPV6)
     for version, prefix in node_reach.TUNNEL_RANGES.items():
         subnet = ip_network(prefix)
@@ -106,7 +106,7 @@ def test_addresses_within_tunnels_are_single_machines_of_their_range(node_id, vt
     assert all(ip_network(one).subnet_of(own) for one in ranges)
 
 
-def test_ids_that_share_an_address_within_tunnels_are_recognized():
+def test_ids_with_colliding_tunnel_addresses_are_detected():
     seen: dict[str, str] = {}
     node_ids = map(str, range(100_000))
     second = next(one for one in node_ids if seen.setdefault(node_reach.tunnel_address_of(one), one) != one)
@@ -129,7 +129,7 @@ def test_an_id_gives_valid_names_a_vni_and_a_unique_local_subnet(network_id):
 
 @given(st.integers(0, 2**32 - 1))
 @example(2**32 - 4)
-def test_places_on_the_egress_network_have_distinct_macs(start):
+def test_egress_network_attachments_have_distinct_macs(start):
     given = [one.addresses[0] for one in islice(egress.attachments(start), 5)]
     assert len({*map(mac_of, given), mac_of(egress.NETWORK.ipam[0].gateway)}) == 6
     assert all(ip_network(one, strict=False) == ip_network(addresses.EGRESS_RANGE) for one in given)
@@ -154,7 +154,7 @@ def a_new_network(address, mtu, *, encrypted=False, version="0.3.0"):
 @example("fd00::1", 1350, False)
 @example("2001:db8::1", 1439, False)
 @example("2001:db8::1", 1440, False)
-def test_a_new_network_has_ipv6_at_any_mtu_and_is_encrypted_only_if_that_takes_it(address, mtu, encrypted):
+def test_a_new_network_has_ipv6_at_any_mtu_and_is_encrypted_only_if_ipv6_requires_it(address, mtu, encrypted):
     wan_mtu = 0 if node_reach.is_private(address) else keys.tunnel_mtu(min(mtu, 1500), 6)
     underlay, network = (
         Underlay(0, address, 4789, mtu, wan_mtu=wan_mtu),
@@ -166,5 +166,5 @@ def test_a_new_network_has_ipv6_at_any_mtu_and_is_encrypted_only_if_that_takes_i
     assert is_encrypted(network.spec) == (":" in address and network_mtu(Network(), underlay) < 1280)
 
 
-def test_a_network_beside_a_worker_of_an_earlier_release_is_as_that_release_makes_it():
+def test_a_new_network_is_not_adjusted_while_a_worker_runs_an_earlier_release():
     assert a_new_network("fd00::1", 1280, version="0.2.0") == Network(spec={"ipv6_enabled": True, "driver": {}})

@@ -1,4 +1,4 @@
-"""Tunnels between nodes: what the leader tells of nodes, and what a node makes of it."""
+"""Tunnels between nodes: the leader's assignments, and the WireGuard settings that a node derives from them."""
 
 import math
 
@@ -34,7 +34,7 @@ HOMES = [node(f"h{n}", "192.168.1.10", f"198.51.100.{n}") for n in (1, 2)]
 
 
 class Leader:
-    """What each node holds after it has heard of all that was touched."""
+    """A leader that tracks each node's view after it has received all incremental updates."""
 
     def __init__(self, *nodes, policy=NodeTunnels.NODE_TUNNELS_REQUIRED):
         self.held, self._touched = {}, []
@@ -58,7 +58,7 @@ class Leader:
 
 
 class WireGuard:
-    """A node's links, and what they have made of its device."""
+    """A node's links, and a model of the WireGuard device that they configure."""
 
     def __init__(self, leader, name):
         self.links, self.seen, self.endpoints = Links(), {}, {}
@@ -91,11 +91,11 @@ class WireGuard:
         pytest.param(node("w", "100.64.0.2", "10.0.0.2", "10.0.0.2"), True, False, "", id="its VPN is not up yet"),
     ],
 )
-def test_where_a_node_is(one, inside, hidden, open_address):
+def test_nodes_are_classified_as_private_behind_nat_or_public(one, inside, hidden, open_address):
     assert (is_inside(one), is_hidden(one), open_address_of(one)) == (inside, hidden, open_address)
 
 
-def test_one_private_network_hears_nothing_of_tunnels():
+def test_a_swarm_on_one_private_network_has_no_tunnels():
     leader = Leader(node("m1", "10.0.0.1"), node("w1", "10.0.0.2"))
     assert not leader.held
     leader.set(HOMES[0])
@@ -105,7 +105,7 @@ def test_one_private_network_hears_nothing_of_tunnels():
     assert not any(leader.held.values())
 
 
-def test_an_older_worker_is_told_nothing_and_has_no_tunnel():
+def test_an_older_worker_gets_no_tunnel_assignments():
     old = node("w1", "203.0.113.9")
     old.description.ClearField("reach")
     leader = Leader(PUBLIC, old, CLOUD[0])
@@ -120,7 +120,7 @@ def test_a_swarm_of_an_earlier_release_keeps_its_data_path_and_mtu():
     assert leader.wan.vtep_of(HOMES[0]) == "192.168.1.10"
 
 
-def test_homes_with_one_subnet_are_told_apart():
+def test_homes_with_the_same_subnet_get_distinct_vteps():
     leader = Leader(PUBLIC, *HOMES)
     assert len({one.vtep for one in leader.held["m1"].values()}) == 3
 
@@ -164,7 +164,7 @@ def test_one_of_two_neighbours_returns_to_the_private_address_once(name, other, 
     [("c2", "c3", "172.16", 3 * ["172.16.0.3"]), ("c3", "c2", "172.16", []), ("c2", "c3", "172.17", [])],
     ids=["lower id", "higher id", "another network"],
 )
-def test_a_neighbour_that_first_answers_in_public_is_tried_again_at_its_private_address(name, other, network, tried):
+def test_a_neighbour_first_reached_publicly_is_retried_at_its_private_address(name, other, network, tried):
     peer = node(other, f"203.0.113.{other[1]}", local=f"{network}.0.{other[1]}")
     own = node(name, f"203.0.113.{name[1]}", local=f"172.16.0.{name[1]}")
     here, key = WireGuard(Leader(PUBLIC, own, peer), name), other.encode().ljust(32)
@@ -225,7 +225,7 @@ def test_only_optional_tunnels_leave_traffic_in_the_clear_while_they_are_blocked
     assert here.links.ways(1) == {"c2": tunnel_address_of("c2")}
 
 
-def test_the_mtu_is_that_of_the_narrowest_node():
+def test_the_mtu_is_the_minimum_of_all_nodes():
     nodes = Leader(PUBLIC, *CLOUD).held["m1"]
     nodes["c2"].mtu = 9001
     assert wan_mtu(nodes) == 1420
