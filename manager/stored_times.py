@@ -64,7 +64,7 @@ _TICK = 1e-6
 async def clamp(store: Store, now: float, reached: float = 0.0) -> int:
     """Rewrite the waits of all objects that were written in the future, and return how many objects there were.
 
-    An event in the future is taken to happen now, and a due time is as far ahead as it was when it was written. So a
+    An event in the future is moved to now, and a due time stays as far ahead as it was when it was written. So a
     wait may start again, but is never cut short. A credential keeps the life that it had left at `reached`, the
     leader's time before the step, or else at the last transaction.
     """
@@ -116,7 +116,7 @@ def _expiries(thing: StoreObject) -> list[Timestamp]:
 
 def _waits(message: Message) -> Iterator[Timestamp]:
     if isinstance(message, JobRun) and message.HasField("ended_at"):
-        # Nothing waits for it, and a change would falsify its duration and repeat its event.
+        # No wait depends on a finished run, and a change would falsify its duration and repeat its event.
         return
     if isinstance(message, _TIMED_BY_META):
         yield message.meta.created_at
@@ -153,7 +153,7 @@ def _content_of(field: FieldDescriptor) -> Descriptor | None:
 
 
 def _name_of(field: FieldDescriptor) -> str:
-    """A field's name as the lists above have it."""
+    """Return a field's name in the form that the lists above use."""
     return str(field.full_name).removeprefix("flota.v1.")
 
 

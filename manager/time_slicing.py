@@ -1,7 +1,7 @@
 """Splits long work into steps, so that the event loop can send heartbeats in between.
 
-A new leader reads the whole store into each of its loops. For 50,000 tasks that takes seconds: done in one go, the
-other managers would get no heartbeat meanwhile and elect the next leader, which would do the same.
+A new leader reads the whole store into each of its loops, which takes seconds for 50,000 tasks. Without slicing, the
+other managers would miss its heartbeats and elect another leader, which would stall in the same way.
 """
 
 import asyncio
@@ -11,8 +11,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-# Between two rounds of the event loop: some milliseconds of work. Counted and not timed, so that a simulation does the
-# same each time.
+# Steps per event loop iteration: a few milliseconds of work. A count, unlike a timer, keeps simulations deterministic.
 _AT_ONCE = 200
 
 
@@ -24,7 +23,7 @@ async def go_through(steps: Iterable[None]) -> None:
 
 
 def sorted_in_steps(things: Iterable[T], key: Callable[[T], int | tuple[int, ...]]) -> Generator[None, None, list[T]]:
-    """Steps at whose end (`yield from`) there is a sorted list: reading a hundred thousand keys takes long."""
+    """Sort `things`, yielding after each key, since computing 100,000 keys is slow. `yield from` returns the list."""
     keyed = []
     for thing in things:
         keyed.append((key(thing), thing))

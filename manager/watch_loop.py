@@ -1,8 +1,8 @@
 """Base class of the leader's loops that collect store events and then act on them in batches.
 
-A loop notes and never acts on what an event says: its rounds look at the store as it is then. So beginning, taking over
-from another leader, and a watch that was closed (the store was replaced, or the loop was too slow) are all the same:
-look at everything anew. What arrives during a round is taken together in the next one.
+An event only marks objects for processing. Each iteration then reads the store's current state. Starting, taking over
+from another leader and recovering from a closed watch are therefore the same: process everything again. Events that
+arrive during an iteration are batched into the next.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from flota.manager.clock import Clock
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.manager.time_slicing import go_through
 
-# Seconds before a transaction that consensus could not take is proposed again.
+# Seconds before a transaction that Raft could not commit is proposed again.
 RETRY_DELAY = 0.2
 # The minimum wait in seconds. It prevents a busy loop when the event loop's clock differs from the wall clock.
 _SHORTEST_WAIT = 0.001
@@ -24,7 +24,7 @@ _SHORTEST_WAIT = 0.001
 class WatchLoop(ABC):
     """One loop of the leader."""
 
-    # For logs.
+    # The loop's name in logs.
     name: ClassVar[str]
     # The kinds of objects whose events it notes.
     kinds: ClassVar[tuple[str, ...]]
@@ -78,9 +78,9 @@ class WatchLoop(ABC):
 
     @abstractmethod
     def _begin(self) -> Iterator[None]:
-        """Forget what was noted, and note all that is in the store, step by step.
+        """Reset the loop's state and load it from the store, yielding after each step.
 
-        What happens between two steps is noted afterwards.
+        Events that arrive meanwhile are passed to `_note` afterwards.
         """
 
     @abstractmethod
@@ -89,7 +89,7 @@ class WatchLoop(ABC):
 
     @abstractmethod
     def _is_due(self) -> bool:
-        """Whether there is something to do now."""
+        """Whether any work is due now."""
 
     @abstractmethod
     async def _round(self) -> float:

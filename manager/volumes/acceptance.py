@@ -1,4 +1,4 @@
-"""`flota volume create --accept`: makes what a node has under a name the volume, in place of data that is lost."""
+"""`flota volume create --accept`: accepts a node's current data as the volume, in place of data that is lost."""
 
 import asyncio
 import copy
@@ -13,12 +13,15 @@ from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import Volume
 
-# Seconds until a node has reported an accepted volume.
+# The timeout in seconds for a node to report an accepted volume.
 _REPORT_TIMEOUT = 30.0
 
 
 def makes_home(name: str, node_id: str, tables: ReadTables) -> bool:
-    """False if the node's directory is only its own: another node is the home, or the volume has no single writer."""
+    """Whether accepting makes the node the home.
+
+    It does not if another node is the home, or there is no single writer.
+    """
     if not lineages.is_stored(tables):
         return False
     if stored := tables.volume_homes.by("name", name):
@@ -29,7 +32,7 @@ def makes_home(name: str, node_id: str, tables: ReadTables) -> bool:
 
 
 def is_needed(name: str, node_id: str, tables: ReadTables) -> bool:
-    """False if the managers know of no reason to give the node's volume a new identity.
+    """Whether the managers know of a reason to give the node's volume a new identity.
 
     Raises NotFound, FailedPrecondition (another node may still have the data, or a release is too old).
     """

@@ -21,7 +21,7 @@ from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskS
 def bindings(
     task: Task, service: Service, name: str, mount: Mount, last: Task | None, tables: ReadTables
 ) -> Iterator[Binding]:
-    """`last` is the service's task that ran with the volume last."""
+    """Yield the volume's bindings for the task. `last` is the service's most recent task that ran with the volume."""
     cluster = next(iter(tables.clusters), None)
     rule = on_loss(mount, cluster.spec if cluster is not None else None)
     waits = rule in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY) and not service.spec.lost_after.ByteSize()
@@ -40,7 +40,10 @@ def bindings(
 
 
 def _keeps(task: Task, node: Node, waits: bool) -> bool:
-    """A task leaves if an operator says so; with `waits` not for a reboot, an outage or a pause."""
+    """Whether the task must stay on the node.
+
+    A drain releases it. Without `waits`, so does an outage, reboot or pause.
+    """
     if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         return False
     is_active = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
@@ -55,7 +58,7 @@ def _may_be_running(node: Node, waits: bool) -> bool:
 
 
 def _former_writer(name: str, node: Node, tables: ReadTables) -> Task | None:
-    """A task of a removed service whose end is not known."""
+    """Return a task of a removed service that may still be writing to the volume on the node."""
     for task in tables.tasks.by("node", node.id):
         if not TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING:
             continue

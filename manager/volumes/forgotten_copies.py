@@ -1,4 +1,4 @@
-"""Copies that nodes report of a volume that has no home, as after `node rm` and `stack rm`, or in a new swarm. Pure."""
+"""Finds copies of a volume that has no home, as after `node rm` and `stack rm`, or in a new swarm. Pure."""
 
 import copy
 

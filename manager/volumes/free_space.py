@@ -5,7 +5,7 @@ from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 
 def transfer_shortage(what: str, source: MeasureVolumesResponse, target: MeasureVolumesResponse, taken: int = 0) -> str:
-    """Why the source's volumes do not fit on the target, where other work needs `taken` bytes; empty if they fit."""
+    """Return why the source's volumes do not fit on the target, or an empty string. Other work needs `taken` bytes."""
     sent, present = source.volumes.values(), target.copies.values()
     needed = Size(
         max(0, sum(use.bytes for use in sent) - sum(use.bytes for use in present)),

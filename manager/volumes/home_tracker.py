@@ -1,8 +1,8 @@
-"""Keeps the homes of volumes true after the placement that set them (volumes/homes.py).
+"""Keeps the homes of volumes up to date after the placement that created them (volumes/homes.py).
 
-A home is where its writer ran last. That gives homes to the volumes of an upgraded swarm, and takes a home
-back when a task that was set aside runs on instead of its replacement task. A node that was removed and has joined
-again under its hostname gets its homes back. A home without a volume is deleted.
+A home is the node on which the volume's writer ran last. This rule creates homes for the volumes of an upgraded swarm,
+and moves a home back if a presumed-lost task keeps running instead of its replacement. A node that was removed and has
+rejoined under the same hostname gets its homes back. A home without a volume is deleted.
 """
 
 import copy
@@ -28,7 +28,7 @@ _log = structlog.get_logger("homes")
 
 
 def follow_writer(tx: Transaction, task_id: str) -> None:
-    """Put the homes of the task's volumes where it is, if it is the one that ran with them last."""
+    """Set the homes of the task's volumes to its node, if it is the last task that ran with them."""
     task = tx.tasks.get(task_id)
     if task is None or not homes.has_run(task) or task.desired_state == TaskState.TASK_STATE_REMOVE:
         return
@@ -46,7 +46,7 @@ def follow_writer(tx: Transaction, task_id: str) -> None:
             is_last = last is not None and last.id == task.id
         else:
             is_last = _is_live(task) and all(other.node_id in ("", node.id) for other in tasks if _is_live(other))
-        # Until a service that was scaled to one has lost the others, it is not known which of them stays.
+        # After a scale-down to one replica, wait until the others have stopped: only then is the survivor known.
         if is_last and len({other.slot for other in tasks if _is_live(other)}) <= 1:
             tx.require(task)
             homes.settle(tx, name, writer, node, task.id)
@@ -57,7 +57,7 @@ def _is_live(task: Task) -> bool:
 
 
 def tend(tx: Transaction, home_id: str) -> None:
-    """Record a home's data, delete a home that has no volume, or give it to its node under that one's new id."""
+    """Reconcile a home: record its lineage, delete it if it has no volume, or move it to its rejoined node's new id."""
     home = tx.volume_homes.get(home_id)
     if home is None:
         return
@@ -85,7 +85,10 @@ def tend(tx: Transaction, home_id: str) -> None:
 
 
 def _used_in_epoch(home: VolumeHome, tables: ReadTables) -> int:
-    """A report alone may be older than a `volume rm`; with a task that has run, it is not."""
+    """Return the epoch in which the volume is known to have been used.
+
+    That needs a task that has run, because a node's report alone may predate a `volume rm`.
+    """
     writers = [service for name in home.writers if (service := tables.services.by_name(name)) is not None]
     if not services_naming({home.name}, writers, None):
         return 0
@@ -103,7 +106,9 @@ def _joined_again(home: VolumeHome, tables: ReadTables) -> Node | None:
 
 
 def _may_drop_volumes(old: Service, service: Service) -> bool:
-    """The previous spec's volumes are in use until its update is over."""
+    """Whether the service may have stopped using a volume. The previous spec's volumes are in use until the update
+    ends.
+    """
     mounts = [one.task.container.mounts for one in (old.spec, service.previous_spec) if one.task.container.mounts]
     return any(one != service.spec.task.container.mounts for one in mounts)
 
@@ -117,7 +122,7 @@ def _volumes_of(node: Node) -> tuple[object, object]:
 
 
 class Homes(WatchLoop):
-    """A loop of the leader."""
+    """The control loop that maintains volume homes. Runs on the leader."""
 
     name = "homes"
     kinds = ("task", "node", "service", "cluster", "volume_home")

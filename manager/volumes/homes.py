@@ -1,8 +1,8 @@
-"""Homes of local volumes: where a task must run to find its data, and the writes that record it.
+"""Homes of local volumes. A home is the node on which a task must run to find the volume's data. Pure.
 
-Pure. The scheduler asks `bindings` before it chooses a node, and calls `claim` in the transaction that assigns the
-task. volumes/home_tracker.py keeps the homes up to date afterwards. Below feature level 4 no home is stored: a task is
-then bound by its service's history, and by the nodes that report the volume.
+The scheduler calls `bindings` before it chooses a node, and `claim` in the transaction that assigns the task.
+volumes/home_tracker.py keeps the homes up to date afterwards. Below feature level 4 no home is stored, and a task is
+bound by its service's history and by the nodes that report the volume.
 
 See docs/reference/volumes.md.
 """
@@ -31,7 +31,10 @@ from flota.v1.volume_moves import is_moving
 
 
 def local_volumes(task: Task, tables: ReadTables) -> dict[str, Mount]:
-    """The task's volumes whose data is on its node's disk, by name. Driver options may be known to the nodes only."""
+    """Return the task's volumes that are on its node's disk, by name.
+
+    Driver options may come from the nodes' reports.
+    """
     found: dict[str, Mount] = {}
     for mount in lasting_volumes(task.spec.container.mounts):
         name = expand(mount.source, task, None)
@@ -48,7 +51,7 @@ def _has_options(name: str, tables: ReadTables) -> bool:
 
 
 def mounting(name: str, tasks: Iterable[Task]) -> list[Task]:
-    """Those that mount the volume."""
+    """Return the tasks that mount the volume."""
     return [
         task
         for task in tasks
@@ -62,31 +65,31 @@ def has_run(task: Task) -> bool:
 
 
 def is_void(home: VolumeHome, tables: ReadTables) -> bool:
-    """Whether its node answers, and has no such volume: that was removed, or no task got as far as creating it."""
+    """Whether the home can be deleted: its node is ready but lacks the volume, which was removed or never created."""
     return is_missing(home, tables) and not _is_insured(home, tables) and not _has_data(home)
 
 
 def _has_data(home: VolumeHome) -> bool:
-    """Whether the volume has had data, and `volume rm` cannot be why it is missing.
+    """Whether the volume has had data, and `volume rm` cannot explain its absence.
 
-    A node that reports lineages also reports removals. Any other refuses to remove a volume that a service names.
+    A node that reports lineages also reports removals. An older node refuses to remove a volume that a service names.
     """
     return home.HasField("lineage") or home.used_in_epoch == home.epoch > 0
 
 
 def _is_insured(home: VolumeHome, tables: ReadTables) -> bool:
-    """Whether a service counts on copies of it: an empty directory must then never take its place."""
+    """Whether a service relies on copies of the volume. An empty directory must then never replace it."""
     has_copies = bool(home.copies) or home.HasField("promoted")
     return has_copies and any(tables.services.by_name(writer) is not None for writer in home.writers)
 
 
 def is_missing(home: VolumeHome, tables: ReadTables) -> bool:
-    """Whether its node answers without the volume's data, and no report of it is on its way."""
+    """Whether the home's node is ready but lacks the volume's data, and no report of the volume is expected."""
     node = tables.nodes.get(home.node_id)
     if node is None or node.status.state != NodeState.NODE_STATE_READY or lineages.has_volume(home, node):
         return False
     if home.move.phase == VolumeMove.PHASE_ARRIVED:
-        # The node's report of it is on its way.
+        # The volume has just arrived, and the node has yet to report it.
         return False
     if _has_data(home) or _is_insured(home, tables):
         return True
@@ -105,7 +108,7 @@ def _home_for(name: str, service: Service, tables: ReadTables) -> VolumeHome | N
 
 
 def _writers(name: str, mount: Mount, service: Service, tables: ReadTables) -> list[str]:
-    """Names of the services that are the volume's only writer: the task's own, or else others."""
+    """Return the names of the volume's sole-writer services: `service` if it is one, otherwise the others."""
     if is_only_writer(service.spec, mount):
         return [service.spec.annotations.name]
     return [
@@ -125,7 +128,7 @@ def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mo
     service = tables.services.get(task.service_id) if task.spec.container.mounts else None
     if service is None or service.spec.HasField("global") or service.spec.HasField("global_job"):
         return
-    # What the service says now holds for tasks of its earlier versions, too.
+    # The service's current mount settings also apply to tasks of its earlier versions.
     present = {(mount.source, mount.target): mount for mount in service.spec.task.container.mounts}
     for name, mount in local_volumes(task, tables).items():
         writers = _writers(name, mount, service, tables)
@@ -134,12 +137,14 @@ def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mo
 
 
 def follows_volumes(task: Task, tables: ReadTables) -> bool:
-    """Whether the task mounts a volume that has a home, gets one, or binds it without one."""
+    """Whether the task mounts a volume that has or will get a home, or that restricts its placement without one."""
     return any(_followed(task, tables)) or any(external_bindings(task, tables)) or any(_kept_from_global(task, tables))
 
 
 def _kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
-    """Volumes that a task of a global service must not create: their writer would take them for its lost ones."""
+    """Yield the volumes that a global service's task must not create. Their writer would mistake them for its lost
+    data.
+    """
     service = tables.services.get(task.service_id) if task.spec.container.mounts else None
     if service is None or not (service.spec.HasField("global") or service.spec.HasField("global_job")):
         return
@@ -168,7 +173,7 @@ def homes_of(task: Task, tables: ReadTables) -> list[VolumeHome]:
 
 
 def binding_homes(task: Task, tables: ReadTables) -> list[VolumeHome]:
-    """Those of them that it does not leave behind, as it would a cache."""
+    """Return the homes that bind the task: all that it follows, except caches that may start empty elsewhere."""
     return [
         home
         for service, name, mount, writers in _followed(task, tables)
@@ -178,9 +183,9 @@ def binding_homes(task: Task, tables: ReadTables) -> list[VolumeHome]:
 
 
 def read_elsewhere(task: Task, tables: ReadTables) -> VolumeHome | None:
-    """A home to which a reader has to go: it was placed before there was one, and sees nothing that is written.
+    """Return a home to which a reader must move, because it was placed before the home existed and sees no writes.
 
-    Only if that node may take the task, and the task leaves no data of its own behind.
+    The home's node must be able to take the task, and the task must leave no data of its own behind.
     """
     for service, name, mount, writers in _followed(task, tables):
         home = _home_for(name, service, tables)
@@ -197,7 +202,7 @@ def read_elsewhere(task: Task, tables: ReadTables) -> VolumeHome | None:
 
 
 def last_run(name: str, service: Service, tables: ReadTables) -> Task | None:
-    """The service's task that ran with the volume last, on a node that is still there."""
+    """Return the service's most recent task that ran with the volume, on a node that still exists."""
     ran = [
         task
         for task in mounting(name, tables.tasks.by("service", service.id))
@@ -225,7 +230,7 @@ def _places(name: str, service: Service, writers: list[str], tables: ReadTables)
         return {home.node_id: home.hostname}
     if holders := lineages.data_holders(name, tables) or tables.nodes.by("volume", name):
         return _hostnames(holders)
-    # Tasks of other services that are about to create it.
+    # Fall back to the nodes of other services' tasks that are about to create the volume.
     others = (task for other in tables.services.by("volume", name) for task in tables.tasks.by("service", other.id))
     placed = (task.node_id for task in mounting(name, others) if task.node_id and not is_terminal(task))
     return _hostnames(filter(None, map(tables.nodes.get, placed)))
@@ -236,7 +241,10 @@ def _hostnames(nodes: Iterable[Node]) -> dict[str, str]:
 
 
 def _is_lost(name: str, node: Node | None, tables: ReadTables) -> bool:
-    """Not while the node reboots, nor while a task that uses the volume there has not been given up."""
+    """Whether the volume's node is lost.
+
+    It is not while it reboots, or while a task there with the volume is wanted.
+    """
     if node is None:
         return True
     if node.status.state != NodeState.NODE_STATE_DOWN or node.description.shutting_down:
@@ -263,11 +271,14 @@ def awaited_copies(task: Task, tables: ReadTables) -> Iterator[tuple[str, Mount,
 
 
 def backup_searches(task: Task, tables: ReadTables) -> Iterator[tuple[str, str, BackupSearch | None]]:
-    """Volume, target and result of the searches for backups that hold the task back; None if one is yet to be made."""
+    """Yield (volume, target, result) for each backup search that blocks the task.
+
+    A pending search has the result None.
+    """
     if not len(tables.backup_targets) or not lineages.is_stored(tables):
         return
     if task.node_id or tables.tasks.get(task.id) is None:
-        # Nothing is searched for a task that has a node, or that only stands for a planned one.
+        # No search is made for a task that has a node, or for a hypothetical task that is not stored.
         return
     results = {(one.volume, one.target): one for one in task.backup_searches}
     for service, name, mount, writers in _followed(task, tables):
@@ -281,7 +292,10 @@ def backup_searches(task: Task, tables: ReadTables) -> Iterator[tuple[str, str, 
 
 
 def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
-    """The task's volumes whose data is lost, or exists only as a copy or a backup. No node may run the task."""
+    """Yield a `Wait` for each volume whose data is lost, or exists only as a copy or backup.
+
+    The task cannot run then.
+    """
     copied = {name: nodes for name, _, nodes in awaited_copies(task, tables)}
     yield from (lost_volumes.of_copies(name, nodes) for name, nodes in copied.items())
     lost: dict[str, tuple[VolumeHome, Service]] = {}
@@ -304,7 +318,7 @@ def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
 
 
 def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
-    """For each volume that binds the task, the nodes to which it may go."""
+    """Return the allowed nodes for each volume that binds the task."""
     found = list(external_bindings(task, tables))
     found += [Binding(wait.volume, (), wait.places, obstacle=wait.obstacle) for wait in waits(task, tables)]
     for service, name, mount, writers in _followed(task, tables):
@@ -327,7 +341,7 @@ def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
 
 
 def _is_irreplaceable(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTables) -> bool:
-    """Whether an empty directory may not take its place on its own node."""
+    """Whether an empty directory must not replace the volume on its own node."""
     return _is_insured(home, tables) or (_has_data(home) and rule in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY))
 
 
@@ -344,7 +358,7 @@ def _with_move(binding: Binding, home: VolumeHome | None, tables: ReadTables) ->
 
 
 def _rule(name: str, mount: Mount, service: Service, writers: list[str], tables: ReadTables) -> "OnLoss.ValueType":
-    """A task that only follows other writers does as they do, unless its own mount says otherwise."""
+    """Return the on-loss rule. A task that only follows other writers inherits theirs, unless its mount sets one."""
     cluster = next(iter(tables.clusters), None)
     mounts = [mount]
     if service.spec.annotations.name not in writers and not (mount.volume_on_loss or mount.volume_node_affinity):
@@ -364,12 +378,12 @@ def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
 
 
 def is_stored(tables: ReadTables) -> bool:
-    """Whether all managers know homes."""
+    """Whether homes are stored, which needs the support of all managers."""
     return any(features.supports(cluster, features.VOLUME_HOMES) for cluster in tables.clusters)
 
 
 def claim(tx: Transaction, task: Task, node: Node) -> bool:
-    """Make `node` the home of the task's volumes. False, and nothing is written, if the task may not go there."""
+    """Make `node` the home of the task's volumes. Return False, and write nothing, if the task may not run there."""
     if any(node.id not in binding.node_ids or binding.held for binding in bindings(task, tx)):
         return False
     for service, name, _, writers in list(_followed(task, tx)) if is_stored(tx) else ():
@@ -403,7 +417,7 @@ def expect_volumes(task: Task, node: Node, tables: ReadTables) -> None:
 
 
 def _binds_elsewhere(home: VolumeHome, service: Service, node: Node, tables: ReadTables) -> bool:
-    """Whether it is the home of other services, and this one has had its data on another node all along."""
+    """Whether the home belongs to other services, and this service has always had its data on another node."""
     if home.node_id == node.id or service.spec.annotations.name in home.writers:
         return False
     return last_run(home.name, service, tables) is not None
@@ -429,14 +443,14 @@ def settle(tx: Transaction, name: str, writer: str, node: Node, salt: str) -> No
 
 
 def _new_home(name: str, tables: ReadTables, salt: str) -> VolumeHome:
-    """The id of a name's first home depends on the name alone: of two transactions that create one, one fails."""
+    """Return a new home. A name's first home has a deterministic id, so one of two concurrent creations fails."""
     homes = tables.volume_homes.by("name", name)
     id = hashlib.sha256(f"{name} {salt if homes else ''}".encode()).hexdigest()[:25]
     return VolumeHome(id=id, name=name, epoch=max((home.epoch for home in homes), default=0))
 
 
 def first_home(name: str, node: Node, tables: ReadTables) -> VolumeHome:
-    """For a volume that no task has claimed; not stored yet."""
+    """Return a new, not yet stored home for a volume that no task has claimed."""
     home = _new_home(name, tables, "")
     place(home, node)
     lineages.take(home, tables)
@@ -453,7 +467,7 @@ def lost_home(name: str, writer: str, state: VolumeCopy, tables: ReadTables) -> 
 
 
 def write(tx: Transaction, home: VolumeHome, node: Node, writers: Iterable[str] = ()) -> None:
-    """Store `home` with this node and these further writers. Whatever the node has under its name is the data now."""
+    """Store `home` with this node and these additional writers. The node's volume of that name becomes the data."""
     changed = copy.deepcopy(home)
     if home.HasField("lineage") and (home.node_id != node.id or is_missing(home, tx)):
         lineages.start_anew(changed)
@@ -470,7 +484,10 @@ def write(tx: Transaction, home: VolumeHome, node: Node, writers: Iterable[str] 
 
 
 def place(home: VolumeHome, node: Node) -> None:
-    """Change the node of `home` in place. The epoch rises above that of the node's volume, which another swarm set."""
+    """Set the home's node in place.
+
+    The new epoch exceeds that of the node's volume, which another swarm may have set.
+    """
     if home.node_id != node.id:
         volume = lineages.reported(node, home.name)
         home.epoch = max(home.epoch, volume.epoch if volume is not None else 0) + 1

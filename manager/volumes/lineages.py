@@ -1,4 +1,4 @@
-"""Tells from the nodes' reports whether a directory is a volume's data, and keeps each home's lineage. Pure."""
+"""Uses the nodes' reports to check whether a directory holds a volume's data, and tracks each home's lineage. Pure."""
 
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition
@@ -20,7 +20,10 @@ def reported(node: Node, name: str) -> Volume | None:
 
 
 def fault(home: VolumeHome, node: Node) -> str:
-    """Why the node's volume is not the home's data, as a predicate of its storage. Empty if it is, or has none."""
+    """Return why the node's volume is not the home's data, phrased to follow "its storage".
+
+    Return an empty string if it is the home's data, or if the node has no such volume.
+    """
     if (volume := reported(node, home.name)) is None:
         return ""
     if volume.storage_fault or not _can_compare(home, node, volume) or _is_replacement(home, node, volume):
@@ -46,23 +49,23 @@ def was_removed(home: VolumeHome, node: Node) -> bool:
 
 
 def _can_compare(home: VolumeHome, node: Node, volume: Volume) -> bool:
-    """A report that was shortened has only names."""
+    """Whether the lineages can be compared. A truncated node description has only volume names."""
     return (
         home.HasField("lineage") and volume.HasField("created_at") and features.supports(node, features.VOLUME_LINEAGE)
     )
 
 
 def _is_replacement(home: VolumeHome, node: Node, volume: Volume) -> bool:
-    """Whether a user has put this volume in the place of the home's.
+    """Whether a user has replaced the home's volume with this one.
 
-    Right after a move or a promotion, the report may still show a volume that was in the way.
+    Right after a move or a promotion, the report may still show a volume that has since been renamed.
     """
     is_other = volume.created_at != home.lineage.created_at
     return is_other and home.lineage_node_id == node.id and (volume.is_requested or was_removed(home, node))
 
 
 def follow(home: VolumeHome, node: Node) -> None:
-    """Change `home` in place to the lineage that its node reports, unless that is of other data."""
+    """Update the home's lineage, in place, from its node's report, unless the report is about other data."""
     if (volume := reported(node, home.name)) is None:
         return
     if not home.HasField("lineage"):
@@ -79,7 +82,7 @@ def follow(home: VolumeHome, node: Node) -> None:
 
 
 def take(home: VolumeHome, tables: ReadTables) -> None:
-    """Change `home` in place to the volume that its node reports, which a user has restored or accepted."""
+    """Set the home's lineage, in place, to that of the volume which a user has restored or accepted on its node."""
     node = tables.nodes.get(home.node_id) or Node()
     if is_stored(tables) and (volume := reported(node, home.name)) is not None and volume.HasField("created_at"):
         if home.HasField("lineage") and volume.created_at != home.lineage.created_at:
@@ -93,7 +96,7 @@ def _record(home: VolumeHome, node: Node, volume: Volume) -> None:
 
 
 def start_anew(home: VolumeHome) -> None:
-    """Change `home` in place to forget its data. The next sync cycle renames the copies of that data."""
+    """Clear the home's lineage and copies, in place. The next sync cycle renames the copies of the former data."""
     home.ClearField("lineage")
     home.lineage_node_id = ""
     if home.copies:
@@ -103,7 +106,7 @@ def start_anew(home: VolumeHome) -> None:
 
 
 def expected(home: VolumeHome) -> VolumeLineage:
-    """For Task.expected_volumes."""
+    """Return the lineage to store in Task.expected_volumes."""
     lineage = VolumeLineage()
     lineage.CopyFrom(home.lineage)
     lineage.copied_epoch, lineage.copied_serial = newest_state(home)
@@ -111,9 +114,10 @@ def expected(home: VolumeHome) -> VolumeLineage:
 
 
 def data_holders(name: str, tables: ReadTables) -> list[Node]:
-    """The nodes from which a volume without a home may be taken: those with files, else those where a user created it.
+    """Return the nodes that may have the data of a volume without a home.
 
-    A directory that a move or a promotion has left behind does not count.
+    Those are the nodes where it has files, or else where a user created it. A directory left behind by a move or a
+    promotion does not count.
     """
     found = [(node, volume) for node in tables.nodes.by("volume", name) if (volume := reported(node, name)) is not None]
     copies = (reported(node, f"{name}.copy") for node in tables.nodes.by("volume", f"{name}.copy"))

@@ -1,4 +1,4 @@
-"""What a task waits for when its volume is not where it should be, and the commands that end the wait. Pure."""
+"""Describes why a task waits for a missing volume, and the commands that end the wait. Pure."""
 
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -12,7 +12,7 @@ from flota.v1.objects_pb2 import BackupSearch, Node, VolumeHome
 class Cause(Enum):
     """Why a task waits."""
 
-    # The home is removed, or answers without the volume.
+    # The home's node was removed, or is ready but lacks the volume.
     LOST = auto()
     # The home has other data under the volume's name.
     SWAPPED = auto()
@@ -35,20 +35,20 @@ class Wait:
 
     @property
     def obstacle(self) -> str:
-        """For the task's status."""
+        """The finding and its remedies, as the text for a task's status."""
         steps = [f"{purpose} with `{command}`" if command else purpose for purpose, command in self.remedies]
         return f"{self.finding}; {', or '.join(steps)}" if steps else self.finding
 
     @property
     def fix(self) -> str:
-        """For a problem."""
+        """The remedies, as the fix of a problem."""
         return "; or ".join(f"{purpose}: {command}" if command else purpose for purpose, command in self.remedies)
 
 
 def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> Wait:
-    """For a home that is removed, or lacks its data.
+    """Return the wait for a home whose node was removed or lacks the data.
 
-    `targets` are those of the volume's backup plans, each with whether the volume's whole set is to be restored.
+    `targets` maps the targets of the volume's backup plans to whether the whole set must be restored.
     """
     name, node = home.name, tables.nodes.get(home.node_id)
     fault = lineages.fault(home, node) if node is not None else ""
@@ -71,13 +71,13 @@ def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> W
 
 
 def of_copies(name: str, nodes: list[Node]) -> Wait:
-    """For a volume of which only the copies on these nodes are left."""
+    """Return the wait for a volume of which only the copies on these nodes are left."""
     remedies = ("go on from it", f"flota volume promote {name}"), _start_empty(name)
     return Wait(Cause.ONLY_COPY, name, tuple(sorted(map(node_name, nodes))), "only a copy is left", remedies)
 
 
 def of_search(name: str, target: str, search: BackupSearch | None, tables: ReadTables) -> Wait:
-    """For a volume that no node has, unless the search of the target has found nothing."""
+    """Return the wait for a volume that no node has, given a pending, failed or successful search for its backup."""
     place = (f"backup target {target}",)
     if search is None:
         return Wait(Cause.SEARCHING, name, place, "checking whether it has a backup")

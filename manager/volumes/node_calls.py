@@ -1,4 +1,4 @@
-"""The NodeVolumes service on the leader: the node that is named answers."""
+"""The NodeVolumes service on the leader. It forwards each call to the named node."""
 
 from typing import Any
 
@@ -29,21 +29,24 @@ _SERVICE = "/flota.v1.Agent/"
 
 
 class VolumeCalls(volumes_pb2_grpc.NodeVolumesServicer):
-    """Register it on a manager's servers. All calls raise InvalidArgument, NotFound and Unavailable (the node), and
-    what the node's worker raises."""
+    """The NodeVolumes servicer of a manager.
+
+    All calls raise InvalidArgument, NotFound and Unavailable (for the node), and the errors of the node's worker.
+    """
 
     def __init__(self, store: Store, nodes: NodeCalls) -> None:
         self._store = store
         self._nodes = nodes
 
     async def CreateVolume(self, request: CreateNodeVolumeRequest, context: Any) -> CreateVolumeResponse:
-        """A volume on that node."""
+        """Create a volume on the requested node."""
         admit_volume(self._store.trial(), current_caller(), request.request)
         node_id, asked = _node(request.node_id), request.request
         makes_home = False
         if asked.accept:
             await self._store.catch_up()
-            # Accepting data that is not in doubt would only cost its copies. The node's report may be outdated.
+            # Accepting intact data would needlessly discard its copies. The node decides, as its report may be
+            # outdated.
             asked.only_if_changed = not acceptance.is_needed(asked.name, node_id, self._store)
             makes_home = acceptance.makes_home(asked.name, node_id, self._store)
         answer = await self._nodes.ask(node_id, f"{_SERVICE}CreateVolume", asked, CreateVolumeResponse)
@@ -52,13 +55,13 @@ class VolumeCalls(volumes_pb2_grpc.NodeVolumesServicer):
         return answer
 
     async def ListVolumes(self, request: ListNodeVolumesRequest, context: Any) -> ListVolumesResponse:
-        """The volumes of that node, and what uses them."""
+        """List the volumes of the requested node, with their users."""
         return await self._nodes.ask(
             _node(request.node_id), f"{_SERVICE}ListVolumes", request.request, ListVolumesResponse
         )
 
     async def RemoveVolume(self, request: RemoveNodeVolumeRequest, context: Any) -> RemoveVolumeResponse:
-        """One of that node."""
+        """Remove a volume from the requested node."""
         if (caller := current_caller()).stacks:
             name, listing = request.request.name, f"{_SERVICE}ListVolumes"
             found = await self._nodes.ask(

@@ -1,4 +1,4 @@
-"""Which services name a node's volumes: those are in use, also while the service has no task. Pure."""
+"""Finds the services that name a node's volumes. Such a volume is in use even while the service has no task. Pure."""
 
 import re
 from collections.abc import Collection, Iterable, Iterator
@@ -10,7 +10,7 @@ from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, UpdateStatus
 
-# Stands for any slot. No name of a volume contains it.
+# A placeholder for any slot. No volume name contains it.
 _ANY_SLOT = "*"
 _MAY_ROLL_BACK = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
 
@@ -30,7 +30,7 @@ def is_written_alone(name: str, service: Service) -> bool:
 
 
 def writers_of_copies(names: Iterable[str], node_id: str, tables: ReadTables) -> dict[str, list[str]]:
-    """Likewise for the node's copies that could be promoted: with the home lost, they are all that is left."""
+    """Map each of the node's promotable copies to its writer services. If the home is lost, only the copies remain."""
     found = {}
     for name in (name for name in names if name.endswith(".copy")):
         for home in tables.volume_homes.by("name", name.removesuffix(".copy")):

@@ -1,1 +1,1 @@
-"""Backups of volumes and of the swarm: what is planned, when it is due, and the jobs that make them."""
+"""Backups of volumes and of the swarm: plans, due times, and the jobs that run them."""

@@ -50,19 +50,19 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
 
-# Seconds until a node has reported a restored volume.
+# The timeout in seconds for a node to report a restored volume.
 _REPORT_TIMEOUT = 60.0
 
 
 class BackupCalls(backups_pb2_grpc.BackupsServicer):
-    """Register it on a manager's servers."""
+    """The Backups servicer of a manager."""
 
     def __init__(self, jobs: BackupJobs, operations: Operations, tests: RestoreTests | None = None) -> None:
         self._jobs, self._store, self._operations = jobs, jobs.store, operations
         self._finder, self._tests = Finder(jobs), tests or RestoreTests(jobs)
 
     async def SetBackupTarget(self, request: SetBackupTargetRequest, context: Any) -> BackupTarget:
-        """Raises what `set_target` raises."""
+        """Raises the errors of `set_target`."""
         with self._operations.begin(current_caller()) as op:
             await op.commit(lambda tx: set_target(tx, op, request.target))
         return find_target(self._store, request.target.name)
@@ -74,12 +74,12 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         return Empty()
 
     async def ListBackupTargets(self, request: Empty, context: Any) -> ListBackupTargetsResponse:
-        """By name."""
+        """Return the backup targets, sorted by name."""
         await self._store.catch_up()
         return ListBackupTargetsResponse(targets=sorted(self._store.backup_targets, key=lambda one: one.name))
 
     async def ListBackupStatuses(self, request: Empty, context: Any) -> ListBackupStatusesResponse:
-        """By volume and target."""
+        """Return the backup statuses, sorted by volume and target."""
         await self._store.catch_up()
         stored = sorted(self._store.backup_statuses, key=lambda one: (one.volume, one.target, one.only_node_id))
         answer = ListBackupStatusesResponse(statuses=stored)
@@ -110,7 +110,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         )
 
     async def RemoveBackups(self, request: RemoveBackupsRequest, context: Any) -> Empty:
-        """All of them or none. Raises what ListBackups raises."""
+        """Remove the named backups, or none if an id is unknown. Raises the errors of ListBackups."""
         if not request.ids or not all(request.ids):
             raise InvalidArgument("no backup is named: give its id")
         location = request.location
@@ -194,7 +194,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         return await self._tests.of_copy(group, location.node_id, request.command)
 
     async def _restore_node(self, location: BackupLocation, target: BackupTarget) -> Node:
-        """Prefer a node on which the volume's services may run, if it sees the backups."""
+        """Choose the node to restore on. Prefer one that may run the volume's services and can see the backups."""
         default = self._node(location, target)
         services = services_of(location.volume, self._store)
         ready = sorted(filter(is_ready, self._store.nodes), key=lambda node: (node.id != default.id, node.id))
@@ -207,7 +207,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         return default
 
     async def _until_reported(self, name: str, node: Node) -> None:
-        """A task that is placed before then would get an empty volume on another node."""
+        """Wait until the node reports the volume. A task placed earlier would get an empty volume on another node."""
         try:
             async with asyncio.timeout(_REPORT_TIMEOUT):
                 while all(holder.id != node.id for holder in self._store.nodes.by("volume", name)):
@@ -220,7 +220,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
             ) from None
 
     async def _target(self, location: BackupLocation) -> BackupTarget:
-        """Also checks that the volume is the caller's."""
+        """Return the location's backup target, after checking the caller's right to the volume."""
         await self._store.catch_up()
         if location.volume:
             _check_name(location.volume)
@@ -241,7 +241,10 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         return find_target(self._store, names.pop())
 
     def _node(self, location: BackupLocation, target: BackupTarget) -> Node:
-        """The node that opens the repository. A directory may be on one node only: that of the last backup."""
+        """Choose the node that opens the repository.
+
+        A directory target may exist only on the node of the last backup.
+        """
         if location.node_id:
             if (node := self._store.nodes.get(location.node_id)) is None:
                 raise NotFound(f"node {location.node_id} not found")
@@ -299,7 +302,10 @@ def _check_restorable(tables: ReadTables, name: str) -> None:
 
 
 def _check_free(tables: ReadTables, name: str, but: str = "") -> None:
-    """No node except `but` has data under this name, or is about to. A removed node does not count."""
+    """Raise AlreadyExists if a node other than `but` has, or is about to have, a volume of this name.
+
+    Removed nodes do not count.
+    """
     kept = (home.node_id for home in tables.volume_homes.by("name", name) if not homes.is_missing(home, tables))
     for node in [*tables.nodes.by("volume", name), *filter(None, map(tables.nodes.get, kept))]:
         if node.id != but:
@@ -310,7 +316,10 @@ def _check_free(tables: ReadTables, name: str, but: str = "") -> None:
 
 
 def _check_no_copy(tables: ReadTables, name: str) -> None:
-    """A lost volume's copy is probably newer than its backup, and the restored volume's rounds would overwrite it."""
+    """Raise AlreadyExists if the lost volume has a copy.
+
+    The copy is probably newer than the backup, and the restored volume's sync cycles would overwrite it.
+    """
     for node in tables.nodes.by("volume", f"{name}.copy") if tables.volume_homes.by("name", name) else ():
         raise AlreadyExists(
             f"volume {name} has a copy on {node.description.hostname}: go on from it with `flota volume promote "
@@ -319,13 +328,15 @@ def _check_no_copy(tables: ReadTables, name: str) -> None:
 
 
 def _take_homes(tx: Transaction, names: Sequence[str], node: Node) -> None:
-    """In one transaction, so that a waiting task gets all volumes of a set at once."""
+    """Make the node the home of all the volumes in one transaction, so that a waiting task gets the
+    whole set at once.
+    """
     for name in names:
         _take_home(tx, name, node)
 
 
 def _take_home(tx: Transaction, name: str, node: Node) -> None:
-    """Tasks that wait for a lost volume of this name go on with the restored one, under a new epoch."""
+    """Make the node the restored volume's home, with a new epoch. Tasks that wait for the lost volume then use it."""
     try:
         _check_free(tx, name, but=node.id)
     except AlreadyExists:
@@ -336,11 +347,12 @@ def _take_home(tx: Transaction, name: str, node: Node) -> None:
     stored = tx.volume_homes.by("name", name)
     reported = (tx.nodes.get(node.id) or node).description.volumes
     if not stored and homes.is_stored(tx) and not any(one.name == name and one.options for one in reported):
-        # Only a volume with a home moves to a node on which its service may run. One with driver options never moves.
+        # Create a home, without which the volume could not move to a node that may run its service. A volume with
+        # driver options never moves.
         tx.create(homes.first_home(name, node, tx))
     for home in stored:
         changed = copy.deepcopy(home)
-        # Also on the same node: copies of the former data must be older.
+        # Raise the epoch even on the same node, so that copies of the former data count as older.
         changed.epoch += 1
         changed.node_id, changed.hostname = node.id, node_name(node)
         lineages.take(changed, tx)

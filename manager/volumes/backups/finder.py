@@ -18,13 +18,13 @@ from flota.v1.objects_pb2 import Node, Service
 
 
 class Finder:
-    """Methods raise NotFound, and what the node raises."""
+    """Finds backups through a node. Methods raise NotFound, and the node's errors."""
 
     def __init__(self, jobs: BackupJobs) -> None:
         self._jobs = jobs
 
     async def list(self, node: Node, target: BackupTarget, volume: str) -> Sequence[BackupSnapshot]:
-        """The oldest first."""
+        """Return the volume's backups, oldest first."""
         repository = repository_of(self._jobs.store, target, volume)
         answer = await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ListSnapshots", repository, ListBackupsResponse)
         return answer.snapshots
@@ -33,9 +33,10 @@ class Finder:
     async def holding(
         self, node: Node, target: BackupTarget, volume: str, id: str, whole_set: bool, origin: str = ""
     ) -> AsyncIterator[dict[str, BackupSnapshot]]:
-        """By volume: the backup with this id, or the newest of `origin`; with `whole_set` also the rest of its set.
+        """Yield the chosen backups by volume: the one with this id, or else the newest of `origin`.
 
-        Their repositories are locked during the block, so that no retention removes them.
+        `whole_set` adds the rest of its set. Their repositories stay locked during the block, so that retention cannot
+        remove the backups.
         """
         locked = {volume}
         while True:

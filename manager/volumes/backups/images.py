@@ -31,7 +31,10 @@ _ID_LENGTH = 8
 
 
 class ImageBackups:
-    """`holders` is None until the dispatcher leads. Failures are added to the backup's `error`."""
+    """Backs up local images.
+
+    `holders` returns None until the dispatcher runs. Failures go into the backup's `error`.
+    """
 
     def __init__(self, store: Store, nodes: NodeCalls, holders: Callable[[], ImageHolders | None]) -> None:
         self._store, self._nodes, self._holders = store, nodes, holders
@@ -111,7 +114,9 @@ class ImageBackups:
                 yield SaveImageMessage.FromString(answer).data
 
     async def tend(self, request: SaveVolumeRequest, made: BackUpResponse) -> None:
-        """After the swarm's retention: run the check that is due, and remove the images that no backup names."""
+        """Run the due repository check, and remove the images that no backup names. Call it after the swarm's
+        retention.
+        """
         repository = _images(request)
         try:
             if not (stored := await repository.snapshots()):
@@ -127,7 +132,10 @@ class ImageBackups:
 
 
 def _local_images(holders: ImageHolders, reference: str) -> list[str]:
-    """A tag stands for one image for each platform. A registry's digest is never an image's id."""
+    """Return the ids of the node-local images for a reference.
+
+    A tag has one per platform, and a registry digest none.
+    """
     if reference.startswith("sha256:"):
         return [reference] if holders.find(reference, "").id == reference else []
     return sorted(holders.called(reference))

@@ -2,8 +2,8 @@
 
     download into NAME.restored-ID ──► VolumeHome.restore is active ──► tasks stop ──► swap ──► tasks start
 
-The call does the download while the tasks run; a repeated call reuses what is complete. Everything after it is in the
-store, so the leader's loop finishes it whatever happens to the caller, the leader or the worker.
+The RPC downloads while the tasks still run, and a repeated RPC reuses complete downloads. All later steps are recorded
+in the store, so the leader's loop finishes them even if the caller, the leader or the worker fails.
 """
 
 import copy
@@ -93,7 +93,7 @@ def _node_of(volume: str, node_id: str, tables: ReadTables) -> Node:
 
 
 def _check(restore: VolumeRestore, node: Node, tables: ReadTables) -> None:
-    """Refuse before any task is stopped."""
+    """Raise FailedPrecondition if the restore is not possible. Called before any task is stopped."""
     reported, names = {one.name: one for one in node.description.volumes}, [swap.name for swap in restore.swaps]
     for name in names:
         stored = tables.volume_homes.by("name", name)
@@ -195,7 +195,7 @@ class InPlaceRestores(KeyedController[str]):
 
 
 def _groups(restore: VolumeRestore, tables: ReadTables) -> list[Group]:
-    """The tasks that mount the volumes, and not those that only share another volume with them."""
+    """Return the groups of tasks that mount the restored volumes, without tasks that only share another volume."""
     names = [swap.name for swap in restore.swaps]
     groups = groups_on(restore.node_id, tables)
     for group in groups:
@@ -204,7 +204,7 @@ def _groups(restore: VolumeRestore, tables: ReadTables) -> list[Group]:
 
 
 def _finish(tx: Transaction, restore: VolumeRestore, error: str, now: float) -> None:
-    """One write releases the tasks of all volumes."""
+    """End the restore on all its homes in one write, which releases the tasks of all volumes together."""
     for home in (home for home in _homes_in(restore, tx) if home.restore.active):
         changed = copy.deepcopy(home)
         changed.restore.active, changed.restore.error = False, error

@@ -1,6 +1,6 @@
-"""Runs one backup and stores its outcome. A volume's node does the work; the swarm's state is saved by this manager.
+"""Runs one backup and stores its outcome. A volume's node does the work, and this manager saves the swarm's state.
 
-Only the leader has jobs, and one at a time for each repository. They end with its leadership.
+Jobs run only on the leader, one at a time per repository, and are cancelled when it loses leadership.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ _log = structlog.get_logger("backups")
 
 
 class BackupJobs:
-    """`swarm_file` gives what `flota backup create` writes."""
+    """Runs backup jobs. `swarm_file` streams the file that `flota backup create` writes."""
 
     def __init__(
         self,
@@ -69,7 +69,10 @@ class BackupJobs:
             yield
 
     async def back_up(self, series: Series, scheduled: bool, new_repository: bool = False) -> BackUpResponse:
-        """Back up the series together with the others of its set. Raises FlotaError, after storing it."""
+        """Back up the series together with the rest of its set.
+
+        A FlotaError is recorded in the status and then raised.
+        """
         members = [series, *same_set(series, self.store)]
         homes = () if series.per_node else self.store.volume_homes.by("name", series.volume)
         home_id = next((home.id for home in homes if home.node_id == series.node_id), "")
@@ -97,9 +100,9 @@ class BackupJobs:
             self._running -= running
 
     async def _after_handover(self, series: Series, home_id: str) -> Series:
-        """The series on its volume's present home, once a move or restore that has stopped the tasks is over.
+        """Wait for a move or restore that has stopped the tasks, and return the series on its volume's current home.
 
-        A backup would keep the volume from that move while the tasks wait, and would lack the plan's commands.
+        A backup would delay that move while the tasks are down, and could not run the plan's commands.
         """
         while (home := self.store.volume_homes.get(home_id)) and (home.move.phase in _HANDOVER or home.restore.active):
             with suppress(WatchClosed), self.store.watch("volume_home") as changes:
@@ -156,7 +159,7 @@ class BackupJobs:
         return request
 
     def _lost_hosts(self, status: BackupStatus) -> list[str]:
-        """The nodes that are down, and that of the last backup if it was removed."""
+        """Return the hostnames of the nodes that are down, and of the last backup's node if it was removed."""
         nodes = self.store.nodes
         known = {status.last.node, *(node.description.hostname for node in nodes)}
         alive = {node.description.hostname for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN}
@@ -183,7 +186,7 @@ class BackupJobs:
         snapshot.generation = max([snapshot.time.seconds, *earlier])
         snapshot.cluster_id = snapshot.origin = request.cluster_id
         snapshot.node = own.description.hostname if own is not None else ""
-        # Complete before restic starts: it would store a pipe that breaks as a complete file.
+        # Buffer the whole file first, because restic would store a broken pipe's data as a complete file.
         with os.fdopen(os.memfd_create("swarm", os.MFD_CLOEXEC), "wb") as file:
             async for message in self._swarm_file():
                 snapshot.size_bytes += file.write(message.data)

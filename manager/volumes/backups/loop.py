@@ -1,6 +1,6 @@
 """The leader's loops that start scheduled backups and restore tests, and keep a BackupStatus for each series.
 
-A status says what is due, so a new leader makes up for a job that was missed or interrupted, once.
+The status records the due times, so a new leader runs a missed or interrupted job once.
 """
 
 from collections.abc import Mapping
@@ -22,7 +22,7 @@ from flota.v1.backups_pb2 import BackupStatus
 _POLL_INTERVAL = 5.0
 _MAX_JOBS_PER_NODE = 2
 _BATCH_SIZE = 100
-# Seconds until the wall clock is read again: it may be set meanwhile.
+# The longest wait in seconds before the wall clock is read again, since it may be stepped.
 _MAX_TEST_DELAY = 60.0
 # The key that updates the statuses and enqueues the backups that are due.
 _PLANNING = "planning"
@@ -125,7 +125,7 @@ class RestoreTestLoop(KeyedController[str]):
 
     def _owner_of(self, key: str) -> str:
         status = self._store.backup_statuses.get(key)
-        # Planning is too slow for the many keys that only check the time.
+        # Skip the slow `planned` call for the many keys whose test is not due.
         if status is None or not 0 < seconds(status.restore_test.due_at) <= self._clock.now():
             return ""
         series = planned(self._store).get(key)

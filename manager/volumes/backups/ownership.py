@@ -1,4 +1,4 @@
-"""Keeps a stack's operators from reading the backups of an earlier volume whose name their service has taken. Pure."""
+"""Prevents a stack's operators from reading the backups of an earlier volume whose name they have reused. Pure."""
 
 from collections.abc import Iterable, Mapping
 

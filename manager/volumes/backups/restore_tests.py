@@ -34,14 +34,14 @@ from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus, RunTestMessage, R
 from flota.v1.objects_pb2 import Node, RestoreTest, Service, Task
 
 _RUN_TEST = "/flota.v1.NodeRestoreTests/RunTest"
-# Seconds for which a healthy service is watched at most, however long its updates are monitored.
+# The maximum time in seconds to monitor a healthy service, even if its updates are monitored for longer.
 _MAX_MONITOR = 60.0
 _MAX_ATTEMPTS = 5
 _MAX_ERROR = 1000
 
 
 class RestoreTestFailed(FailedPrecondition):
-    """A test has failed or could not run, and that is stored."""
+    """A test has failed or could not run, and the failure has been recorded."""
 
 
 class _NoNode(Exception):
@@ -53,7 +53,10 @@ async def _no_credentials(image: str) -> str:
 
 
 class RestoreTests:
-    """`credentials` gives fresh ones for an image's registry. Methods raise RestoreTestFailed, FlotaError."""
+    """Runs restore tests.
+
+    Methods raise RestoreTestFailed, FlotaError. `credentials` returns an image's registry login.
+    """
 
     def __init__(self, jobs: BackupJobs, credentials: Callable[[str], Awaitable[str]] = _no_credentials) -> None:
         self._jobs, self._store, self._credentials = jobs, jobs.store, credentials
@@ -84,7 +87,8 @@ class RestoreTests:
                     request.backups.add(repository=repository_of(self._store, where, name), snapshot=one, name=name)
                 return await self._run(node, request, repositories.aclose)
 
-        # Every node may have another directory at a target's path. Otherwise, spare the live service's node.
+        # A directory target may differ on every node, so prefer the backup's node. Otherwise avoid the live service's
+        # node.
         is_directory = find_target(self._store, target).url.startswith("/")
         preferred = {status.node_id or series.node_id} if is_directory else {node.id for node in self._store.nodes}
         preferred -= set() if is_directory else {series.node_id}

@@ -1,6 +1,6 @@
 """The leader's loop that searches backup targets before a task starts on a volume that no node has.
 
-The scheduler holds such a task until Task.backup_searches has a result without a backup for each of its targets.
+The scheduler holds such a task until Task.backup_searches shows that none of its targets has a backup.
 """
 
 import asyncio
@@ -27,10 +27,10 @@ from flota.v1.backups_pb2 import BackupSnapshot, BackupTarget, ListBackupsRespon
 from flota.v1.objects_pb2 import BackupSearch, Node, Task
 from flota.v1.types_pb2 import NodeAvailability, RemovedVolume, TaskState
 
-# Seconds until a search that failed is repeated, and one that found a backup.
+# Seconds until a search is repeated after it failed, and after it found a backup.
 _RETRY_INTERVAL, _RECHECK_INTERVAL = 5.0, 60.0
 _TIMEOUT = 120.0
-# Nodes that are asked. Each may have a directory of its own, while all see the same server.
+# The number of nodes to ask. A directory target may differ per node, while all nodes see the same server.
 _MAX_NODES_FOR_DIRECTORY, _MAX_NODES_FOR_SERVER = 16, 2
 _MAX_ERROR = 300
 
@@ -125,7 +125,7 @@ class BackupSearches(KeyedController[str]):
         return answered[0], None
 
     async def _check_mounted(self, target: BackupTarget, nodes: list[Node]) -> None:
-        """An empty mount point has no backups either, so look for one that a node has made there. Raises FlotaError."""
+        """Raise FlotaError if a node's known earlier backup is missing, which suggests an unmounted directory."""
         known = (
             (node, status)
             for node in nodes
@@ -175,7 +175,7 @@ def _was_given_up(name: str, backup: BackupSnapshot, tables: ReadTables) -> bool
 
     def counts(removed: RemovedVolume) -> bool:
         created, made = removed.lineage.created_at, backup.time.ToNanoseconds()
-        # A later volume that no writer has had may be one that a reader has created.
+        # A later volume without a writer does not count, because a reader may have created it.
         is_successor = created.ToNanoseconds() > made and removed.lineage.generation > 0
         return removed.removed_at.ToNanoseconds() > made and (created == origin or is_successor)
 
@@ -185,7 +185,7 @@ def _was_given_up(name: str, backup: BackupSnapshot, tables: ReadTables) -> bool
 def _record(tx: Transaction, task_id: str, searches: Sequence[BackupSearch]) -> None:
     if (task := tx.tasks.get(task_id)) is None or not _is_pending(task):
         return
-    # Searches that are not repeated found nothing.
+    # Keep the earlier results that were not repeated. They found nothing.
     kept = {(one.volume, one.target): one for one in (*task.backup_searches, *searches)}
     if list(kept.values()) != list(task.backup_searches):
         changed = copy.deepcopy(task)

@@ -1,4 +1,4 @@
-"""Which backups the store asks for, and which node has each volume's data. Pure."""
+"""Derives the planned backup series from the store, with the node that has each volume's data. Pure."""
 
 import hashlib
 from collections.abc import Iterator
@@ -29,28 +29,28 @@ class Series:
     plan: BackupPlan
     volume: str = ""
     node_id: str = ""
-    # Other nodes have other data under the same name.
+    # Whether each node has its own data under this volume name.
     per_node: bool = False
     service: Service | None = None
     # The value of {{.Task.Slot}} in the volume's name, if it has one.
     slot: str = ""
-    # For a backup on request to a target without a plan: the planned series whose commands and set it takes.
+    # For a manual backup to a target without a plan: the planned series whose commands and set it inherits.
     model: "Series | None" = None
 
     @property
     def id(self) -> str:
-        """That of its BackupStatus."""
+        """The id of the series' BackupStatus."""
         key = f"{self.plan.to} {self.volume} {self.node_id if self.per_node else ''}"
         return hashlib.sha256(key.encode()).hexdigest()[:25]
 
     @property
     def owner(self) -> str:
-        """The name under which its jobs wait in shared queues."""
+        """The key for fair queuing of the series' jobs."""
         return queue_owner(self.service.spec.annotations) if self.service is not None else ""
 
 
 def planned(tables: ReadTables) -> dict[str, Series]:
-    """By id. Where several services plan the same series, the first by name counts."""
+    """Return the planned series by id. If several services plan the same series, the first by name wins."""
     found: dict[str, Series] = {}
     for target in tables.backup_targets:
         if target.swarm.schedule:
@@ -67,7 +67,7 @@ def planned(tables: ReadTables) -> dict[str, Series]:
 
 
 def _of_mount(plan: BackupPlan, service: Service, mount: Mount, tables: ReadTables) -> Iterator[Series]:
-    """A volume that no task has created yet has none."""
+    """Yield the series of a mount. A volume that no task has created yet has none."""
     tasks = tasks_of(tables, service.id, REPLICAS)
     wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
     blank = Task(service_id=service.id, service_annotations=service.spec.annotations)
@@ -87,7 +87,7 @@ def _of_mount(plan: BackupPlan, service: Service, mount: Mount, tables: ReadTabl
 
 
 def _is_only_read(name: str, node: Node | None) -> bool:
-    """Whether a reader has created the node's volume. Its backup would hide those that a writer waits for."""
+    """Whether the node's volume is an empty one created by a reader. Backing it up would hide the writer's backups."""
     volume = reported(node, name) if node is not None else None
     return volume is not None and volume.is_empty and not volume.generation and not volume.is_requested
 
@@ -96,7 +96,7 @@ def _slots(service: Service, tasks: list[Task], tables: ReadTables) -> set[str]:
     """The values of {{.Task.Slot}}, which for a global service are ids of nodes."""
     if service.spec.HasField("global") or service.spec.HasField("global_job"):
         return {node.id for node in tables.nodes}
-    # A task that has failed for good is no longer wanted, and its slot still has its data.
+    # Include permanently failed tasks, since their slots still have data.
     kept = (task.slot for task in tasks if task.desired_state != TaskState.TASK_STATE_REMOVE)
     return set(map(str, set(kept) or range(1, max(replicas_of(service), 1) + 1)))
 
@@ -113,7 +113,7 @@ def _any_ready(nodes: list[Node]) -> str:
 
 
 def on_request(tables: ReadTables, target: str, volume: str, node_id: str) -> Series:
-    """The series of a backup that a user asks for. A volume's plan for another target gives it commands and set.
+    """Return the series for a manual backup. It inherits commands and set from a plan for another target, if any.
 
     Raises NotFound, FailedPrecondition (the node is ambiguous).
     """

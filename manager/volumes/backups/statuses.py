@@ -1,4 +1,4 @@
-"""When a backup is due or overdue, and what a job's outcome makes of its BackupStatus. Pure."""
+"""Computes when a backup is due or overdue, and updates its BackupStatus with a job's outcome. Pure."""
 
 import copy
 import math
@@ -34,11 +34,11 @@ def current(stored: BackupStatus | None, series: Series, now: float) -> BackupSt
     schedule = _in_zone(plan.schedule, plan.time_zone)
     if schedule != status.schedule:
         status.schedule = schedule
-        # Another schedule does not make up for a backup that is owed.
+        # A backup that is already due stays due when the schedule changes.
         if not schedule or not _is_owed(status, now):
             _plan_next(status, now)
     elif status.HasField("due_at") and seconds(status.due_at) > (_next(status, now + MAX_SKEW) or math.inf):
-        # It was planned by a clock that was ahead.
+        # The due time was planned by a clock that was ahead.
         _plan_next(status, now)
     _follow_clock(status, now)
     if CHECK_FAILED in status.error and not status.damage:
@@ -49,7 +49,7 @@ def current(stored: BackupStatus | None, series: Series, now: float) -> BackupSt
 
 
 def unplanned(stored: BackupStatus) -> BackupStatus:
-    """The status after its plan has gone."""
+    """Return the status after its plan was removed."""
     status = copy.deepcopy(stored)
     _schedule_tests(status, "", 0.0)
     if status.schedule:
@@ -113,7 +113,7 @@ def _plan_next(status: BackupStatus, now: float) -> None:
 
 
 def _follow_clock(status: BackupStatus, now: float) -> None:
-    """Times that were recorded before the clock was set back must not delay retries or checks."""
+    """Clamp times that were recorded before the clock was set back, so that they do not delay retries or checks."""
     for stamp in (status.failed_at, status.checked_at, status.damaged_at):
         if seconds(stamp) > now + MAX_SKEW:
             stamp.CopyFrom(timestamp(now))
@@ -124,7 +124,7 @@ def _is_owed(status: BackupStatus, now: float) -> bool:
 
 
 def next_attempt(status: BackupStatus) -> float | None:
-    """When the schedule wants a job; None = never. A failure is retried with backoff, and at each planned time."""
+    """Return when the next job is due, or None. A failure is retried with backoff, and at each scheduled time."""
     if not status.HasField("due_at"):
         return None
     due, failed = seconds(status.due_at), seconds(status.failed_at)
@@ -147,7 +147,7 @@ def needs_full_check(status: BackupStatus, scheduled: bool, now: float) -> bool:
 def expected_repositories(
     series: Series, target: BackupTarget, node_id: str, known: Iterable[BackupStatus]
 ) -> dict[str, str]:
-    """What the node must find at the target before it writes there (ExpectedRepositories in backups.proto)."""
+    """Return the repositories that must exist at the target before a write (ExpectedRepositories in backups.proto)."""
     written = [
         one
         for one in known
@@ -155,21 +155,24 @@ def expected_repositories(
     ]
     if own := next((one for one in written if one.id == series.id), None):
         return {own.volume: own.repository_id}
-    # A directory may be local, so only the backups of the same node tell what it holds.
+    # A directory target may be node-local, so only the same node's backups show what it should contain.
     visible = (one for one in written if one.node_id == node_id or not target.url.startswith("/"))
     newest = sorted((one for one in visible if one.volume != series.volume), key=lambda one: -seconds(one.last.time))
     return {one.volume: one.repository_id for one in newest[:_MAX_EXPECTED_REPOSITORIES]}
 
 
 def note_failure(status: BackupStatus, error: str, now: float) -> None:
-    """Change `status` in place."""
+    """Record a failed job in `status`."""
     status.error = error
     status.failures += 1
     status.failed_at.CopyFrom(timestamp(now))
 
 
 def note_backup(status: BackupStatus, made: BackUpResponse, node_id: str, url: str, checked: bool, now: float) -> None:
-    """Change `status` in place. `made` gets the warning and the error that follow from earlier backups."""
+    """Record a finished backup in `status`.
+
+    Also add to `made` any warning or error that follows from earlier backups.
+    """
     _note_size(status, made)
     if CHECK_FAILED in made.error:
         status.damage = made.error
@@ -192,7 +195,7 @@ def note_backup(status: BackupStatus, made: BackUpResponse, node_id: str, url: s
 
 
 def _note_size(status: BackupStatus, made: BackUpResponse) -> None:
-    """A backup on request accepts the new size: its user sees the warning."""
+    """Warn about an empty or shrunken backup. A manual backup accepts the new size, since its user sees the warning."""
     before = copy.deepcopy(status.before_shrinking if status.HasField("before_shrinking") else status.last)
     status.ClearField("before_shrinking")
     size = made.snapshot.size_bytes

@@ -192,7 +192,10 @@ class Copies(KeyedController[_Key]):
         return bool(home.copy_trouble) or plan.is_copied_no_longer(home, self._store)
 
     async def _retire(self, home_id: str, epoch: int) -> None:
-        """Have a former home's node rename its outdated directory, once that node is ready or removed."""
+        """Make a former home's node rename its outdated directory once it is ready.
+
+        A removed node is just forgotten.
+        """
         home = self._store.volume_homes.get(home_id) or VolumeHome()
         for former in (one for one in home.former_homes if one.epoch == epoch):
             node = self._store.nodes.get(former.node_id)

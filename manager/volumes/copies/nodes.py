@@ -1,4 +1,4 @@
-"""What the leader asks of nodes for copies: a protocol, and the calls that fulfil it."""
+"""The leader's interface to nodes for volume copies: a protocol, and its implementation with RPCs."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
@@ -22,7 +22,7 @@ from flota.v1.volume_transfers_pb2 import (
 )
 
 _TRANSFERS, _ROUNDS = "/flota.v1.VolumeTransfers/", "/flota.v1.VolumeRounds/"
-# Seconds for a call that only renames directories, or applies one round.
+# The timeout in seconds for a call that only renames directories, or applies one sync cycle.
 _TIMEOUT = 300.0
 
 
@@ -30,32 +30,37 @@ class Link(Protocol):
     """The connections from a home to the nodes with its copies."""
 
     async def round(self, homes: Sequence[VolumeHome], serial: int, pause: float, rate: int) -> RoundOutcome:
-        """Take one state of the volumes, and send it at `rate` bytes a second; 0 = no limit. Raises FlotaError."""
+        """Run one sync cycle: capture the volumes' state and send it at `rate` bytes a second (0 = no limit).
+
+        Raises FlotaError.
+        """
         ...
 
 
 class CopyNodes(Protocol):
-    """All methods raise FlotaError."""
+    """The node operations for volume copies. All methods raise FlotaError."""
 
     async def link(self, homes: Sequence[VolumeHome], node_ids: Sequence[str], stack: AsyncExitStack) -> Link:
-        """It lasts until `stack` is closed. A node that refuses is among the faults of each round."""
+        """Open a link that lasts until `stack` is closed. A node that refuses is reported as a fault in each sync
+        cycle.
+        """
         ...
 
     async def measure(self, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
-        """What the node has of these volumes and of their copies."""
+        """Return the size and state of these volumes and of their copies on the node."""
         ...
 
     async def adopt(self, home: VolumeHome, copy: VolumeCopy) -> None:
-        """Have the copy's node make it the volume of the next epoch."""
+        """Make the copy's node turn the copy into the volume, with the next epoch."""
         ...
 
     async def set_aside(self, home: VolumeHome, former: VolumeCopy) -> None:
-        """Have a former home rename its directory."""
+        """Make a former home rename its outdated directory."""
         ...
 
 
 def round_request(homes: Sequence[VolumeHome], serial: int, pause: float) -> RoundRequest:
-    """Without its targets."""
+    """Build the request for one sync cycle, without its targets."""
     request = RoundRequest(serial=serial, pause_seconds=pause)
     for home in homes:
         newest = newest_state(home)
@@ -162,7 +167,7 @@ async def _next(answers: AsyncGenerator[bytes, None]) -> bytes:
 
 
 async def _discard(answers: AsyncGenerator[bytes, None]) -> None:
-    """A receiver's failure shows in the next round."""
+    """Drain a receiver's stream and ignore its errors, which show up in the next sync cycle."""
     with suppress(FlotaError):
         async for _ in answers:
             pass

@@ -14,9 +14,9 @@ from flota.specs.volumes.copies import every, is_copied
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
 
-# Seconds for which a node that is down keeps its place: a new copy elsewhere is a transfer of the whole volume.
+# Seconds for which a down node remains a copy holder, since a new copy elsewhere transfers the whole volume.
 _AWAITED = 60.0
-# A copy is behind after so many periods, but not within fewer seconds.
+# A copy is behind once it is older than both _PERIODS sync periods and _LEAST_AGE seconds.
 _PERIODS, _LEAST_AGE = 3, 15.0
 
 
@@ -26,13 +26,13 @@ class Group:
 
     service: Service
     slot: int
-    # One of their mounts, which all say the same about copies.
+    # One of the volumes' mounts. All of them have the same copy settings.
     mount: Mount
     homes: tuple[VolumeHome, ...]
 
     @property
     def key(self) -> tuple[tuple[str, str, int], ...]:
-        """Changes with any of the homes."""
+        """An identifier that changes when any of the homes changes its node or epoch."""
         return tuple((home.id, home.node_id, home.epoch) for home in self.homes)
 
     @property
@@ -41,7 +41,7 @@ class Group:
 
 
 def groups(services: Iterable[Service], tables: ReadTables) -> Iterator[Group]:
-    """A volume that several services want copied is in the group of the first."""
+    """Yield the groups of copied volumes. A volume that several services copy belongs to the first one's group."""
     seen: set[str] = set()
     for service in sorted(services, key=lambda one: one.id):
         mounts = list(filter(is_copied, service.spec.task.container.mounts))
@@ -57,7 +57,7 @@ def groups(services: Iterable[Service], tables: ReadTables) -> Iterator[Group]:
 
 
 def common_copies(homes: Iterable[VolumeHome]) -> list[VolumeCopy]:
-    """The copies that have all these volumes as of one round, newest first."""
+    """Return the copies that have all these volumes from the same sync cycle, newest first."""
     first, *others = homes
     return [
         copy
@@ -69,34 +69,34 @@ def common_copies(homes: Iterable[VolumeHome]) -> list[VolumeCopy]:
 
 
 def move_target(home: VolumeHome) -> str:
-    """The node that gets the passes of a move, and no rounds meanwhile; empty if there is none."""
+    """Return the id of the node to which the volume is moving, or an empty string. It gets no sync cycles meanwhile."""
     return home.move.target_id if home.move.phase in (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING) else ""
 
 
 def is_handed_over(home: VolumeHome) -> bool:
-    """Whether the writer is stopped for a move or a restore in place, which a round must not delay."""
+    """Whether the writer is stopped for a move or an in-place restore, which a sync cycle must not delay."""
     return home.move.phase == VolumeMove.PHASE_STOPPING or home.restore.active
 
 
 def is_ready(node: Node | None) -> bool:
-    """Whether the node answers."""
+    """Whether the node exists and is READY."""
     return node is not None and node.status.state == NodeState.NODE_STATE_READY
 
 
 def reports(node: Node, name: str) -> bool:
-    """Whether the node has said that it has a directory of that name."""
+    """Whether the node reports a volume of that name."""
     return any(volume.name == name for volume in node.description.volumes)
 
 
 def may_run(service: Service, node: Node) -> bool:
-    """Whether the service's task could go on from a copy on the node."""
+    """Whether the service's task could run from a copy on the node."""
     return node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE and service_fits(service.spec, node)
 
 
 def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collection[str] = ()) -> list[Node]:
-    """The nodes that are to have copies. One that has a copy stays while it is away for a moment.
+    """Choose the nodes that should hold copies. A node with a copy stays a holder during a short outage.
 
-    A node that could not run the task gets no new copy, and keeps one only if there is no better place.
+    A node that could not run the task gets no new copy, and keeps one only if there is no better node.
     """
     has_copy = {copy.node_id for home in group.homes for copy in home.copies}
     load = Counter(copy.node_id for home in tables.volume_homes for copy in home.copies)
@@ -131,7 +131,7 @@ def is_retiring(node: Node, group: Group) -> bool:
 
 
 def why_no_round(group: Group, tables: ReadTables) -> str:
-    """Empty if the home can be asked for a round."""
+    """Return why the home cannot run a sync cycle, or an empty string if it can."""
     node, first = tables.nodes.get(group.node_id), group.homes[0]
     if any(home.node_id != group.node_id for home in group.homes):
         return f"the volumes of its task are on different nodes: {', '.join(home.name for home in group.homes)}"
@@ -145,7 +145,10 @@ def why_no_round(group: Group, tables: ReadTables) -> str:
 
 
 def problem(group: Group, tables: ReadTables, holders: list[Node], fault: str, since: float, now: float) -> str:
-    """Why the copies are behind; empty if they are not. `fault` is the last round's; the group exists `since` then."""
+    """Return why the copies are behind, or an empty string.
+
+    `fault` is the last sync cycle's error, and `since` is when replication of the group started.
+    """
     limit, wanted = oldest_allowed(group.mount), group.mount.volume_copies - 1
     copies = [copy for copy in common_copies(group.homes) if tables.nodes.get(copy.node_id) is not None]
     if sum(now - seconds(copy.taken_at) <= limit for copy in copies) >= wanted:
@@ -173,9 +176,9 @@ def changed(home: VolumeHome) -> VolumeHome:
 def record(
     tx: Transaction, group: Group, nodes: Collection[Node], kept: Collection[str], serial: int, at: float
 ) -> bool:
-    """Record that `nodes` have the state of a round that began `at`. False if a home has changed since.
+    """Record that `nodes` have the state of a sync cycle that began at `at`. Return False if a home has changed since.
 
-    Older copies are forgotten when all nodes that are to be `kept` have this state.
+    Older copies are forgotten once all nodes in `kept` have this state.
     """
     homes = [tx.volume_homes.get(home.id) for home in group.homes]
     if tuple((home.id, home.node_id, home.epoch) for home in homes if home is not None) != group.key:
@@ -216,13 +219,13 @@ def is_wanted_copied(home: VolumeHome, tables: ReadTables) -> bool:
 
 
 def is_copied_no_longer(home: VolumeHome, tables: ReadTables) -> bool:
-    """Whether the home has copies that its writers do not ask for. Without a writer they are kept in mind."""
+    """Whether the home has copies that its writers no longer request. Copies stay recorded while there is no writer."""
     has_writer = any(tables.services.by_name(writer) is not None for writer in home.writers)
     return has_writer and bool(home.copies) and not is_wanted_copied(home, tables)
 
 
 def tidy(tx: Transaction, home_id: str) -> None:
-    """For a home that is in no group: nothing is behind, and copies that are not wanted are forgotten."""
+    """Clean up a home that is in no group: clear its lag problem, and forget unwanted copies."""
     if (home := tx.volume_homes.get(home_id)) is not None:
         written = changed(home)
         written.copy_trouble = ""

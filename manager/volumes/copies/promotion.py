@@ -1,7 +1,7 @@
-"""When a copy may take the place of a lost home, and the write that makes it so. Pure; times are wall seconds.
+"""Decides when a copy may replace a lost home, and writes the promotion. Pure. Times are wall seconds.
 
-The copy's node first makes its copy the volume; then one transaction changes home and epoch, and ends the tasks that
-were left on the former home. No task starts with the volume in between.
+The copy's node first turns its copy into the volume. One transaction then changes the home and the epoch, and ends the
+tasks that were left on the former home. No task starts with the volume in between.
 """
 
 import math
@@ -22,7 +22,7 @@ from flota.v1.objects_pb2 import Node, Task, VolumeCopy, VolumeHome
 from flota.v1.task_states import is_terminal, task_name
 from flota.v1.types_pb2 import NodeState, OnLoss, TaskState
 
-# A copy that was older at the loss than so many periods, and so many seconds, is promoted only by a user.
+# Only a user can promote a copy that was, at the loss, older than both _PERIODS periods and _LEAST_AGE seconds.
 _PERIODS, _LEAST_AGE = 10, 600.0
 # Seconds for which a home that has shut down cleanly may take to return.
 _REBOOT_TIMEOUT = 900.0
@@ -30,7 +30,7 @@ _REBOOT_TIMEOUT = 900.0
 
 @dataclass(frozen=True)
 class Promotion:
-    """`homes` go to the node of `copy`; `writers` may still run on their former home."""
+    """A planned promotion. `homes` move to the node of `copy`. `writers` may still be running on the former home."""
 
     homes: tuple[VolumeHome, ...]
     copy: VolumeCopy
@@ -38,7 +38,7 @@ class Promotion:
 
 
 def is_lost(homes: Sequence[VolumeHome], tables: ReadTables) -> bool:
-    """Whether their node is down or removed, or answers without one of them."""
+    """Whether the homes' node is down or removed, or is ready but lacks one of the volumes."""
     node = tables.nodes.get(homes[0].node_id)
     if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
         return True
@@ -107,7 +107,7 @@ def reboot_deadline(group: plan.Group, tables: ReadTables) -> float:
 
 
 def is_awaited(group: plan.Group, tables: ReadTables, now: float) -> bool:
-    """Whether on-loss=copy asks for a promotion: a task waits for the volumes, and their node is not rebooting."""
+    """Whether on-loss=copy requires a promotion: a task waits for the lost volumes, and their node is not rebooting."""
     if group.mount.volume_on_loss != OnLoss.ON_LOSS_COPY or not is_lost(group.homes, tables):
         return False
     node = tables.nodes.get(group.node_id)
@@ -118,9 +118,10 @@ def is_awaited(group: plan.Group, tables: ReadTables, now: float) -> bool:
 
 
 def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current_at: float = 0.0) -> Promotion:
-    """As `choose`, but only if every writer is known to have stopped, and little is lost. Raises FailedPrecondition.
+    """Like `choose`, but only if every writer is known to have stopped and the copy is recent.
 
-    `current_at` is a time at which the copies were not behind, or 0. It dates a copy that another clock has stamped.
+    `current_at` is a time at which the copies were not behind, or 0. It bounds the age of a copy that was timestamped
+    by another clock. Raises FailedPrecondition.
     """
     promotion = choose(group.homes, tables)
     name, copy = group.homes[0].name, promotion.copy
@@ -142,7 +143,9 @@ def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current
 
 
 def promote(tx: Transaction, promotion: Promotion, unattended: bool, now: float) -> None:
-    """The write, once the copy's node has made it the volume. Raises FailedPrecondition if that is outdated."""
+    """Store a promotion after the node has turned its copy into the volume. Raises FailedPrecondition if it is
+    outdated.
+    """
     copy, former_id = promotion.copy, promotion.homes[0].node_id
     homes = [home for one in promotion.homes if (home := tx.volume_homes.get(one.id)) is not None]
     if [home.epoch for home in homes] != [home.epoch for home in promotion.homes]:
@@ -151,7 +154,7 @@ def promote(tx: Transaction, promotion: Promotion, unattended: bool, now: float)
     if present.copy != copy or (unattended and present.writers):
         raise FailedPrecondition(f"the home of volume {homes[0].name} was back meanwhile")
     if (former := tx.nodes.get(former_id)) is not None:
-        # If it has returned, it may have been given a task.
+        # Fail if the former home has returned meanwhile, since it may have been given a task.
         tx.require(former)
     for task in present.writers:
         leases.end(tx, task.id, f"its volume was promoted on {copy.hostname}", now)
@@ -173,7 +176,7 @@ def _promoted(home: VolumeHome, copy: VolumeCopy) -> VolumeHome:
 
 
 def forget_former(tx: Transaction, home_id: str, former: VolumeCopy) -> None:
-    """Its directory was set aside, or its node is gone."""
+    """Remove a former home from the list, after its directory was renamed or its node was removed."""
     home = tx.volume_homes.get(home_id)
     if home is not None and former in home.former_homes:
         written = plan.changed(home)

@@ -53,10 +53,10 @@ def _awaited(name: str, tables: ReadTables) -> tuple[str, list[str], list[Node]]
 
 
 def common_serial(copies: Sequence[MeasureVolumesResponse.Use]) -> int:
-    """The newest round that all these copies have received; 0 if there is none."""
+    """Return the serial of the newest sync cycle that all these copies have received, or 0."""
 
     def has(copy: MeasureVolumesResponse.Use, serial: int) -> bool:
-        # A journal is applied only when all volumes of its round have arrived.
+        # A journal is applied only when all volumes of its sync cycle have arrived.
         return serial in (copy.serial, copy.held_serial) or (copy.has_journal and copy.serial < serial)
 
     serials = {serial for copy in copies for serial in (copy.serial, copy.held_serial)}

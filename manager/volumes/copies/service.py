@@ -1,4 +1,4 @@
-"""The VolumeCopies service on the leader: what users see of homes and copies, and `volume promote`."""
+"""The VolumeCopies service on the leader: lists homes and copies, and handles `volume promote`."""
 
 from typing import Any
 
@@ -14,7 +14,7 @@ from flota.v1.volume_copies_pb2_grpc import VolumeCopiesServicer
 
 
 class VolumeCopies(VolumeCopiesServicer):
-    """Register it on a manager's servers."""
+    """The VolumeCopies servicer of a manager."""
 
     def __init__(self, store: Store, clock: Clock, copies: Copies) -> None:
         self._store = store
@@ -52,7 +52,7 @@ class VolumeCopies(VolumeCopiesServicer):
         )
 
     def _together(self, name: str) -> tuple[VolumeHome, ...]:
-        """The volume's home, and those that were copied in the same rounds."""
+        """Return the volume's home, and the homes that were copied in the same sync cycles."""
         homes = self._store.volume_homes.by("name", name)
         if not homes:
             raise NotFound(f"volume {name} has no home: no task has been its only writer")
@@ -68,7 +68,7 @@ class VolumeCopies(VolumeCopiesServicer):
 
 
 def _rounds(home: VolumeHome) -> list[tuple[str, int, int]]:
-    """Without epochs, which differ among the volumes of a task if one was added after a move."""
+    """Identify each copy's sync cycle. Epochs are left out, as they differ if a volume was added after a move."""
     return [(copy.node_id, copy.serial, copy.taken_at.ToNanoseconds()) for copy in home.copies]
 
 

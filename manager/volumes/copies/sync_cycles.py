@@ -1,4 +1,4 @@
-"""Keeps one group of volumes copied: a round in each period, recorded in the store when the copies have it."""
+"""Replicates one group of volumes: one sync cycle per period, recorded in the store once the copies have it."""
 
 import asyncio
 from collections import Counter
@@ -19,20 +19,20 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.volume_moves import MOVE_SERIALS
 
 _log = structlog.get_logger("copies")
-# Seconds after a failure; they double up to the period. And between two rounds at least.
+# In seconds: the first retry delay, which doubles up to the period, and the minimum pause between sync cycles.
 _RETRY, _REST = 1.0, 0.5
-# After so many failures in a row another node is preferred, for so many seconds.
+# After _FAILURES consecutive failures, other nodes are preferred for _AVOIDED seconds.
 _FAILURES, _AVOIDED = 3, 300.0
 
 
 class Rounds:
-    """`follow` it with the group as it is, and `stop` it."""
+    """Runs one group's sync cycles. Call `follow` with the group's current state, and `stop` at the end."""
 
     def __init__(self, store: Store, clock: Clock, nodes: CopyNodes, group: plan.Group) -> None:
         self.since = clock.now()
-        # The same time if the copies were not behind then, or 0.
+        # Equal to `since` if the copies were not behind at that time, otherwise 0.
         self.current_at = 0.0 if any(home.copy_trouble for home in group.homes) else self.since
-        # Why the last round failed, on any node; empty if it did not.
+        # The error of the last sync cycle on any node, or an empty string.
         self.fault = ""
         self._store = store
         self._clock = clock
@@ -47,11 +47,11 @@ class Rounds:
 
     @property
     def failing(self) -> set[str]:
-        """Nodes that have refused copies again and again."""
+        """The nodes that have failed repeatedly, and are avoided for now."""
         return {id for id, until in self._avoided_until.items() if self._clock.now() < until}
 
     async def follow(self, group: plan.Group, holders: list[Node]) -> None:
-        """Copy to those of `holders` that answer. Raises the exception that ended the previous rounds, if any."""
+        """Replicate to the ready nodes in `holders`. Raises the exception that ended the previous sync task, if any."""
         if self._running is not None and self._running.done():
             ended, self._running = self._running, None
             ended.result()
@@ -66,7 +66,7 @@ class Rounds:
             self._running = asyncio.create_task(self._run(), name=f"copies of {group.homes[0].name}")
 
     async def stop(self) -> None:
-        """End the round that is under way. Each copy keeps a whole state."""
+        """Cancel the running sync cycle. Each copy keeps a consistent state."""
         running, self._running = self._running, None
         await cancel(running)
 
@@ -93,24 +93,27 @@ class Rounds:
         return plan.Group(group.service, group.slot, group.mount, tuple(homes))
 
     def _until_due(self) -> float:
-        """After a change of the leader the period goes on. A node without a copy gets one at once."""
+        """Return the seconds until the next sync cycle. The period survives a leader change, and a new holder is due at
+        once.
+        """
         taken = {copy.node_id: seconds(copy.taken_at) for copy in plan.common_copies(self._stored().homes)}
         period, failed = every(self.group.mount), +self._failures
-        # A node that fails does not make the writer pause more often than was asked for.
+        # A failing node must not make the writer pause more often than configured.
         oldest = min([taken.get(id, 0.0) for id in self._targets if id not in failed or id in taken], default=0.0)
         last = max(taken.values(), default=0.0) if failed else oldest
         return min(max(0.0, last + period - self._clock.now()), period)
 
     async def _round(self, link: Link) -> bool:
-        """One round, and the wait for the next. False if the link has to be made anew."""
+        """Run one sync cycle and wait for the next. Return False if the link must be reopened."""
         group, time = self._stored(), asyncio.get_running_loop().time
         if any(plan.move_target(home) in self._targets for home in group.homes):
-            # A round tells the node that the one before was recorded, and none is for a move's target.
+            # A sync cycle implies to the node that the previous one was recorded, which is never true for a move's
+            # target.
             return False
         recorded = max(
             (one.serial for home in group.homes for one in home.copies if one.serial < MOVE_SERIALS), default=0
         )
-        # The store's index rises from leader to leader, also when no round could be recorded.
+        # The store's index increases across leaders, even if no sync cycle could be recorded.
         self._serial = serial = max(self._serial, recorded, self._store.index) + 1
         began, at = time(), self._clock.now()
         outcome = await link.round(group.homes, serial, pause(group.mount), self._rate)

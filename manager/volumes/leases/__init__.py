@@ -1,4 +1,4 @@
-"""Leases of tasks that write to volumes: rules.py decides, loop.py answers the nodes and ends what has run out."""
+"""Leases of tasks that write to volumes. rules.py decides, and loop.py serves the nodes and ends expired tasks."""
 
 from flota.manager.volumes.leases.loop import WriterLeases
 

@@ -25,7 +25,9 @@ _POLL_INTERVAL = 0.5
 
 
 class WriterLeases(WriterLeasesServicer):
-    """A loop of the leader, and the service that nodes ask. `led_term` gives the term in which this manager leads."""
+    """The leader's lease loop, and the service that nodes call. `led_term` returns the term in which this manager
+    leads.
+    """
 
     name = "leases"
 
@@ -42,9 +44,9 @@ class WriterLeases(WriterLeasesServicer):
         return RenewLeasesResponse(task_ids=await self.renew(current_caller().node_id, request.task_ids))
 
     async def renew(self, node_id: str, task_ids: Iterable[str]) -> list[str]:
-        """Those of the node's tasks that may run for another lease. Raises Unavailable, StoreError."""
+        """Renew the leases of the node's tasks, and return the ids of those renewed. Raises Unavailable, StoreError."""
         asked = dict.fromkeys(task_ids)
-        # A quorum confirms that this manager still leads: no later leader has begun to count.
+        # A quorum confirms that this manager still leads, so no later leader has started to time the leases.
         await self._store.catch_up()
         for task in self._own(node_id, asked):
             if not task.holds_lease and rules.is_free_for(task, self._store):
@@ -56,7 +58,7 @@ class WriterLeases(WriterLeasesServicer):
         return [task for task in map(self._store.tasks.get, task_ids) if task is not None and task.node_id == node_id]
 
     def _current(self) -> rules.Grants:
-        """Raises Unavailable if another manager may have led since the loop began."""
+        """Return this term's grants. Raises Unavailable if another manager may have led since the loop began."""
         if self._grants is None or self._term is None or self._term != self._led_term():
             raise Unavailable("this manager grants no leases (yet): try again")
         return self._grants

@@ -48,7 +48,7 @@ def acquire(tx: Transaction, task_id: str) -> None:
 
 
 def end(tx: Transaction, task_id: str, why: str, now: float) -> None:
-    """Mark a task as lost whose node cannot report its end. `now` is wall time."""
+    """Mark a task as lost, because its node cannot report its end. `now` is wall time."""
     task = tx.tasks.get(task_id)
     if task is None or is_terminal(task):
         return
@@ -61,22 +61,22 @@ def end(tx: Transaction, task_id: str, why: str, now: float) -> None:
 
 
 class Grants:
-    """What one leader knows of the leases."""
+    """One leader's in-memory state of the leases."""
 
     def __init__(self, withdrawn: set[str]) -> None:
-        """`withdrawn` outlives this object: the write that ends such a task may still be under way."""
+        """`withdrawn` must outlive this object, since the write that ends a withdrawn task may still be in flight."""
         self._withdrawn = withdrawn
         self._granted_at: dict[str, float] = {}
 
     def grant(self, task: Task, tables: ReadTables, now: float) -> bool:
-        """Whether the task may run for another lease. `tables` have all that was committed before its node asked."""
+        """Renew the task's lease if allowed. `tables` must include everything committed before the node's request."""
         if not task.holds_lease or task.id in self._withdrawn or not is_free_for(task, tables):
             return False
         self._granted_at[task.id] = now
         return True
 
     def withdraw_expired(self, leased: Iterable[Task], tables: ReadTables, now: float) -> list[Task]:
-        """Those of all leased tasks that certainly do not run, and never will."""
+        """Withdraw expired leases, and return their tasks, which have certainly stopped and will not start again."""
         tasks = {task.id: task for task in leased}
         self._withdrawn &= tasks.keys()
         self._granted_at = {id: self._granted_at.get(id, now) for id in tasks}
@@ -90,7 +90,10 @@ class Grants:
 
 
 def _is_timed(task: Task, tables: ReadTables) -> bool:
-    """One that has not asked yet may take its time while its node answers: it pulls its image, or waits its turn."""
+    """Whether the task's lease can expire. A task without one yet has no deadline while its node is up.
+
+    It may be pulling its image, or waiting for the previous holder.
+    """
     if task.holds_lease:
         return True
     node = tables.nodes.get(task.node_id)

@@ -1,4 +1,4 @@
-"""Whether volumes have to move, and what comes next in a move: from the store and the time alone. Pure."""
+"""Decides whether volumes must move, and the next step of a move, from the store and the time alone. Pure."""
 
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -23,32 +23,32 @@ from flota.v1.volume_moves import is_unfinished
 
 # Seconds for the new home to report the volumes.
 _REPORT_TIMEOUT = 60.0
-# Seconds before managers try again: doubled after each failure. A failed start costs downtime, so it waits longer.
+# The first and maximum retry delays in seconds for automatic moves. A failed start costs downtime, so it waits longer.
 _RETRY_DELAYS, _RETRY_DELAYS_AFTER_START = (2.0, 60.0), (30.0, 3600.0)
-# Moves that managers begin from one node at a time.
+# The limit on concurrent automatic moves from one node.
 AT_ONCE = 2
 
 
 class Action(Enum):
-    """What the runner of a move does next."""
+    """The next action of a move's runner."""
 
-    # Make passes while the tasks run; STOP when the target has caught up.
+    # Copy in passes while the tasks run. STOP follows once the target has caught up.
     COPY = auto()
     STOP = auto()
     WAIT = auto()
-    # Nothing has the volumes: the last pass, and the change of home.
+    # No task uses the volumes any more: run the last pass and change the home.
     HAND_OVER = auto()
     FINISH = auto()
     # A task did not become ready at the new home.
     GO_BACK = auto()
     FAIL = auto()
-    # It has ended, or another move has taken its place.
+    # The move has ended, or another move has replaced it.
     NOTHING = auto()
 
 
 @dataclass(frozen=True)
 class Step:
-    """`why` is for people. `until`: when to decide again even if nothing changes (wall seconds)."""
+    """The next step. `why` is shown to users. `until` is the wall time at which to decide again without a change."""
 
     action: Action
     why: str = ""
@@ -64,7 +64,7 @@ def homes_in(move: VolumeMove, tables: ReadTables) -> list[VolumeHome]:
 
 
 def decide(move: VolumeMove, tables: ReadTables, now: float, caught_up: bool) -> Step:
-    """The next step. `caught_up`: further passes would not shorten the last one."""
+    """Return the next step. `caught_up` means that further passes would not shorten the last one."""
     stored = homes_in(move, tables)
     if not stored or not is_unfinished(move := stored[0].move):
         return Step(Action.NOTHING)
@@ -77,7 +77,7 @@ def decide(move: VolumeMove, tables: ReadTables, now: float, caught_up: bool) ->
         why = _not_now(group)
         return Step(Action.STOP) if caught_up and not why else Step(Action.COPY, why)
     if any(map(is_wanted, group.placed)):
-        # It got its node in the moment in which the others were stopped.
+        # A task was assigned just as the others were being stopped.
         return Step(Action.STOP)
     if not group.placed:
         return Step(Action.HAND_OVER)
@@ -114,7 +114,7 @@ def _unreachable(node_id: str, tables: ReadTables) -> str:
 
 
 def _not_now(group: Group) -> str:
-    """What a stop would disturb."""
+    """Return the job, task or update that must finish before the tasks may be stopped, or an empty string."""
     slots: set[tuple[str, int]] = set()
     for task in filter(is_wanted, group.placed):
         if task.HasField("job_iteration"):
@@ -165,7 +165,7 @@ def why_no_return(move: VolumeMove, group: Group, tables: ReadTables) -> str:
 
 
 def cause_of(group: Group, tables: ReadTables) -> "VolumeMove.Cause.ValueType | None":
-    """Why managers move the group by themselves; None if they do not. A cache, which starts empty, is no reason."""
+    """Return the cause of an automatic move of the group, or None. Cache volumes, which may start empty, cause none."""
     node = tables.nodes.get(group.node_id)
     if node is None or node.description.shutting_down or node.status.state == NodeState.NODE_STATE_DOWN:
         return None
@@ -178,14 +178,17 @@ def cause_of(group: Group, tables: ReadTables) -> "VolumeMove.Cause.ValueType | 
 
 
 def _writes(task: Task, home: VolumeHome, tables: ReadTables) -> bool:
-    """A restored volume has no recorded writer until a task has been placed on its node."""
+    """Whether the task writes to the volume.
+
+    A restored volume has no recorded writer until a task is placed with it.
+    """
     if home.writers:
         return task.service_annotations.name in home.writers
     return not homes.local_volumes(task, tables)[home.name].read_only
 
 
 def retry_at(group: Group) -> float:
-    """From when on managers may begin to move the group (wall seconds)."""
+    """Return the earliest wall time at which an automatic move of the group may start."""
     failed = [home.move for home in group.homes if home.move.phase == VolumeMove.PHASE_FAILED]
     waits = (doubled(*_retry_delays(one), max(one.failures - 1, 0)) for one in failed)
     return max((seconds(one.since) + wait for one, wait in zip(failed, waits, strict=True)), default=0.0)
@@ -196,7 +199,10 @@ def _retry_delays(move: VolumeMove) -> tuple[float, float]:
 
 
 def has_turn(group: Group, tables: ReadTables) -> bool:
-    """Whether managers may begin now: few moves leave a node at once, and a service moves one slot at a time."""
+    """Whether an automatic move may start now.
+
+    Few moves leave a node at once, and a service moves one slot at a time.
+    """
     node, running = tables.nodes.get(group.node_id), tables.volume_homes.by("moving", True)
     if node is None or node.status.state != NodeState.NODE_STATE_READY:
         return False

@@ -14,10 +14,10 @@ from flota.v1.types_pb2 import TaskState
 
 @dataclass
 class Group:
-    """Homes of one node, and what follows them."""
+    """Homes on one node, and the tasks that follow them."""
 
     homes: list[VolumeHome]
-    # What will run next in each slot: its newest wanted task, or one made from the spec, which has no id.
+    # The next task of each slot: its newest wanted task, or a hypothetical one from the spec, which has no id.
     future: list[Task] = field(default_factory=list)
     # Stored tasks that have not ended, on the homes' node or still without a node.
     tasks: list[Task] = field(default_factory=list)
@@ -37,18 +37,18 @@ class Group:
 
 
 def is_wanted(task: Task) -> bool:
-    """Whether it runs or is to run."""
+    """Whether the task is running or should run."""
     return task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task)
 
 
 def group_of(home: VolumeHome, tables: ReadTables) -> Group:
-    """The home with all that is tied to it; it need not be stored."""
+    """Return the group that contains the home. The home need not be stored."""
     groups = groups_on(home.node_id, tables)
     return next((group for group in groups if any(one.id == home.id for one in group.homes)), Group([home]))
 
 
 def groups_on(node_id: str, tables: ReadTables) -> list[Group]:
-    """Each home of the node is in one of them."""
+    """Partition the node's homes into groups that must move together."""
     here = sorted(tables.volume_homes.by("node", node_id), key=lambda home: home.id)
     by_home = {home.id: Group([home]) for home in here}
     for service in services_of(here, tables):
@@ -74,7 +74,7 @@ def services_of(some: list[VolumeHome], tables: ReadTables) -> list[Service]:
     for home in some:
         writers = filter(None, map(tables.services.by_name, home.writers))
         found.update((service.id, service) for service in (*writers, *tables.services.by("volume", home.name)))
-    # Names with a slot in them are in no index, and a task may be of an earlier spec.
+    # Volume names with a slot template are not indexed, and a task may have an earlier spec.
     for node_id in {home.node_id for home in some}:
         tasks = (task for task in tables.tasks.by("node", node_id) if task.spec.container.mounts)
         services = (tables.services.get(task.service_id) for task in tasks if not is_terminal(task))
@@ -86,7 +86,7 @@ def _slots(service: Service, node_id: str, tables: ReadTables) -> Iterator[tuple
     replicas = replicas_of(service) if service.spec.HasField("replicated") else 1
     slots: dict[int, list[Task]] = {slot: [] for slot in range(1, max(replicas, 1) + 1)}
     for task in tables.tasks.by("service", service.id):
-        # A release command mounts no volume, and a canary or one-off task gets no successor in its slot.
+        # A release command mounts no volume, and a canary or one-off task gets no replacement in its slot.
         if is_release(task) or (not is_replica(task) and is_terminal(task)):
             continue
         # A slot that was scaled away keeps its volume.

@@ -35,7 +35,7 @@ _CHECK_TIMEOUT = 30.0
 
 
 class Refused(FailedPrecondition):
-    """No node takes the volumes. `target_id` is one that could run their tasks, or empty."""
+    """No node can take the volumes. `target_id` is a node that could run their tasks, or empty."""
 
     def __init__(self, message: str, target_id: str = "") -> None:
         super().__init__(message)
@@ -60,7 +60,7 @@ class Moves(KeyedController[_Key]):
         super().__init__(store, clock)
         self._nodes = nodes
         self._rng = rng or SystemRandom()
-        # By the id of their move. A volume's last runner is kept for its figures.
+        # Runners by move id. A volume's last runner is kept for its statistics.
         self.runners: dict[str, Runner] = {}
         self._active: list[Runner] = []
         # Ids of the nodes with volumes that have to move. A dict keeps their order the same in every simulation run.

@@ -1,4 +1,4 @@
-"""What a move asks of nodes, and how the leader's calls carry it."""
+"""The leader's interface to nodes for volume moves: a protocol, and its implementation with RPCs."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
@@ -33,18 +33,18 @@ from flota.v1.volume_transfers_pb2 import (
 )
 
 _SERVICE = "/flota.v1.VolumeTransfers/"
-# Seconds for a receiver to say why it has ended, after the sender has failed.
+# Seconds to wait for the receiver's error after the sender has failed.
 _LAST_WORDS = 0.3
 
-# Makes one pass with a serial: 0 while tasks run. It ends when the target has confirmed it.
+# Runs one copy pass with a serial, which is 0 while tasks still run. It ends when the target has confirmed it.
 Pass = Callable[[int], AsyncIterator[PassProgress]]
 
 
 class TransferNodes(Protocol):
-    """See volume_transfers.proto. All raise FlotaError."""
+    """The node operations for moves (see volume_transfers.proto). All methods raise FlotaError."""
 
     async def measure(self, node_id: str, names: list[str]) -> MeasureVolumesResponse:
-        """Sizes, users and room."""
+        """Return the volumes' sizes and users, and the node's free space."""
         ...
 
     async def check_task(self, node: Node, task: Task) -> None:
@@ -58,20 +58,20 @@ class TransferNodes(Protocol):
     def transfer(
         self, target_id: str, request: ReceiveVolumeRequest, bytes_per_second: int
     ) -> AbstractAsyncContextManager[Pass]:
-        """From the request's sender into the target's copy."""
+        """Open a transfer from the request's sender into the target's copy. The context's value runs one pass."""
         ...
 
     async def adopt(self, node_id: str, request: AdoptCopyRequest) -> str:
-        """Returns the new name of a volume that was in the way."""
+        """Turn the node's copy into the volume. Return the new name of an existing volume that had to be renamed."""
         ...
 
     async def retire(self, node_id: str, request: RetireVolumeRequest) -> None:
-        """The volume becomes a copy."""
+        """Turn the node's volume into a copy."""
         ...
 
 
 class CalledTransferNodes:
-    """TransferNodes through NodeCalls. `credentials` gives fresh ones for an image's registry, or none."""
+    """Implements TransferNodes with NodeCalls. `credentials` returns a fresh registry login for an image, if any."""
 
     def __init__(self, calls: NodeCalls, credentials: Callable[[str], Awaitable[str]]) -> None:
         self._calls = calls
@@ -144,7 +144,7 @@ def images_of(task: Task) -> tuple[str, ...]:
 
 
 def _cause(of_sender: FlotaError, of_receiver: FlotaError | None) -> FlotaError:
-    """One end fails, and the other one only sees the connection close."""
+    """Combine the errors of both ends. Usually one end fails, and the other only sees the connection close."""
     is_echo = of_receiver is None or "closed the connection" in str(of_receiver) or str(of_receiver) in str(of_sender)
     return of_sender if is_echo else Unavailable(f"{of_sender}; at the target: {of_receiver}")
 

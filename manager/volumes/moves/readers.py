@@ -1,7 +1,7 @@
-"""Tasks of global services that only read a volume. Pure.
+"""Handles tasks of global services that only read a volume. Pure.
 
-They follow no home, so each node has a directory for them, and they hold up neither a move nor a promotion. Where the
-volume has come or gone they still have the former directory mounted, and are replaced.
+Such tasks follow no home: each node has its own directory for them, and they delay neither a move nor a promotion. On a
+node that the volume has entered or left, they still have the former directory mounted, and are therefore replaced.
 """
 
 from collections.abc import Collection
@@ -17,7 +17,7 @@ from flota.v1.types_pb2 import TaskState
 
 
 def is_global_reader(task: Task | None, names: Collection[str], tables: ReadTables) -> bool:
-    """Whether it is of a global service, mounts one of these volumes, and can write to none of them."""
+    """Whether the task belongs to a global service, mounts one of these volumes, and can write to none of them."""
     service = tables.services.get(task.service_id) if task is not None else None
     if task is None or service is None or not service.spec.HasField("global"):
         return False
@@ -26,7 +26,7 @@ def is_global_reader(task: Task | None, names: Collection[str], tables: ReadTabl
 
 
 def replace_readers(tx: Transaction, node_id: str, names: Collection[str], why: str, now: float) -> None:
-    """Stop them on that node; the orchestrator makes their successors."""
+    """Stop the global readers of these volumes on the node. The orchestrator creates their replacements."""
     for task in list(tx.tasks.by("node", node_id)):
         is_live = task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task)
         if is_live and is_global_reader(task, names, tx):

@@ -35,7 +35,7 @@ class Readiness:
     # When to decide again, and since when the ready task has run (wall seconds).
     wait_until: float | None = None
     running_since: float = 0.0
-    # Only its node's confirmation is missing.
+    # Whether only the confirmation of the task's node is missing.
     is_unconfirmed: bool = False
 
 

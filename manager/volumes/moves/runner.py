@@ -1,6 +1,6 @@
-"""Carries out one move: does what decide.py says, through the nodes and the transactions of writes.py.
+"""Runs one move: executes the steps from decide.py through the nodes and the transactions of writes.py.
 
-Nothing here has to survive: a new leader begins the passes again, and they carry only what the target lacks.
+No state here needs to persist. A new leader restarts the passes, which send only the data that the target lacks.
 """
 
 import asyncio
@@ -33,20 +33,21 @@ from flota.v1.volume_transfers_pb2 import (
 )
 
 _log = structlog.get_logger("moves")
-# The target has caught up after a pass of so few seconds, one that is hardly shorter than the one before, or so many.
+# The target has caught up after a pass of at most _SHORT_PASS seconds, a pass that took more than _SHRINKING times the
+# previous one, or _MAX_PASSES passes.
 _SHORT_PASS, _SHRINKING, _MAX_PASSES = 0.3, 0.7, 8
 # Seconds between passes while the tasks may not be stopped.
 _IDLE_GAP = 5.0
-# Seconds without progress after which stopped tasks wait no longer.
+# Seconds without progress after which the last pass fails, since the tasks are stopped during it.
 _STALL_LIMIT = 60.0
-# Seconds for a node to rename a volume, and tries at the former home.
+# The timeout in seconds for a node to rename a volume, and the number of attempts at the former home.
 _RENAME_LIMIT, _RETIRE_ATTEMPTS = 20.0, 3
-# Seconds between two decisions at least: a busy service causes many events.
+# The minimum time in seconds between decisions, since a busy service causes many events.
 _CALM = 0.01
 
 
 class Runner:
-    """`run` it once; call `changed` when the store has changed."""
+    """Runs one move. Call `run` once, and `changed` whenever the store has changed."""
 
     def __init__(self, move: VolumeMove, store: Store, clock: Clock, nodes: TransferNodes, rng: Random) -> None:
         self.status = VolumeMoveStatus()
@@ -56,19 +57,19 @@ class Runner:
         self._store, self._clock, self._nodes, self._rng = store, clock, nodes, rng
         self._waiters: set[asyncio.Event] = set()
         self._adopted: list[VolumeHome] = []
-        # Of the last pass. Only that very pass may be adopted, and only that adoption undone.
+        # The serial of the last pass. Only that pass may be adopted, and only that adoption undone.
         self._serial = 0
-        # Who had the volumes after the last pass, and one of them for which the tasks would stop in vain.
+        # The volumes' users after the last pass, and any user that the move cannot stop.
         self._users: list[str] = []
         self._stranger = ""
 
     def changed(self) -> None:
-        """Decide again."""
+        """Wake the runner to decide again."""
         for waiter in self._waiters:
             waiter.set()
 
     async def run(self) -> None:
-        """Run until the move has ended or has turned around. The way back gets a runner of its own."""
+        """Run until the move has ended or has been reversed. The move back gets a new runner."""
         move = self._move
         await self._write(lambda tx: writes.start_again(tx, move, self._clock.now()))
         if self._phase() in (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING):
@@ -86,10 +87,10 @@ class Runner:
                 await self._write(lambda tx: writes.conclude(tx, move, left, self._clock.now(), self._rng))
         elif self._phase() in (VolumeMove.PHASE_FAILED, VolumeMove.PHASE_DONE):
             for home in self._adopted:
-                # If the target cannot be reached, the next transfer to it does this.
+                # If the target is unreachable, the next transfer to it undoes the adoption.
                 await self._retire(move.target_id, home, undo=True)
 
-    # Until the home changes.
+    # Steps before the home changes.
 
     async def _guard(self) -> None:
         step = await self._until(Action.FAIL, Action.NOTHING)
@@ -119,7 +120,7 @@ class Runner:
         _log.info("moved volumes", volumes=group.names, target=move.target_id, sent_bytes=self.status.sent_bytes)
 
     async def _fetch_images(self, group: Group) -> None:
-        # On the way back, a registry that is unreachable must not keep the volumes from the node where they worked.
+        # A move back skips the pull: an unreachable registry must not keep the volumes from the node where they worked.
         tasks = () if self._move.returning else group.future
         target = self._store.nodes.get(self._move.target_id)
         for images, task in {images_of(task): task for task in tasks if task.id}.items():
@@ -197,10 +198,10 @@ class Runner:
         if aside:
             self.status.set_aside.append(aside)
 
-    # Afterwards.
+    # Steps after the home has changed.
 
     async def _retire_source(self) -> str:
-        """Returns what could not be done."""
+        """Turn the source's volumes into copies. Return a description of a failure, or an empty string."""
         remark = ""
         for home in homes_in(self._move, self._store):
             for attempts in range(_RETIRE_ATTEMPTS):
@@ -230,7 +231,7 @@ class Runner:
         if not (stored := homes_in(self._move, self._store)):
             raise FailedPrecondition("the move was cancelled")
         group = group_of(stored[0], self._store)
-        # A volume that its tasks no longer need moves all the same.
+        # Use the move's own homes, because a volume keeps moving even if its tasks no longer need it.
         group.homes = stored
         return group
 
@@ -261,7 +262,7 @@ class Runner:
             self._waiters.discard(waiter)
 
     async def _write(self, change: Callable[[Transaction], object]) -> None:
-        """Tries for as long as this manager leads."""
+        """Commit `change`, retrying for as long as this manager leads."""
         while True:
             try:
                 await self._store.update(change)
@@ -280,7 +281,7 @@ async def _all_of(*works: Coroutine[Any, Any, None]) -> None:
 
 
 async def _run(works: tuple[Coroutine[Any, Any, None], ...], until: str) -> None:
-    """Raises the error of the first one that has failed; the others have ended by then."""
+    """Run the coroutines until `until`, cancel the rest, and raise the error of the first that failed."""
     tasks = [asyncio.create_task(work) for work in works]
     try:
         done, _ = await asyncio.wait(tasks, return_when=until)

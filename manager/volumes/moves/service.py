@@ -29,7 +29,7 @@ from flota.v1.volume_transfers_pb2 import (
 
 
 class VolumeMoves(volume_transfers_pb2_grpc.VolumeMovesServicer):
-    """Register it on a manager's servers."""
+    """The VolumeMoves servicer of a manager."""
 
     def __init__(self, operations: Operations, moves: Moves) -> None:
         self._operations = operations
@@ -37,7 +37,7 @@ class VolumeMoves(volume_transfers_pb2_grpc.VolumeMovesServicer):
         self._moves = moves
 
     async def MoveVolume(self, request: MoveVolumeRequest, context: Any) -> VolumeMoveStatus:
-        """May be repeated. Raises InvalidArgument, NotFound, FailedPrecondition."""
+        """Start a move. Idempotent. Raises InvalidArgument, NotFound, FailedPrecondition."""
         if 0 < request.bytes_per_second < SLOWEST_MOVE:
             raise InvalidArgument.of("bandwidth limit", request.bytes_per_second, "at least 64k is needed")
         await self._store.catch_up()
@@ -48,7 +48,7 @@ class VolumeMoves(volume_transfers_pb2_grpc.VolumeMovesServicer):
         if home.node_id == target.id and not home.move.returning:
             return VolumeMoveStatus(volumes=[home.name], target_hostname=name_of(target.id, self._store))
         group = group_of(home, self._store)
-        # What the store alone can refuse comes first.
+        # Run the checks that need only the store before asking any node.
         writes.begin(self._store.trial(), group, VolumeMove(), self._operations.clock.now())
         try:
             move = await self._moves.plan(group, target)
@@ -82,7 +82,7 @@ class VolumeMoves(volume_transfers_pb2_grpc.VolumeMovesServicer):
             return self._status([await op.commit(cancel)])
 
     async def ListVolumeMoves(self, request: ListVolumeMovesRequest, context: Any) -> ListVolumeMovesResponse:
-        """The newest last."""
+        """Return the moves, oldest first."""
         await self._store.catch_up()
         if request.leaving_node_id:
             return ListVolumeMovesResponse(moves=self._leaving(request.leaving_node_id))

@@ -21,18 +21,20 @@ from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 
 def name_of(node_id: str, tables: ReadTables) -> str:
-    """For people."""
+    """Return the node's hostname for messages, or else its id."""
     node = tables.nodes.get(node_id)
     return (node.description.hostname if node is not None else "") or node_id
 
 
 def slot_name(task: Task) -> str:
-    """For people: db.1."""
+    """Return the slot's name for messages, such as db.1."""
     return f"{task.service_annotations.name}.{task.slot}"
 
 
 def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables) -> str:
-    """Why the node cannot take the group's tasks, beside those that other moves bring; empty if it can."""
+    """Return why the node cannot take the group's tasks in addition to those of other incoming moves, or
+    "" if it can.
+    """
     for home in group.homes:
         if any(other.node_id == node.id for other in tables.volume_homes.by("name", home.name)):
             return f"it is the home of another volume {home.name}"
@@ -52,14 +54,14 @@ def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables)
     own = {home.id for home in group.homes}
     others = {home.move.id: home for home in tables.volume_homes.by("target", node.id) if home.id not in own}
     coming = [task for home in others.values() if is_moving(home) for task in group_of(home, tables).future]
-    # A task that wants to be beside another one comes after it.
+    # Place a task with an affinity after the task that it must be near.
     tasks = sorted(group.future, key=lambda task: bool(snapshot.demand_of(task).near))
     assumed: list[str] = []
     try:
         for task in (*coming, *tasks):
             demand = replace(snapshot.demand_of(task), homes=(), volumes=())
             if not task.id and len(assumed) >= len(coming):
-                # It may never run, and then reserves nothing.
+                # A hypothetical task may never run, so it reserves nothing.
                 demand = Demand(constraints=demand.constraints, platforms=demand.platforms)
             refusal = first_refusal(demand, info, snapshot.nodes)
             if refusal is not None and len(assumed) >= len(coming):
@@ -97,9 +99,9 @@ def needs_host_paths(task: Task) -> bool:
 
 
 def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables) -> list[Node]:
-    """All other nodes, the best first: one with a copy, with few tasks.
+    """Return all other nodes, best first: few tasks of the same services, then an existing copy, then few tasks.
 
-    Last come the target of two failed moves or of a failed start, and the node with the only whole copy.
+    Last come the target of two failed moves or of a failed start, and the node with the only complete copy.
     """
     last = group.homes[0].move
     avoided = {home.copies[0].node_id for home in group.homes if len(home.copies) == 1}
@@ -134,7 +136,7 @@ def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> s
 
 
 def stranger(group: Group, users: Iterable[str], tables: ReadTables) -> str:
-    """For people: one of a volume's users that the move would not stop; empty if there is none."""
+    """Describe a user of the volume that the move would not stop, or return an empty string if there is none."""
     followers = {task.service_id for task in group.future}
     for user in users:
         if (task := tables.tasks.get(user)) is None:
@@ -156,7 +158,7 @@ def lack(source: MeasureVolumesResponse, target: MeasureVolumesResponse, promise
 
 
 def kept_for_promotion(group: Group, node_id: str, target: MeasureVolumesResponse) -> int:
-    """The room that the node needs to keep its copies whole beside the move's passes."""
+    """Return the extra bytes that the node needs to keep its copies intact during the move's passes."""
     kept = (home.name for home in group.homes if recorded_serial(home, node_id) and home.name in target.copies)
     return 0 if target.has_reflinks else sum(target.copies[name].bytes for name in kept)
 

@@ -1,4 +1,4 @@
-"""The transactions of a move. Each decides again on what it reads, so a late or repeated one changes nothing. Pure."""
+"""The transactions of a move. Each repeats its decision, so a late or repeated one changes nothing. Pure."""
 
 from collections.abc import Iterable, Sequence
 from random import Random
@@ -28,9 +28,9 @@ _MAX_ERROR, _MAX_START_FAILURE = 500, 300
 
 
 def begin(tx: Transaction, group: Group, move: VolumeMove, now: float) -> VolumeMove:
-    """Store a move with its id, cause, target, size and limit; or one that has failed before it began.
+    """Store a new move with its id, cause, target, size and rate limit, or a move that failed before it began.
 
-    A user's move takes the place of one of the managers that has stopped no task. Raises FailedPrecondition.
+    A user's move replaces an automatic move that has not stopped any task. Raises FailedPrecondition.
     """
     stored = [tx.volume_homes.get(home.id) or home for home in group.homes]
     for seen, home in zip(group.homes, stored, strict=True):
@@ -55,7 +55,7 @@ def begin(tx: Transaction, group: Group, move: VolumeMove, now: float) -> Volume
 
 
 def stop_tasks(tx: Transaction, move: VolumeMove, now: float, rng: Random) -> None:
-    """Tell the tasks to stop. Their successors get no node until the move has ended, in one way or the other."""
+    """Stop the tasks. Their replacements get no node until the move has succeeded or failed."""
     if decide(move, tx, now, caught_up=True).action is not Action.STOP:
         return
     stored = homes_in(move, tx)
@@ -84,7 +84,7 @@ def replace_tasks(
         if task.desired_state < TaskState.TASK_STATE_SHUTDOWN:
             tx.update(wanted(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))
         service = tx.services.get(task.service_id)
-        # A job's orchestrator makes its own tasks.
+        # The job orchestrator creates a job's replacement tasks itself.
         if service is None or task.HasField("job_iteration") or (task.service_id, task.slot) in has_successor:
             continue
         if is_one_off(task) or awaits_gate(service, task, tx):
@@ -100,7 +100,7 @@ def replace_tasks(
 
 
 def start_again(tx: Transaction, move: VolumeMove, now: float) -> None:
-    """For a new leader, which has no transfer yet: the tasks run at the source until the target has caught up again."""
+    """Return a STOPPING move to COPYING under a new leader. The tasks run at the source until the target catches up."""
     stored = homes_in(move, tx)
     if stored and stored[0].move.phase == VolumeMove.PHASE_STOPPING and not stored[0].move.returning:
         copying = _in_phase(stored[0].move, VolumeMove.PHASE_COPYING, now)
@@ -124,7 +124,7 @@ def change_home(tx: Transaction, move: VolumeMove, now: float) -> None:
 
 
 def record_source(tx: Transaction, move: VolumeMove) -> None:
-    """The source's directories are copies now. Until the first round they may be the only ones."""
+    """Record the source's directories as copies. Until the first sync cycle they may be the only copies."""
     for home in homes_in(move, tx):
         epoch = move.epochs[home.id]
         if home.epoch != epoch + 1 or not is_wanted_copied(home, tx) or recorded_serial(home, move.source_id):
@@ -145,9 +145,9 @@ def ask_nodes(tx: Transaction, task_ids: Iterable[str], now: float) -> None:
 
 
 def conclude(tx: Transaction, move: VolumeMove, left: str, now: float, rng: Random) -> None:
-    """End a move that has changed the home, or turn it around if a task has failed on the target.
+    """Finish a move that has changed the home, or reverse it if a task has failed on the target.
 
-    `left` says why the source still has its directories; they are set aside when it answers again.
+    `left` says why the source still has its directories. They are renamed when it is reachable again.
     """
     step = decide(move, tx, now, caught_up=True)
     if step.action not in (Action.FINISH, Action.GO_BACK):
@@ -183,7 +183,7 @@ def conclude(tx: Transaction, move: VolumeMove, left: str, now: float, rng: Rand
 
 
 def fail(tx: Transaction, move: VolumeMove, why: str, now: float) -> bool:
-    """End a move that has not changed the home; False if it has, or has ended already."""
+    """Fail a move that has not changed the home. Return False if it has, or if it has already ended."""
     stored = homes_in(move, tx)
     if not stored or not is_moving(stored[0]):
         return False
@@ -215,7 +215,7 @@ def _stranded(move: VolumeMove, start_failure: str, why: str, now: float) -> Vol
 
 
 def forget(tx: Transaction, group: Group) -> None:
-    """Drop the failure of a move that managers no longer want."""
+    """Drop the record of a failed automatic move that is no longer needed."""
     for home in filter(None, (tx.volume_homes.get(one.id) for one in group.homes)):
         if home.move.phase == VolumeMove.PHASE_FAILED and home.move.cause:
             changed = _with(home, home.move)
@@ -244,7 +244,7 @@ def _write(tx: Transaction, stored: Iterable[VolumeHome], move: VolumeMove) -> N
 
 
 def _tell_tasks(tx: Transaction, group: Group, text: str, now: float) -> None:
-    """For `service explain`."""
+    """Add a note to the group's tasks for `service explain`."""
     for task in filter(None, (tx.tasks.get(one.id) for one in group.tasks if is_wanted(one))):
         if not any(one.text == text[: len(one.text)] for one in task.decisions[-1:]):
             told = Task()
