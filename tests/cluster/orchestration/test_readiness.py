@@ -5,7 +5,6 @@ import pytest
 from flota.v1.types_pb2 import TaskState
 from tests.cluster.waiting import wait_until
 
-pytestmark = pytest.mark.xdist_group("lab")
 # The second version listens on loopback, finds itself in DNS, and opens the real port when the test says so.
 SCRIPT = """
 if [ $V = 2 ]; then
