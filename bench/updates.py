@@ -25,7 +25,7 @@ import docker
 from bench.docker_swarm import DockerSwarm
 from bench.flota_swarm import FlotaSwarm
 from bench.swarm import install_peer, note
-from bench.workload import IMAGE, SELDOM, until
+from bench.workload import IMAGE, POLL_INTERVAL, until
 from flota.lab import LabError
 
 NODES, REPLICAS = 3, 10
@@ -135,7 +135,7 @@ def update(api: Any, address: str, version: Version, *, with_load: bool) -> Resu
         while (state := api.inspect_service(name).get("UpdateStatus", {}).get("State", "updating")) == "updating":
             if time.monotonic() - start > _LIMIT:
                 raise TimeoutError(f"the update of {name} did not end within {_LIMIT} s")
-            time.sleep(SELDOM)
+            time.sleep(POLL_INTERVAL)
         seconds = time.monotonic() - start
         # The last new tasks may not have listened, or crashed, yet.
         time.sleep(version.delay)
