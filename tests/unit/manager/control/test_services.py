@@ -448,7 +448,7 @@ async def test_lists_are_filtered(cluster: Cluster) -> None:
     assert await names(labels={"tier": "front"}, names=["worker"]) == []
 
 
-async def test_removed_is_gone_and_only_once(cluster: Cluster) -> None:
+async def test_a_removed_service_cannot_be_removed_again(cluster: Cluster) -> None:
     await create_service(cluster, "web")
     request = RemoveServiceRequest(service_id="web")
     await cluster.control.RemoveService(request, None)
@@ -459,20 +459,20 @@ async def test_removed_is_gone_and_only_once(cluster: Cluster) -> None:
         await update_service(cluster, Service(id="x", spec=service_spec()))
 
 
-async def test_requests_without_a_spec(cluster: Cluster) -> None:
+async def test_a_request_without_a_spec_is_refused(cluster: Cluster) -> None:
     with refused(InvalidArgument, "the request has no service spec"):
         await cluster.control.CreateService(CreateServiceRequest(), None)
     with refused(InvalidArgument, "the request has no service spec"):
         await cluster.control.UpdateService(UpdateServiceRequest(service_id="x", version=Version(index=1)), None)
 
 
-async def test_statuses_count_what_is_wanted_and_what_runs(cluster: Cluster) -> None:
+async def test_statuses_count_running_and_desired_tasks(cluster: Cluster) -> None:
     web = await create_service(cluster, "web", replicas(3))
     agent = await create_service(cluster, "agent", lambda spec: getattr(spec, "global").SetInParent())
     await cluster.add_node("w1")
     running, shutdown = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
     await cluster.add_task("web", 1, "m1")
-    await cluster.add_task("web", 2, "m1", running, shutdown)  # On its way out.
+    await cluster.add_task("web", 2, "m1", running, shutdown)  # Shutting down.
     await cluster.add_task("web", 2, "m1", TaskState.TASK_STATE_READY)
     await cluster.add_task("agent", 0, "m1", running, shutdown)
     await cluster.add_task("agent", 0, "m1", TaskState.TASK_STATE_READY)
@@ -504,7 +504,7 @@ async def test_a_jobs_earlier_runs_do_not_count(cluster: Cluster) -> None:
     assert (status.running_tasks, status.desired_tasks, status.completed_tasks) == (1, 2, 1)
 
 
-async def test_a_rollback_action_is_for_updates_only(cluster: Cluster) -> None:
+async def test_a_rollbacks_failure_action_cannot_be_rollback(cluster: Cluster) -> None:
     def forever(spec: ServiceSpec) -> None:
         spec.rollback.failure_action = UpdateConfig.FAILURE_ACTION_ROLLBACK
 

@@ -100,7 +100,7 @@ async def code_for(sessions: Sessions, token: str) -> RedeemCodeRequest:
 
 
 @on_virtual_time
-async def test_a_code_works_once_for_a_minute_with_its_verifier_and_for_nothing_else():
+async def test_a_login_code_is_single_use_needs_its_verifier_and_expires_after_a_minute():
     _, sessions = await with_provider()
     token = (await sign_on(sessions)).token
 

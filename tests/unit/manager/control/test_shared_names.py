@@ -1,4 +1,4 @@
-"""DNS names on networks that stacks share, from the managers' operations to a node's answer; where policies hold."""
+"""DNS names on networks that stacks share, from the control API to a node's answer. Also, enforceable policies."""
 
 import copy
 from random import Random
@@ -28,7 +28,10 @@ async def share(swarm, *names):
 
 
 def answering(cluster, name, stack):
-    """The services to which a name leads for a task of `stack` that is on all networks, in either order."""
+    """Return the services that `name` resolves to for a task of `stack`.
+
+    The task is attached to all networks. Both orders of the networks are tried.
+    """
     model, owners = Model(), {}
     ids = [network.id for network in cluster.store.networks]
     changes = [AssignmentChange(peer=NetworkPeer(network_id=one, task_id="asker", stack=stack)) for one in ids]
@@ -44,7 +47,7 @@ def answering(cluster, name, stack):
 
 
 @pytest.mark.parametrize("network", ["one", "two"])
-async def test_a_name_leads_to_the_own_stack_or_else_to_the_one_that_had_it_first(cluster, swarm, network):
+async def test_a_name_resolves_to_the_askers_stack_or_else_to_its_first_owner(cluster, swarm, network):
     await share(swarm, "one", "two")
     await swarm.create("", "bank_db", on(network), "bank")
     await swarm.create("", "shop_db", on("one", "db"), "shop")
@@ -66,7 +69,7 @@ async def test_services_of_one_stack_still_share_an_alias(cluster, swarm):
     assert answering(cluster, "web", "blog") == {"shop_blue", "shop_green"}
 
 
-async def test_only_admins_give_a_domain_name_on_a_shared_network(swarm):
+async def test_only_admins_can_use_a_dotted_name_on_a_shared_network(swarm):
     await share(swarm, "one")
     for text in (on("one", "pay.example.com"), on("one").replace("{", "{ container { hostname: 'a.example' }", 1)):
         with pytest.raises(PermissionDenied, match="with a dot, on shared network one"):
@@ -95,6 +98,6 @@ async def test_a_template_does_not_hide_a_domain_name(swarm):
         ("host", "endpoint { ports { target_port: 80 publish_mode: PUBLISH_MODE_HOST allow: '10.0.0.0/8' } }"),
     ],
 )
-async def test_a_limit_is_refused_on_a_network_where_it_would_not_hold(swarm, network, text):
+async def test_a_network_policy_is_refused_where_it_cannot_be_enforced(swarm, network, text):
     with pytest.raises(InvalidArgument, match="enforced"):
         await swarm.create("", "db", f"{on(network)} {text}")

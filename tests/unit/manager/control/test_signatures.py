@@ -1,4 +1,4 @@
-"""Images that need a signature: whose counts, and what a service then runs."""
+"""Required image signatures: which keys are accepted, and how a service's image is pinned."""
 
 import pytest
 
@@ -40,14 +40,14 @@ async def test_a_signed_image_is_pinned_and_others_are_refused(cluster: Cluster,
     registry.signed[ONE] = [theirs.sign(ONE), (payload, signature)]
     web = await create_service(cluster, "web", image("example.com/app"))
     assert web.spec.task.container.image == f"example.com/app:latest@{ONE}"
-    # Others need none, and what a service has it keeps.
+    # Images of other registries need no signature, and a service keeps its existing image.
     asked = len(registry.asked)
     await create_service(cluster, "other", image("busybox"))
     assert (await update_service(cluster, old, replicas(3))).spec.task.container.image == "example.com/app"
     assert len(registry.asked) == asked
 
 
-async def test_the_way_back_and_a_trial_are_checked_too(cluster: Cluster, registry: Registry) -> None:
+async def test_rollbacks_and_dry_runs_also_check_signatures(cluster: Cluster, registry: Registry) -> None:
     key = SigningKey()
     web = await create_service(cluster, "web", image(f"example.com/app@{ONE}"))
     web = await update_service(cluster, web, image("busybox"))
@@ -68,7 +68,7 @@ async def test_the_way_back_and_a_trial_are_checked_too(cluster: Cluster, regist
     assert after.spec.task.container.image == f"example.com/app@{ONE}"
 
 
-async def test_the_longest_name_has_the_say(cluster: Cluster, registry: Registry) -> None:
+async def test_the_longest_matching_registry_prefix_selects_the_key(cluster: Cluster, registry: Registry) -> None:
     everybody, team = SigningKey(), SigningKey()
     registry.tags["example.com/team/app"] = TWO
     registry.signed = {ONE: [everybody.sign(ONE)], TWO: [everybody.sign(TWO)]}
@@ -82,7 +82,7 @@ async def test_the_longest_name_has_the_say(cluster: Cluster, registry: Registry
         await create_service(cluster, "three", image("example.com/gone"))
 
 
-async def test_what_is_no_key(cluster: Cluster) -> None:
+async def test_invalid_and_oversized_keys_are_refused(cluster: Cluster) -> None:
     words = "invalid key for signatures: a public key as PEM is needed (ECDSA, RSA or Ed25519)"
     with refused(InvalidArgument, words):
         await require(cluster, example_com=b"x" * LARGEST_KEY)

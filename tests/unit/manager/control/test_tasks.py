@@ -1,4 +1,4 @@
-"""Tasks are looked at, never written: by id, name, service, node and what is wanted of them."""
+"""Getting and listing tasks by id, name, service, node and desired state."""
 
 import asyncio
 from functools import partial
@@ -44,7 +44,7 @@ async def test_lists_are_filtered(cluster: Cluster) -> None:
     assert await ids(id_prefixes=[two.id[:9]]) == {two.id}
 
 
-async def test_one_is_found_by_id_or_whole_name(cluster: Cluster) -> None:
+async def test_a_task_is_found_by_id_id_prefix_or_full_name(cluster: Cluster) -> None:
     await create_service(cluster, "web")
     task = await cluster.add_task("web", 1, "m1")
     for reference in (task.id, task.id[:10], f"web.1.{task.id}"):
@@ -63,7 +63,7 @@ async def test_registry_credentials_are_not_shown(cluster: Cluster) -> None:
     assert listed.spec.container.registry_auth == ""
 
 
-async def test_a_long_list_comes_whole_and_leaves_the_event_loop_to_others(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_long_list_is_complete_and_does_not_block_the_event_loop(cluster: Cluster, tmp_path: Path) -> None:
     tasks = [Task(id=f"t{number:04}", slot=number, desired_state=RUNNING) for number in range(5000)]
     await cluster.store.batch([partial(Transaction.create, thing=task) for task in tasks])
     server = local_server(tmp_path / "socket")

@@ -50,7 +50,7 @@ async def test_a_secret_of_a_followed_stack_is_removed_only_by_force(swarm, fiel
     await remove(swarm, "token", force=True)
 
 
-async def test_the_secret_of_an_acme_account(swarm):
+async def test_the_secret_of_an_acme_account_cannot_be_removed(swarm):
     await swarm.secret("", named("eab"))
     cluster = copy(swarm.store.cluster)
     cluster.spec.acme.eab_secret = "eab"
@@ -59,7 +59,7 @@ async def test_the_secret_of_an_acme_account(swarm):
         await remove(swarm, "eab")
 
 
-async def test_what_a_route_or_its_middlewares_name(swarm):
+async def test_secrets_and_configs_of_routes_and_middlewares_count_as_in_use(swarm):
     for name in ("staff", "guests", "spare"):
         await secret(swarm, name, PASSWORDS, USERS)
     page = b"http: {middlewares: {zip: {compress: {}}}}"
@@ -81,7 +81,7 @@ async def test_what_a_route_or_its_middlewares_name(swarm):
     await remove(swarm, "spare")
 
 
-async def test_a_certificate_stays_until_another_is_valid_for_its_routes(swarm):
+async def test_a_certificate_is_in_use_until_another_covers_its_routes(swarm):
     await swarm.create("", "web", "routes { host: 'a.example.com' }")
     await secret(swarm, "old", certificate("*.example.com"), CERTIFICATE)
     with pytest.raises(FailedPrecondition, match=r"in use by route a\.example\.com;"):
@@ -109,7 +109,7 @@ async def test_only_admins_learn_the_name_of_a_notifier(swarm):
         set_caller(LOCAL)
 
 
-async def test_an_image_is_used_by_its_id_if_the_service_has_one(swarm):
+async def test_uses_of_an_image_are_matched_by_id_for_pinned_services_and_else_by_name(swarm):
     id = "sha256:" + "a" * 64
     await swarm.create("", "pinned", f"task {{ container {{ image: 'app:1@{id}' }} }}")
     await swarm.create("", "mounts", "task { container { mounts { type: TYPE_IMAGE source: 'app:1' target: '/a' } } }")

@@ -1,4 +1,4 @@
-"""Watch: what is there, then every change in its order, for as many clients as like, none of which holds up another."""
+"""Watch streams: existing objects first, then every change in order. A slow client does not delay others."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -35,18 +35,17 @@ class Watching:
         self.stream: AsyncIterator[WatchMessage] = cluster.control.Watch(request, None)
 
     async def begin(self) -> "Watching":
-        """Open it: the first message is asked for, and whatever happens from now on is seen."""
+        """Start the stream by requesting its first message, so that it sees all later changes."""
         self._first = asyncio.ensure_future(self.stream.__anext__())
         await asyncio.sleep(0)
         return self
 
     async def next(self) -> WatchMessage:
-        """The next message."""
         first = self.__dict__.pop("_first", None)
         return await (first if first is not None else self.stream.__anext__())
 
     async def end(self) -> None:
-        """The client goes."""
+        """Close the stream from the client side."""
         await self.stream.aclose()  # type: ignore[attr-defined]
 
 
@@ -59,7 +58,7 @@ def selector(kind: str, **more: Any) -> WatchRequest.Selector:
     return WatchRequest.Selector(kind=kind, **more)
 
 
-async def test_what_is_there_then_a_mark_then_changes(cluster: Cluster) -> None:
+async def test_a_watch_sends_existing_objects_then_a_marker_then_changes(cluster: Cluster) -> None:
     web = await create_service(cluster, "web")
     watching = Watching(cluster, selector("service"), selector("network"), existing=True)
     seen = [await watching.next() for _ in range(4)]
@@ -80,7 +79,7 @@ async def test_what_is_there_then_a_mark_then_changes(cluster: Cluster) -> None:
     await watching.end()
 
 
-async def test_who_asks_for_it_gets_many_changes_in_one_message(cluster: Cluster) -> None:
+async def test_in_batches_sends_many_changes_per_message(cluster: Cluster) -> None:
     for number in range(600):
         await create_secret(cluster, f"s{number}")
     request = WatchRequest(selectors=[selector("secret")], include_existing=True, in_batches=True)
@@ -93,7 +92,7 @@ async def test_who_asks_for_it_gets_many_changes_in_one_message(cluster: Cluster
     await stream.aclose()
 
 
-async def test_large_objects_come_fewer_in_a_message(cluster: Cluster) -> None:
+async def test_five_large_services_fit_into_one_batch(cluster: Cluster) -> None:
     for number in range(5):
         service = await create_service(cluster, f"s{number}")
         await update_service(cluster, service, lambda spec: spec.annotations.labels.update({"notes": "x" * 60_000}))
@@ -103,7 +102,7 @@ async def test_large_objects_come_fewer_in_a_message(cluster: Cluster) -> None:
     await stream.aclose()
 
 
-async def test_nothing_falls_between_what_is_there_and_the_changes(cluster: Cluster) -> None:
+async def test_no_change_is_lost_while_existing_objects_are_being_sent(cluster: Cluster) -> None:
     for number in range(20):
         await create_service(cluster, f"s{number}")
     watching = Watching(cluster, selector("service"), existing=True)
@@ -116,7 +115,7 @@ async def test_nothing_falls_between_what_is_there_and_the_changes(cluster: Clus
     await watching.end()
 
 
-async def test_selected_by_id_and_by_service(cluster: Cluster) -> None:
+async def test_selectors_filter_by_id_and_by_service(cluster: Cluster) -> None:
     web, db = await create_service(cluster, "web"), await create_service(cluster, "db")
     by_id = await Watching(cluster, selector("service", ids=[db.id])).begin()
     tasks = await Watching(cluster, selector("task", service_ids=[web.id])).begin()
@@ -133,7 +132,7 @@ async def test_selected_by_id_and_by_service(cluster: Cluster) -> None:
         await watching.end()
 
 
-async def test_selectors_that_are_none(cluster: Cluster) -> None:
+async def test_invalid_selectors_are_refused(cluster: Cluster) -> None:
     with refused(InvalidArgument, "invalid watch kind 'pod': allowed are cluster, config, network, node, …"):
         await Watching(cluster, selector("pod")).next()
     with refused(InvalidArgument, "invalid watch kind 'node': only tasks are selected by service"):
@@ -149,7 +148,7 @@ async def test_secrets_are_shown_without_their_data(cluster: Cluster) -> None:
     await watching.end()
 
 
-async def test_a_client_that_falls_behind_is_cut_and_others_are_not(cluster: Cluster) -> None:
+async def test_only_the_client_that_falls_behind_is_disconnected(cluster: Cluster) -> None:
     cluster.control.max_waiting = 10
     slow = await Watching(cluster, selector("service")).begin()
     quick = await Watching(cluster, selector("service")).begin()
@@ -163,7 +162,7 @@ async def test_a_client_that_falls_behind_is_cut_and_others_are_not(cluster: Clu
     await quick.end()
 
 
-async def test_streams_end_when_leadership_does(cluster: Cluster) -> None:
+async def test_streams_end_when_leadership_is_lost(cluster: Cluster) -> None:
     leading = asyncio.create_task(cluster.control.run())
     watching = await Watching(cluster, selector("service")).begin()
     leading.cancel()
@@ -180,7 +179,7 @@ async def test_streams_end_when_the_store_is_replaced(cluster: Cluster) -> None:
         await watching.next()
 
 
-async def test_a_client_that_goes_leaves_nothing_behind(cluster: Cluster) -> None:
+async def test_closing_a_stream_leaks_no_asyncio_task(cluster: Cluster) -> None:
     before = asyncio.all_tasks()
     watching = Watching(cluster, existing=True)
     await watching.next()

@@ -1,4 +1,4 @@
-"""A cluster with users of each role, and specs for them to ask for."""
+"""A cluster with users of each role, and helpers that build specs for their requests."""
 
 from google.protobuf import text_format
 

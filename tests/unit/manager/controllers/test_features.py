@@ -1,4 +1,4 @@
-"""The feature level rises when all managers have it, and only then."""
+"""The feature level rises only when all managers support the new level."""
 
 import asyncio
 from types import SimpleNamespace
@@ -22,15 +22,15 @@ def member(number: int, reachable: bool = True) -> MemberStatus:
     return MemberStatus(number, f"m{number}", f"10.0.0.{number}:2377", True, number == 1, reachable)
 
 
-def test_it_is_the_lowest_of_all_managers() -> None:
+def test_the_common_level_is_the_lowest_of_all_managers() -> None:
     three = [member(1), member(2), member(3)]
     assert common_level(three, {2: LEVEL, 3: LEVEL + 1}.get, "m1") == LEVEL  # type: ignore[arg-type]
     assert common_level(three, {2: LEVEL, 3: 0}.get, "m1") == 0  # type: ignore[arg-type]
-    # What comes back may be of any release.
+    # An unreachable manager may come back with any release.
     assert common_level([member(1), member(2, reachable=False)], lambda _: LEVEL, "m1") == 0
 
 
-def test_the_leader_raises_it_ten_minutes_after_the_last_manager_is_upgraded() -> None:
+def test_the_leader_raises_the_level_ten_minutes_after_the_last_manager_is_upgraded() -> None:
     async def story() -> None:
         store, levels = Store(), {2: 0}
         LocalProposer(store)
@@ -56,11 +56,11 @@ def test_the_leader_raises_it_ten_minutes_after_the_last_manager_is_upgraded() -
     run(story())
 
 
-async def test_who_understands_less_is_no_new_manager() -> None:
+async def test_a_node_with_a_lower_feature_level_cannot_join_as_a_manager() -> None:
     service, context = MembershipServicer(lambda: 2), SimpleNamespace(peer=lambda: "ipv4:10.0.0.9:1")
     with pytest.raises(FailedPrecondition, match=r"too old to be a manager here: it has feature level 1.*uses level 2"):
         await service.Join(RaftJoinRequest(address="10.0.0.9:2377", feature_level=1), context)
-    # Members that come back, and those of this release, go on to the group.
+    # Returning members and nodes at the current level pass this check and reach the Raft group.
     for request in (RaftJoinRequest(address="a:1", raft_id=7), RaftJoinRequest(address="a:1", feature_level=2)):
         with pytest.raises(Unavailable, match="starting"):
             await service.Join(request, context)

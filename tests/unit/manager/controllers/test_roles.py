@@ -1,4 +1,4 @@
-"""Demotion: a node leaves the Raft group only when its worker knows of the managers that stay."""
+"""Demotion: a node leaves the Raft group only after its worker has received the list of remaining managers."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ MANAGER, WORKER = NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER
 
 
 class Group:
-    """Remembers when members were taken out."""
+    """A fake Raft group that records when each member was removed."""
 
     def __init__(self) -> None:
         self.removed: dict[str, float] = {}
@@ -27,7 +27,7 @@ class Group:
 
 
 async def demote(told_after: float, state: NodeState.ValueType) -> float:
-    """When the member leaves the group, if its worker is told so late."""
+    """Return the time at which the member is removed, if its worker gets the manager list at `told_after`."""
     store, group = Store(), Group()
     LocalProposer(store)
     node = Node(id="m2", role=MANAGER)
@@ -50,12 +50,12 @@ async def demote(told_after: float, state: NodeState.ValueType) -> float:
     [
         (0.0, NodeState.NODE_STATE_READY, 0.0, 0.1),
         (2.0, NodeState.NODE_STATE_READY, 2.0, 2.2),
-        # Nobody waits for ever, and nobody for a node that is dead.
+        # The wait has a timeout, and is skipped for a node that is down.
         (1e9, NodeState.NODE_STATE_READY, 10.0, 10.2),
         (1e9, NodeState.NODE_STATE_DOWN, 0.0, 0.1),
     ],
 )
-def test_a_demoted_node_is_told_who_stays_first(
+def test_a_demotion_waits_until_the_node_knows_the_remaining_managers(
     told_after: float, state: NodeState.ValueType, least: float, most: float
 ) -> None:
     assert least <= virtual_time.run(demote(told_after, state)) <= most

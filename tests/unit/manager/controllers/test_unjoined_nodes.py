@@ -1,4 +1,4 @@
-"""A node whose join was cut short does not stay for ever; one that is slow, or was ever here, does."""
+"""A node whose join was interrupted is removed. Slow nodes and nodes that have ever connected are kept."""
 
 import asyncio
 from contextlib import suppress
@@ -26,7 +26,7 @@ def member(node_id: str, reachable: bool) -> MemberStatus:
     return MemberStatus(raft_id=1, node_id=node_id, address="", voter=True, leader=False, reachable=reachable)
 
 
-def test_a_ghost_never_said_a_word_and_had_its_time() -> None:
+def test_a_node_is_unjoined_if_it_never_connected_within_the_timeout() -> None:
     now = 1000.0
     nodes = [
         node("ghost"),
@@ -57,7 +57,9 @@ class Now:
 
 
 async def hunted(within: float) -> tuple[set[str], float, list[str], set[str]]:
-    """Who is left, when somebody went, who was asked to leave the group, and whose certificate is refused."""
+    """Run the reaper. Return the remaining nodes, the time of the first removal, the Raft removal requests, and the
+    revoked node ids.
+    """
     store, group = Store(Now()), Group()
     LocalProposer(store)
     await store.update(lambda tx: tx.create(Cluster(id="c")))
@@ -76,8 +78,8 @@ async def hunted(within: float) -> tuple[set[str], float, list[str], set[str]]:
     return {one.id for one in store.nodes}, gone_at, group.asked, set(store.cluster.removed_nodes)
 
 
-def test_a_ghost_leaves_the_cluster_and_a_member_of_the_group_never_does_by_itself() -> None:
+def test_an_unjoined_node_is_removed_unless_it_is_a_raft_member() -> None:
     left, at, asked, refused = virtual_time.run(hunted(3600))
-    # A group that would have no quorum without it is asked again.
+    # The Raft removal is retried after the group refused it for lack of quorum.
     assert (left, asked, refused) == ({"alive", "silent"}, ["ghost", "ghost"], {"ghost"})
     assert UNJOINED_AFTER < at < UNJOINED_AFTER + 60

@@ -1,5 +1,8 @@
-"""A store with a dispatcher, a log broker and calls into nodes, on a real server with mutual TLS; and simulated workers
-that keep what they are told and check that it makes sense."""
+"""A test manager and simulated workers.
+
+The manager has a store, a dispatcher, a log broker and node calls, on a real server with mutual TLS. The workers keep
+their assignments and check them for consistency.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -51,7 +54,7 @@ TIMEOUT = 60.0
 
 
 def key_of(change: AssignmentChange) -> tuple[str, ...]:
-    """What a change is about."""
+    """Return the key of the object that a change refers to."""
     kind = change.WhichOneof("item")
     assert kind is not None
     if kind == "peer":
@@ -62,10 +65,10 @@ def key_of(change: AssignmentChange) -> tuple[str, ...]:
 
 
 class Held(dict[tuple[str, ...], Any]):
-    """What a worker holds after some messages; refuses a gap, and a task that comes before what it rests on."""
+    """A worker's assignments. Asserts that no message is missing, and that a task arrives after its dependencies."""
 
     sequence = 0
-    # Not where what tasks rest on may have been removed from the cluster.
+    # Whether to check dependencies. Turn this off in tests that may remove a task's dependencies from the cluster.
     checks = True
 
     def take(self, message: AssignmentsMessage) -> None:
@@ -94,7 +97,7 @@ class Held(dict[tuple[str, ...], Any]):
         assert all(("config", one.config_id) in self for one in container.configs)
 
     def ids(self, kind: str) -> set[str]:
-        """Ids of what it holds of one kind; of peers the tasks', of services the services'."""
+        """Return the ids of the objects of one kind. A peer is identified by its task id, a service by its service id."""
         return {key[-1] for key in self if key[0] == kind}
 
 
@@ -103,7 +106,7 @@ class Stream:
 
     def __init__(self) -> None:
         self.ended = False
-        # Why; None = quietly.
+        # The error that ended the stream, or None if it ended normally.
         self.error: FlotaError | None = None
 
     async def read(self, call: Any, take: Callable[[Any], None], news: asyncio.Event) -> None:
@@ -120,7 +123,7 @@ class Stream:
 
 
 class Agent:
-    """A worker as the dispatcher sees it. Its calls wait for a connection: on a busy machine it may take long."""
+    """A simulated worker. Its calls wait for the connection, which can take long on a busy machine."""
 
     def __init__(self, identity: Identity, address: str) -> None:
         self.node_id = identity.node_id
@@ -131,7 +134,7 @@ class Agent:
         self.messages: list[AssignmentsMessage] = []
         self.session_stream = Stream()
         self.assignments_stream = Stream()
-        # Whether it confirms what it is asked to confirm.
+        # Whether the worker acknowledges messages that request a confirmation.
         self.confirms = True
         self._confirmations: set[asyncio.Task[None]] = set()
         self._news = asyncio.Event()
@@ -163,7 +166,7 @@ class Agent:
         return self
 
     async def join(self) -> "Agent":
-        """Both."""
+        """Open a session and the assignments stream."""
         await self.connect()
         return await self.listen()
 
@@ -204,19 +207,19 @@ class Agent:
             raise error_from(error) from None
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until what it has been told fulfils a condition."""
+        """Wait until `condition` is true, checking it after every received message."""
         async with asyncio.timeout(TIMEOUT):
             while not condition():
                 self._news.clear()
                 await self._news.wait()
 
     async def ending(self, stream: Stream) -> FlotaError | None:
-        """What a stream ended with; None = quietly."""
+        """Wait for a stream to end. Return its error, or None if it ended normally."""
         await self.until(lambda: stream.ended)
         return stream.error
 
     async def drop(self) -> None:
-        """The connection breaks."""
+        """Simulate a broken connection by cancelling all streams."""
         ending = [*self._readers, *self._confirmations]
         for one in ending:
             one.cancel()
@@ -246,7 +249,7 @@ class Agent:
 
 
 class CountingProposer:
-    """Consensus of one that counts its entries, can be held up, and can refuse."""
+    """A single-member proposer that counts its entries, and can be blocked or made to fail."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -254,7 +257,7 @@ class CountingProposer:
         self.refuses = False
         self.open = asyncio.Event()
         self.open.set()
-        # Something waits for it to be opened.
+        # Set when a proposal is blocked because `open` is not set.
         self.held_up = asyncio.Event()
         self.refused = asyncio.Event()
         store.use(self)
@@ -274,7 +277,7 @@ class CountingProposer:
 
 
 class Swarm:
-    """One manager that leads or not, its store, and the workers that were made with it."""
+    """One manager, which can gain and lose leadership, with its store and its simulated workers."""
 
     def __init__(
         self, directory: Path, period: float = 30.0, answer_limit: float = TIMEOUT, host: str = "127.0.0.1"
@@ -299,7 +302,7 @@ class Swarm:
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator["Swarm"]:
-        """Serve, and lead."""
+        """Start the server and become leader."""
         self.address = free_address(self._host)
         self.managers = [Peer(node_id="m1", address=self.address)]
         self._unreachable_nodes = UnreachableNodes(_nobody_else, self.dispatcher.silent)
@@ -330,11 +333,11 @@ class Swarm:
             asyncio.create_task(loop.run())
             for loop in (self.dispatcher, self.log_broker, self.node_calls, self._unreachable_nodes)
         ]
-        # They begin at their first step.
+        # Let the loops start.
         await asyncio.sleep(0)
 
     async def lose(self) -> None:
-        """Leadership goes."""
+        """Give up leadership."""
         leading, self._leading = self._leading, []
         for loop in leading:
             loop.cancel()
@@ -349,14 +352,17 @@ class Swarm:
         return Identity(folder)
 
     def agent(self, node_id: str, address: str = "") -> Agent:
-        """A worker (again); ended with the swarm. `address`: of a relay to the manager."""
+        """Return a worker that is closed with the swarm. It reuses an existing identity of `node_id`.
+
+        `address` is that of a relay to the manager.
+        """
         folder = self._directory / node_id
         agent = Agent(Identity(folder) if folder.exists() else self.identity(node_id), address or self.address)
         self._agents.append(agent)
         return agent
 
     async def node(self, node_id: str) -> Agent:
-        """A node of the cluster, and its worker."""
+        """Store a node and return its worker."""
         node = Node(id=node_id)
         node.description.data_path_address = f"10.1.0.{int(node_id[1:])}"
         await self.create(node)
@@ -370,7 +376,7 @@ class Swarm:
         await self.store.update(change)
 
     async def change(self, thing_id: str, change: Callable[[Any], None], table: str = "tasks") -> None:
-        """Write an object back, changed."""
+        """Apply `change` to a copy of a stored object, and store the copy."""
         await self.change_all([thing_id], change, table)
 
     async def change_all(self, ids: Iterable[str], change: Callable[[Any], None], table: str = "tasks") -> None:
@@ -393,7 +399,7 @@ class Swarm:
         return node.status.state
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until the store fulfils a condition."""
+        """Wait until `condition` is true, checking it after every store change."""
         with self.store.watch() as changes:
             async with asyncio.timeout(TIMEOUT):
                 while not condition():
@@ -401,7 +407,7 @@ class Swarm:
 
 
 async def _nobody_else() -> None:
-    """Which manager leads, if not this one."""
+    """Return no channel to another leader, because this manager leads."""
 
 
 def task(
@@ -414,7 +420,7 @@ def task(
     secrets: Iterable[str] = (),
     configs: Iterable[str] = (),
 ) -> Task:
-    """A task as the scheduler leaves it."""
+    """Return a task that the scheduler has assigned to a node."""
     made = Task(id=id, service_id=service_id, node_id=node_id, slot=1, desired_state=RUNNING)
     made.service_annotations.name = service_id
     made.status.state = state

@@ -1,4 +1,4 @@
-"""What workers are told over their assignments streams, by a real server over mutual TLS."""
+"""The assignments streams of workers, against a real server with mutual TLS."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def config(id: str) -> Config:
     return made
 
 
-async def test_a_store_that_is_replaced_is_told_anew(swarm: Swarm) -> None:
+async def test_a_snapshot_restore_ends_the_stream_and_a_new_stream_is_complete(swarm: Swarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).join()
     snapshot = list(swarm.store.snapshot()())
@@ -40,7 +40,7 @@ async def test_a_store_that_is_replaced_is_told_anew(swarm: Swarm) -> None:
     assert swarm.state("w1") == READY
 
 
-async def test_first_everything_then_changes(swarm: Swarm) -> None:
+async def test_the_complete_set_is_followed_by_incremental_changes(swarm: Swarm) -> None:
     await swarm.create(network("n1"), service("web", "n1"), task("t1", "w1", "n1"), task("t2", "w2", "n1"))
     agent = await (await swarm.node("w1")).join()
     await (await swarm.node("w2")).connect()
@@ -58,7 +58,7 @@ async def test_first_everything_then_changes(swarm: Swarm) -> None:
     assert all(message.type == AssignmentsMessage.TYPE_INCREMENTAL for message in agent.messages[1:])
 
 
-async def test_a_worker_that_asks_again_gets_everything_anew(swarm: Swarm) -> None:
+async def test_a_second_stream_replaces_the_first_and_starts_with_the_complete_set(swarm: Swarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).join()
     await swarm.create(task("t2", "w1"))
@@ -71,7 +71,7 @@ async def test_a_worker_that_asks_again_gets_everything_anew(swarm: Swarm) -> No
 
 
 async def stopping(swarm: Swarm) -> list[Agent]:
-    """A task on w1 that three nodes can send to was just told to stop; w3 has not let go of it."""
+    """Start stopping task t1 on w1, to which three nodes route. w3 has not confirmed its withdrawal yet."""
     agents = [await (await swarm.node(f"w{n}")).join() for n in (1, 2, 3)]
     await swarm.create(network("n1"), service("web", "n1"), *(task(f"t{n}", f"w{n}", "n1") for n in (1, 2, 3)))
     for agent in agents:
@@ -86,12 +86,12 @@ async def stopping(swarm: Swarm) -> list[Agent]:
     return agents
 
 
-async def test_a_task_hears_of_its_end_when_nobody_sends_to_it_any_longer(
+async def test_a_task_is_stopped_only_after_all_nodes_stopped_routing_to_it(
     swarm: Swarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_draining, "LIMIT", 10_000)
     own, other, slow = await stopping(swarm)
-    # More goes through its own stream meanwhile, but not that.
+    # Other changes reach the task's node meanwhile, but the shutdown does not.
     await swarm.create(task("t4", "w1", "n1"))
     await own.until(lambda: "t4" in own.held.ids("task"))
     assert own.held["task", "t1"].desired_state == RUNNING
@@ -100,7 +100,7 @@ async def test_a_task_hears_of_its_end_when_nobody_sends_to_it_any_longer(
     assert not any(message.confirm for message in other.messages[:2])
 
 
-async def test_a_node_that_goes_or_says_nothing_keeps_no_task_from_its_end(
+async def test_a_disconnected_or_unresponsive_node_does_not_block_a_tasks_shutdown(
     swarm: Swarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_draining, "LIMIT", 10_000)
@@ -117,7 +117,7 @@ async def test_a_node_that_goes_or_says_nothing_keeps_no_task_from_its_end(
     await own.until(lambda: ("task", "t5") in own.held and own.held["task", "t5"].desired_state == SHUTDOWN)
 
 
-async def test_a_worker_that_starts_again_first_hears_that_it_sends_there_no_longer(
+async def test_a_tasks_shutdown_waits_for_a_restarted_worker_to_confirm_its_complete_set(
     swarm: Swarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for limit in ("LIMIT", "RETURN"):
@@ -132,7 +132,7 @@ async def test_a_worker_that_starts_again_first_hears_that_it_sends_there_no_lon
     assert again.messages[0].confirm
 
 
-async def test_a_new_task_waits_until_the_nodes_with_a_policy_know_it(
+async def test_a_new_task_waits_until_the_nodes_that_enforce_a_policy_know_it(
     swarm: Swarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_draining, "START_LIMIT", 10_000)
@@ -144,7 +144,7 @@ async def test_a_new_task_waits_until_the_nodes_with_a_policy_know_it(
     receiver.confirms = False
     await swarm.create(task("client", "w1", "n1"))
     await receiver.until(lambda: "client" in receiver.held.ids("peer"))
-    # Neither a further change of the task gets it to its node, nor do tasks on other networks wait.
+    # Another change to the task does not release it early. Tasks on other networks do not wait.
     await swarm.change("client", lambda one: setattr(one, "measured", True))
     await swarm.create(task("other", "w1", "n2"))
     await own.until(lambda: "other" in own.held.ids("task"))
@@ -169,7 +169,7 @@ async def test_an_older_worker_gets_no_port_with_allow_until_it_is_upgraded(swar
     await agent.until(lambda: published() == [80, 81])
 
 
-async def test_a_service_that_is_gone_has_nobody_to_wait_for(swarm: Swarm) -> None:
+async def test_a_task_of_a_removed_service_stops_without_draining(swarm: Swarm) -> None:
     agent = await (await swarm.node("w1")).join()
     agent.confirms = False
     await swarm.create(network("n1"), task("t1", "w1", "n1"))
@@ -191,7 +191,7 @@ async def test_peers_of_encrypted_networks_come_with_their_nodes_keys(swarm: Swa
     await here.until(lambda: here.held.ids("peer") == {"t11", "t12", "t21", "t22"})
     await here.until(lambda: list(here.held["peer", "n2", "t22"].tunnel_keys) == [old])
     assert not here.held["peer", "n1", "t21"].tunnel_keys
-    # It gets another key, and everybody who shares the network hears of it.
+    # The node adds a key. Every node on the encrypted network receives it.
     described.tunnel_keys.append(new)
     await there.heartbeat(described)
     await here.until(lambda: len(here.held["peer", "n2", "t22"].tunnel_keys) == 2)
@@ -199,7 +199,7 @@ async def test_peers_of_encrypted_networks_come_with_their_nodes_keys(swarm: Swa
     assert not here.held["peer", "n1", "t21"].tunnel_keys
 
 
-async def test_a_sick_task_answers_to_no_name(swarm: Swarm) -> None:
+async def test_an_unhealthy_task_is_not_a_ready_peer(swarm: Swarm) -> None:
     await swarm.create(network("n1"), service("web", "n1"), task("t1", "w1", "n1"))
     agent = await (await swarm.node("w1")).join()
     await agent.report({"t1": RUNNING})
@@ -232,7 +232,7 @@ async def test_secrets_and_configs_only_go_where_they_are_needed(swarm: Swarm) -
     assert needy.held.ids("config") == {"k1"}
     await swarm.change("s1", lambda secret: secret.spec.annotations.labels.update(a="b"), "secrets")
     await needy.until(lambda: needy.held["secret", "s1"].spec.annotations.labels == {"a": "b"})
-    # They stay until the last task that needs them has ended.
+    # A secret or config stays assigned until the last task that uses it has ended.
     await needy.report({"t1": TaskState.TASK_STATE_FAILED})
     await needy.until(lambda: not needy.held.ids("config"))
     assert needy.held.ids("secret") == {"s1"}
@@ -258,7 +258,7 @@ async def test_peers_follow_the_tasks_of_a_network(swarm: Swarm) -> None:
     assert here.held["service", "n1", "web"].virtual_ip == "10.0.1.250/24"
     await there.report({"t2": RUNNING})
     await here.until(lambda: here.held["peer", "n1", "t2"].ready)
-    # Told to stop, it is out of the names but can be reached; its end withdraws it.
+    # A stopping task leaves DNS but stays reachable. The peer is removed when the task has stopped.
     await swarm.change("t2", set_desired(SHUTDOWN))
     await here.until(lambda: not here.held["peer", "n1", "t2"].ready)
     await there.report({"t2": SHUTDOWN})
@@ -278,7 +278,7 @@ async def test_a_changed_address_of_a_node_reaches_the_others(swarm: Swarm) -> N
     await here.until(lambda: here.held.ids("peer") == {"t1"})
 
 
-async def test_a_storm_is_told_in_messages_of_a_hundred(swarm: Swarm) -> None:
+async def test_many_changes_are_split_into_messages_of_at_most_100(swarm: Swarm) -> None:
     agent = await (await swarm.node("w1")).join()
     await swarm.create(*(task(f"t{n}", "w1") for n in range(250)))
     await agent.until(lambda: len(agent.held) == 250)

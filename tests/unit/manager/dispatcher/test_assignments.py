@@ -1,4 +1,4 @@
-"""The index of what nodes need: after any history, what was told in changes is what a complete set would say."""
+"""The index of node assignments. After any history, the incremental changes must add up to the complete set."""
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
@@ -31,7 +31,7 @@ class Loose(Held):
 
 
 class World:
-    """A store, the index over it, and workers that take what was touched when they get round to it."""
+    """A store, its assignments index, and workers that fetch their pending changes when `tell` is called."""
 
     def __init__(self) -> None:
         self.store = Store()
@@ -50,7 +50,7 @@ class World:
                 self.touched[node_id][key] = None
 
     async def put(self, *things: Any) -> None:
-        """Create or update, and let the index know."""
+        """Create or update objects, and notify the index."""
 
         def change(tx: Transaction) -> None:
             for thing in things:
@@ -79,7 +79,7 @@ class World:
         self.assignments.note(self.changes.drain())
 
     def tell(self, node_id: str) -> Held:
-        """The worker takes everything that waits for it."""
+        """Deliver all pending changes to a worker and return its assignments."""
         held = self.held[node_id]
         keys, self.touched[node_id] = self.touched[node_id], {}
         order = ["network", "secret", "config", "service", "peer", "task"]
@@ -91,7 +91,7 @@ class World:
         return held
 
     def anew(self, node_id: str) -> Held:
-        """What a complete set of a fresh index says."""
+        """Return the complete set that a freshly built index computes for a node."""
         fresh = Assignments(self.store, lambda nodes, keys, urgency: None)
         do_at_once(fresh.begin())
         message = AssignmentsMessage(changes=fresh.complete(node_id), results_in=1)
@@ -101,7 +101,7 @@ class World:
 
 
 def comparable(held: Held) -> dict[tuple[str, ...], Any]:
-    """Without what workers are not told again: the status they reported, and what the store keeps beside it."""
+    """Return the assignments without task status and metadata, whose changes are not sent to workers."""
     result: dict[tuple[str, ...], Any] = {}
     for key, thing in held.items():
         if key[0] == "task":
@@ -115,7 +115,7 @@ def comparable(held: Held) -> dict[tuple[str, ...], Any]:
     return result
 
 
-async def test_a_node_is_told_the_image_for_its_architecture() -> None:
+async def test_a_node_gets_the_image_variant_for_its_architecture() -> None:
     world, arm, made = World(), Node(id="w1"), task("t1", "w1")
     arm.description.platform.architecture = "aarch64"
     made.spec.container.image = "app@sha256:1"
@@ -144,7 +144,7 @@ def publishing(id: str, *modes: "PortConfig.PublishMode.ValueType") -> Service:
 
 
 async def step(world: World, rng: Random) -> None:
-    """Something happens in the cluster."""
+    """Apply one random change to the cluster."""
     store = world.store
     tasks = list(store.tasks)
     dice = rng.random()
@@ -220,7 +220,7 @@ async def test_changes_add_up_to_the_complete_set(seed: int) -> None:
     for _ in range(200):
         await step(world, rng)
         for node_id in NODES:
-            # Workers take what waits at their own pace.
+            # Each worker fetches its pending changes at its own pace.
             if rng.random() < 0.3:
                 assert comparable(world.tell(node_id)) == comparable(world.anew(node_id))
 
@@ -252,7 +252,7 @@ async def test_nodes_that_lack_a_required_tunnel_never_know_each_others_endpoint
         await world.put(moved if rng.random() < 0.8 else with_tunnels(rng.choice([REQUIRED, OPTIONAL])))
         nodes = {node.id: node.description for node in world.store.nodes}
         for here, there in product(NODES, NODES):
-            # As Held knows no nodes with tunnels.
+            # Drop `wan_node` changes, which `Held` does not support.
             world.touched[here] = {key: None for key in world.touched[here] if key[0] != "wan_node"}
             held, pair = world.tell(here), (nodes[here], nodes[there])
             is_open = (
@@ -276,7 +276,7 @@ async def ready_world() -> World:
     return world
 
 
-async def test_an_event_touches_nobody_whom_it_does_not_concern() -> None:
+async def test_an_event_notifies_only_the_affected_nodes() -> None:
     world = await ready_world()
     await world.alter("t2", lambda task: setattr(task.status, "message", "still pulling"))
     await world.alter("t2", lambda task: setattr(task.status, "message", "nearly there"))
@@ -287,7 +287,7 @@ async def test_an_event_touches_nobody_whom_it_does_not_concern() -> None:
     assert world.touches == [({"w1", "w2"}, ("peer", "n1", "t2"), Urgency.SPREAD)]
 
 
-async def test_a_task_told_to_stop_is_withdrawn_from_others_at_once() -> None:
+async def test_a_stopping_task_is_withdrawn_from_other_nodes_immediately() -> None:
     world = await ready_world()
     await world.alter("t1", lambda task: setattr(task, "desired_state", SHUTDOWN))
     assert world.touches == [
@@ -295,13 +295,13 @@ async def test_a_task_told_to_stop_is_withdrawn_from_others_at_once() -> None:
         ({"w1"}, ("task", "t1"), Urgency.STOP),
     ]
     assert world.assignments.senders("t1") == {node: [("peer", "n1", "t1")] for node in ("w1", "w2")}
-    # A job's task is wanted COMPLETE from the start, and answers to its name nevertheless.
+    # A job's task has the desired state COMPLETE from the start, but is still a ready peer.
     await world.alter("t2", lambda task: setattr(task, "desired_state", COMPLETE))
     await world.alter("t2", lambda task: setattr(task.status, "state", RUNNING))
     assert world.tell("w1")["peer", "n1", "t2"].ready
 
 
-async def test_one_on_trial_gets_no_visitors_until_managers_trust_it() -> None:
+async def test_a_task_on_trial_gets_no_traffic_until_the_trial_ends() -> None:
     world = await ready_world()
     await world.alter("t2", lambda task: setattr(task, "on_trial", True))
     await world.alter("t2", lambda task: setattr(task.status, "state", RUNNING))
@@ -311,7 +311,7 @@ async def test_one_on_trial_gets_no_visitors_until_managers_trust_it() -> None:
     assert world.tell("w1")["peer", "n1", "t2"].ready
 
 
-async def test_a_service_without_a_common_address_is_known_by_name() -> None:
+async def test_a_dnsrr_service_is_assigned_without_a_virtual_ip() -> None:
     world = await ready_world()
     plain = Service(id="rr")
     plain.spec.annotations.name = "rr"
@@ -320,14 +320,14 @@ async def test_a_service_without_a_common_address_is_known_by_name() -> None:
     await world.put(plain)
     told = world.tell("w1")["service", "n1", "rr"]
     assert (told.service_name, told.virtual_ip, told.mode) == ("rr", "", EndpointSpec.MODE_DNSRR)
-    # One that the allocator has not seen yet is not.
+    # A service that the allocator has not processed yet is not sent.
     unallocated = Service(id="new")
     unallocated.spec.task.networks.add(target="n1")
     await world.put(unallocated)
     assert "new" not in world.tell("w1").ids("service")
 
 
-async def test_a_task_that_managers_ended_stays_with_its_worker() -> None:
+async def test_a_task_rejected_by_the_managers_stays_assigned_to_its_worker() -> None:
     world = await ready_world()
     await world.alter("t1", lambda task: setattr(task.status, "state", TaskState.TASK_STATE_REJECTED))
     await world.alter("t1", lambda task: setattr(task, "desired_state", SHUTDOWN))
@@ -338,7 +338,7 @@ async def test_a_task_that_managers_ended_stays_with_its_worker() -> None:
 
 
 async def mesh_world(*, encrypted: bool = False) -> World:
-    """w1 and w2 are READY, w3 is DOWN; there is an ingress network, and nobody publishes a port."""
+    """Return a world with an ingress network and no published ports. w1 and w2 are READY, w3 is DOWN."""
     world = World()
     for number, state in enumerate([READY_NODE, READY_NODE, DOWN], 1):
         node = Node(id=f"w{number}")
@@ -367,7 +367,7 @@ async def test_while_a_service_publishes_a_port_every_node_takes_part_in_the_mes
         assert not held["peer", "n0", "w2"].addresses
         assert held == world.anew(node_id)
     assert world.tell("w3") == {}
-    # The last one takes it away again.
+    # The mesh is withdrawn when the last ingress port is removed.
     await world.remove(world.store.services.get("web"))
     assert world.tell("w1").ids("service") == {"shop"}
     await world.put(publishing("shop", HOST))
@@ -395,7 +395,7 @@ async def test_while_a_service_has_a_route_every_node_has_the_certificates() -> 
     assert world.tell("w1").ids("service") == {"web"}
 
 
-async def test_only_nodes_that_the_front_door_is_for_hear_of_routes_and_certificates() -> None:
+async def test_only_reverse_proxy_nodes_receive_routes_and_certificates() -> None:
     world = await mesh_world()
     certificate, page = Secret(id="c"), Config(id="p")
     certificate.spec.annotations.labels[PURPOSE] = CERTIFICATE
@@ -454,7 +454,7 @@ async def test_a_node_that_ends_its_session_leaves_the_mesh_and_comes_back() -> 
         node.status.state = state
         return node
 
-    # What it was told stays while it merely is not heard of.
+    # A brief disconnection does not change any assignment.
     world.touches.clear()
     for brief in (NodeState.NODE_STATE_DISCONNECTED, NodeState.NODE_STATE_UNKNOWN, READY_NODE):
         await world.put(state("w2", brief))
@@ -483,7 +483,7 @@ async def test_an_unreachable_node_still_gets_replies_until_another_node_has_its
     assert world.tell("w1").ids("peer") == {"w1"}
 
 
-async def test_the_route_of_the_dashboard_alone_opens_the_front_doors() -> None:
+async def test_the_dashboards_route_alone_enables_the_reverse_proxy() -> None:
     world, cluster = World(), Cluster(id="c")
     node = Node(id="w1", status={"state": READY_NODE, "address": "10.0.0.1"})
     await world.put(ingress(), node, cluster)

@@ -35,7 +35,7 @@ HOME, UNDESCRIBED = node("192.168.1.10", "203.0.113.9"), Node(id="new")
         (INSIDE, UNDESCRIBED, REQUIRED, False),
     ],
 )
-def test_no_private_address_of_another_place_is_probed(asker, target, tunnels, probes) -> None:
+def test_a_private_address_at_another_site_is_probed_only_through_a_tunnel(asker, target, tunnels, probes) -> None:
     assert may_probe(asker, target, tunnels) == probes
 
 
@@ -67,7 +67,7 @@ async def stored(*things) -> Store:
     return store
 
 
-async def test_every_port_is_tried_or_says_why_not() -> None:
+async def test_every_port_is_probed_or_has_a_reason_for_being_skipped() -> None:
     web, idle = Service(id="web"), Service(id="idle")
     web.spec.annotations.name, idle.spec.annotations.name = "web", "idle"
     web.spec.routes.add(host="example.com")
@@ -83,14 +83,14 @@ async def test_every_port_is_tried_or_says_why_not() -> None:
     }
 
 
-def test_ports_are_tried_by_a_node_that_can() -> None:
+def test_ports_are_probed_by_a_node_that_supports_it_and_can_reach_them() -> None:
     old, other = node("10.0.0.3", "10.0.0.3"), node("10.0.0.4", "10.0.0.4")
     old.description.renumbers_networks = False
     group = [INSIDE, PUBLIC, old, other, HOME]
     assert [asker_of(one, group) for one in group] == [other, other, other, INSIDE, HOME]
 
 
-async def test_a_task_that_went_during_the_check_is_no_fault() -> None:
+async def test_a_path_whose_task_stopped_during_the_check_is_not_a_fault() -> None:
     going = running("going", "w2", "10.0.1.3")
     going.desired_state = TaskState.TASK_STATE_SHUTDOWN
     store = await stored(running("here", "w1"), running("there", "w2", "10.0.1.2"), going)
@@ -101,7 +101,7 @@ async def test_a_task_that_went_during_the_check_is_no_fault() -> None:
     assert without_passing_tasks([fault, *passing], store) == [fault]
 
 
-def test_no_trial_passes_in_the_clear_where_tunnels_are_required() -> None:
+def test_a_trial_network_sends_nothing_unencrypted_where_tunnels_are_required() -> None:
     bare = node("203.0.113.3", "203.0.113.3")
     bare.description.reach.ClearField("key")
     group = [PUBLIC, HOME, bare]

@@ -1,4 +1,4 @@
-"""Two machines with one disk, and one machine that has moved."""
+"""Distinguishing a cloned machine, which shares a node's identity, from a machine that changed its address."""
 
 from contextlib import nullcontext
 
@@ -28,7 +28,7 @@ ORIGINAL = NodeDescription(hostname="db", boot_id="a", data_path_address="10.1.0
     [("b", "10.1.0.2"), ("a", "10.1.0.2"), ("b", "10.1.0.1"), ("", "10.1.0.2")],
     ids=["booted", "copied while it ran", "behind another router", "of an older release"],
 )
-async def test_a_clone_is_refused_once_the_original_has_shown_that_it_lives(
+async def test_a_clone_is_refused_once_the_originals_heartbeats_prove_it_alive(
     swarm: Swarm, boot_id: str, address: str
 ) -> None:
     original = await (await swarm.node("w1")).connect(ORIGINAL)
@@ -54,20 +54,20 @@ async def test_the_same_machine_may_have_two_connections(swarm: Swarm) -> None:
     assert second.session_id == first.session_id
 
 
-async def test_a_new_leader_hears_of_a_clone_that_has_given_up(swarm: Swarm) -> None:
+async def test_a_clone_can_report_itself_to_the_leader(swarm: Swarm) -> None:
     clone = await swarm.node("w1")
     await clone.stub.ReportClone(ReportCloneRequest(), wait_for_ready=True)
     assert swarm.dispatcher.clones("w1") == ["127.0.0.1"]
 
 
-def test_a_clone_that_is_gone_is_forgotten() -> None:
+def test_a_clone_report_expires() -> None:
     clones = Clones()
     clones.report("w1", "10.1.0.2", 0.0)
     assert (clones.of("w1", 5.0), clones.of("w1", 60.0)) == (["10.1.0.2"], [])
 
 
 def waited(node: Node, claimant: Machine, live: Session | None = None, overdue: bool = False) -> int:
-    """Seconds until the claimant gets the node; 99 for never."""
+    """Return the seconds until the claimant is accepted as the node, or 99 if it never is."""
     clones = Clones()
     for now in range(99):
         try:
@@ -88,7 +88,7 @@ def waited(node: Node, claimant: Machine, live: Session | None = None, overdue: 
         (DISCONNECTED, True, Machine("b", "10.1.0.2"), RESTART_WITHIN),
     ],
 )
-def test_only_another_boot_at_another_address_waits_for_a_node_without_a_session(state, restarts, claimant, seconds):
+def test_without_a_session_only_a_new_boot_id_at_a_new_address_has_to_wait(state, restarts, claimant, seconds):
     node = Node(id="w1", description=ORIGINAL)
     node.status.state, node.status.address = state, "10.1.0.1"
     if restarts:
@@ -96,7 +96,7 @@ def test_only_another_boot_at_another_address_waits_for_a_node_without_a_session
     assert waited(node, claimant) == seconds
 
 
-def test_a_late_heartbeat_lets_in_the_machine_that_has_moved_but_not_another() -> None:
+def test_an_overdue_session_yields_to_a_moved_machine_but_not_to_another_boot_id() -> None:
     node, live = Node(id="w1", description=ORIGINAL), Session("w1", "s")
     live.machine = Machine.of(ORIGINAL)
     assert waited(node, Machine("a", "10.1.0.2"), live, overdue=True) == 0
@@ -131,7 +131,7 @@ def gets(node: Node, machine: Machine, when: float, confirmed_at: int = 0) -> No
 
 
 def had(*machines: Machine) -> Node:
-    """A node as it is stored after these machines had it in turn, at the time 0."""
+    """Return a stored node whose identity these machines used one after another, all at time 0."""
     node = Node(id="w1")
     for one in machines:
         gets(node, one, 0)
@@ -152,7 +152,9 @@ TAKEN_BACK = {
 
 
 @pytest.mark.parametrize(("before", "claimant", "when", "gets_it"), TAKEN_BACK.values(), ids=TAKEN_BACK)
-def test_any_leader_knows_who_may_take_the_node_back(before, claimant, when: float, gets_it: bool) -> None:
+def test_the_stored_history_decides_which_machine_may_reclaim_a_node(
+    before, claimant, when: float, gets_it: bool
+) -> None:
     node, live = had(*(Machine(*one) for one in before)), Session("w1", "s")
     live.machine = Machine.of(node.description)
     with nullcontext() if gets_it else pytest.raises(Unavailable):
@@ -172,7 +174,7 @@ def test_no_former_machine_takes_the_node_from_one_that_a_user_has_confirmed() -
 
 
 @pytest.mark.parametrize(("earlier", "later"), [(100, 200), (200, 100)])
-def test_the_last_confirmation_counts_whatever_the_clocks_say(earlier: int, later: int) -> None:
+def test_the_last_confirmation_wins_regardless_of_clocks(earlier: int, later: int) -> None:
     node, live = had(), Session("w1", "s")
     first, second = Machine("a", HOME, "x"), Machine("b", AWAY, "y")
     gets(node, first, 0, confirmed_at=earlier)
@@ -181,7 +183,7 @@ def test_the_last_confirmation_counts_whatever_the_clocks_say(earlier: int, late
     with pytest.raises(Unavailable):
         Clones().check(node, first, HOME, live, False, 0, 2)
 
-    # The first one comes while the second one is off.
+    # The first machine connects while the second is off.
     live.machine = first
     gets(node, first, 3, confirmed_at=earlier)
     Clones().check(node, second, AWAY, live, False, 0, 4)
@@ -192,7 +194,9 @@ def test_the_last_confirmation_counts_whatever_the_clocks_say(earlier: int, late
     [("y", [], 6, True), ("y", [], 30, False), ("y", [AWAY], 30, True), ("x", [THIRD], 6, True), ("x", [], 6, False)],
     ids=["it is off", "it has long been off", "it still runs", "behind a router", "one machine with two leases"],
 )
-def test_users_hear_of_the_data_on_a_displaced_clone(hardware: str, clones: list[str], hours: int, is_told) -> None:
+def test_users_are_warned_of_data_left_on_a_displaced_clone(
+    hardware: str, clones: list[str], hours: int, is_told
+) -> None:
     node = had(Machine("a", HOME, "x"))
     for hour, machine in ((1, ("b", HOME, "x")), (2, ("c", AWAY, hardware)), (5, ("d", HOME, "x"))):
         assert not displaced_data(node, (), hour * 3600)

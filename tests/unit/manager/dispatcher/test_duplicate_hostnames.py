@@ -1,4 +1,4 @@
-"""A machine that joins again under its hostname, through a manager that says where it sees the machine."""
+"""A machine rejoins under its former hostname, through a manager that forwards the machine's source address."""
 
 import pytest
 
@@ -35,7 +35,7 @@ async def join(swarm: Swarm, seen: str = HERE, own: str = HERE, then=None) -> Se
         return first
 
 
-async def test_at_its_former_address_it_takes_the_place_and_labels(swarm: Swarm) -> None:
+async def test_a_machine_rejoining_at_its_old_address_replaces_its_node_and_keeps_the_labels(swarm: Swarm) -> None:
     await swarm.lose()
     await former(swarm)
     await swarm.lead()
@@ -56,7 +56,9 @@ async def test_at_its_former_address_it_takes_the_place_and_labels(swarm: Swarm)
     ],
     ids=["seen elsewhere", "behind the same router", "the other may live", "the other is a manager"],
 )
-async def test_in_doubt_it_is_only_told_of_its_namesake(swarm: Swarm, seen, own, state, role) -> None:
+async def test_an_ambiguous_rejoin_only_gets_a_notice_of_the_duplicate_hostname(
+    swarm: Swarm, seen, own, state, role
+) -> None:
     await swarm.lose()
     await former(swarm, state, role)
     await swarm.lead()
@@ -66,7 +68,7 @@ async def test_in_doubt_it_is_only_told_of_its_namesake(swarm: Swarm, seen, own,
     assert swarm.store.nodes.get("w1") is not None
 
 
-async def test_it_takes_the_place_when_its_former_self_is_found_to_be_down(swarm: Swarm) -> None:
+async def test_a_rejoined_machine_replaces_its_old_node_once_that_node_is_down(swarm: Swarm) -> None:
     await former(swarm, READY)
     await swarm.until(lambda: swarm.state("w1") != READY)
 

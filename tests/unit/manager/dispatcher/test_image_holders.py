@@ -1,4 +1,4 @@
-"""Heartbeats tell the leader who has which images, and it tells those who need one."""
+"""The leader learns from heartbeats which node has which image, and tells nodes where to fetch one."""
 
 from collections import Counter
 from random import Random
@@ -34,7 +34,7 @@ async def allowed(agent: Agent, node_id: str) -> bool:
     return (await agent.stub.GetImageAccess(request, wait_for_ready=True)).allowed
 
 
-async def test_a_worker_hears_of_the_images_of_its_tasks(swarm: Swarm) -> None:
+async def test_a_worker_can_look_up_only_the_images_of_its_own_tasks(swarm: Swarm) -> None:
     one, two = await swarm.node("n1"), await swarm.node("n2")
     await one.join()
     await two.join()
@@ -59,7 +59,7 @@ async def test_a_worker_hears_of_the_images_of_its_tasks(swarm: Swarm) -> None:
     assert (await ask(swarm.agent("n3"), NAME)).id == ID, "a manager's node resolves names"
 
 
-async def test_a_node_may_have_the_image_that_an_update_brings_it(swarm: Swarm) -> None:
+async def test_a_node_may_fetch_the_image_of_an_update_to_its_services(swarm: Swarm) -> None:
     full, layer = f"docker.io/library/app@{ID}", "sha256:" + "2" * 64
     agents = [await swarm.node(name) for name in ("n1", "n2", "n3", "n4")]
     service = Service(id="s9")
@@ -94,7 +94,7 @@ def test_claims_form_a_tree_in_which_no_node_waits_for_a_later_one() -> None:
     assert not list(claims.claim("another", ID, "n3"))
 
 
-def test_a_pulled_tag_means_an_image_only_if_the_nodes_that_use_it_agree() -> None:
+def test_a_pulled_tag_resolves_only_if_the_nodes_that_use_it_agree() -> None:
     leader = ImageHolders(Random(1), lambda node_id: "10.0.0.1")
     for node_id, image_id in (("n1", ID), ("n2", "another")):
         leader.put(node_id, HeldImages(port=7946, images=[HeldImage(id=image_id, pulled_tags=[NAME])]))
@@ -103,7 +103,7 @@ def test_a_pulled_tag_means_an_image_only_if_the_nodes_that_use_it_agree() -> No
     assert not leader.find_pulled(NAME, "n3", lambda node_id: True).id
 
 
-def test_a_name_means_the_image_that_got_it_last_even_if_that_came_from_the_cache() -> None:
+def test_a_tag_resolves_to_the_most_recently_tagged_image_even_if_it_is_older() -> None:
     holders = ImageHolders(Random(1), lambda node_id: "192.0.2.1")
     for node_id, created, named in (("n1", 10, 40), ("n2", 20, 30)):
         image = HeldImage(id=node_id, tags=[NAME], created_at={"seconds": created}, named_at={NAME: {"seconds": named}})

@@ -1,4 +1,4 @@
-"""The subnets that workers are offered for networks of one node."""
+"""The subnets that the leader offers to workers for node-local networks."""
 
 from ipaddress import IPv4Network
 from random import Random
@@ -10,7 +10,7 @@ from flota.v1.types_pb2 import IpamConfig
 from tests.unit.manager.dispatcher.swarm import Swarm
 
 
-def test_a_named_pool_gives_its_last_free_subnets() -> None:
+def test_a_configured_pool_offers_its_highest_free_subnets() -> None:
     random, ranges = Random(1), (IPv4Network("10.200.0.0/19"), IPv4Network("10.9.0.0/20"))
     source = Source(Pools(ranges))
     for _ in range(300):
@@ -21,7 +21,7 @@ def test_a_named_pool_gives_its_last_free_subnets() -> None:
         assert source.clear_of(map(source.span, taken)) == free[:64]
 
 
-async def test_they_avoid_what_any_node_has(swarm: Swarm) -> None:
+async def test_offered_subnets_avoid_the_address_ranges_of_all_nodes(swarm: Swarm) -> None:
     w1 = await (await swarm.node("w1")).connect()
     w2 = await (await swarm.node("w2")).connect()
 
@@ -37,7 +37,7 @@ async def test_they_avoid_what_any_node_has(swarm: Swarm) -> None:
     await first_is("172.17.0.0/16")
 
 
-async def test_they_avoid_the_swarms_networks_also_when_the_pool_is_full(swarm: Swarm) -> None:
+async def test_offered_subnets_avoid_swarm_networks_even_if_the_pool_is_full(swarm: Swarm) -> None:
     def name_pool(cluster: Cluster) -> None:
         cluster.address_pools[:], cluster.has_named_pools = ["10.200.0.0/23"], True
 

@@ -1,4 +1,4 @@
-"""Managers at new addresses: nodes that cannot know of them keep their tasks until they can have been told."""
+"""After all managers changed address, nodes keep their tasks for long enough to learn the new addresses."""
 
 import time
 
@@ -9,7 +9,7 @@ from tests.unit.manager.dispatcher.swarm import DOWN, MANAGER, Swarm
 
 
 @pytest.mark.parametrize(("moved", "waits"), [([True], True), ([True, True], True), ([False, True], False)])
-async def test_nodes_are_waited_for_while_no_manager_is_where_it_was(swarm: Swarm, moved, waits) -> None:
+async def test_task_replacement_is_delayed_if_all_managers_have_moved(swarm: Swarm, moved, waits) -> None:
     now = int(time.time())
     for number, has_moved in enumerate(moved):
         await swarm.create(Node(id=f"n{number}", role=MANAGER))
@@ -20,7 +20,7 @@ async def test_nodes_are_waited_for_while_no_manager_is_where_it_was(swarm: Swar
     assert (swarm.store.nodes.get("w1").status.replace_after.seconds > now + 290) == waits
 
 
-async def test_a_manager_that_advertises_a_name_has_an_address_as_its_status(swarm: Swarm) -> None:
+async def test_a_manager_that_advertises_a_hostname_has_an_ip_address_in_its_status(swarm: Swarm) -> None:
     node = Node(id="n1", role=MANAGER)
     node.manager_status.address = "m1.example:2377"
     await swarm.create(node)

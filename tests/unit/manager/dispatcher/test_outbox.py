@@ -1,4 +1,4 @@
-"""When a worker is told what: gaps, sizes, the end. On virtual time."""
+"""The outbox of an assignments stream: message timing, size limits, and stream end. On virtual time."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -20,7 +20,7 @@ from tests.unit.manager.dispatcher.swarm import Held, key_of, task
 
 
 class Worker:
-    """Reads an outbox; `pause` seconds after each message."""
+    """Reads an outbox, and sleeps for `pause` seconds after each message."""
 
     def __init__(self, outbox: Outbox, pause: float = 0.0) -> None:
         self.outbox = outbox
@@ -37,12 +37,12 @@ class Worker:
 
     @property
     def times(self) -> list[float]:
-        """When messages after the first came, in milliseconds."""
+        """The arrival times of all messages but the first, in milliseconds."""
         return [round(at * 1000, 3) for at, message in self.got[1:]]
 
 
 class Bench:
-    """A store and its index; touches go to one outbox."""
+    """A store and its assignments index. Tests notify the outbox themselves."""
 
     def __init__(self) -> None:
         self.store = Store()
@@ -51,7 +51,7 @@ class Bench:
         do_at_once(self.assignments.begin())
 
     async def create(self, *things: Any) -> None:
-        """Each in a transaction of its own: together they may be too large."""
+        """Create each object in a separate transaction, because together they may exceed the size limit."""
 
         with self.store.watch() as changes:
             for thing in things:
@@ -68,7 +68,7 @@ def virtual(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]
 
 
 @virtual
-async def test_an_idle_worker_hears_at_once_and_a_busy_one_after_the_gap() -> None:
+async def test_an_idle_stream_sends_immediately_and_a_busy_one_after_a_minimum_gap() -> None:
     bench = Bench()
     await bench.create(task("t1", "w1"), task("t2", "w1"))
     worker = Worker(Outbox("w1", bench.assignments, LoopShare()))
@@ -81,7 +81,7 @@ async def test_an_idle_worker_hears_at_once_and_a_busy_one_after_the_gap() -> No
     worker.outbox.touch(("peer", "n", "t1"), gap(Urgency.SPREAD, 100))
     await asyncio.sleep(0.001)
     worker.outbox.touch(("peer", "n", "t2"), gap(Urgency.SPREAD, 100))
-    # What is its own does not wait for what is told to many, and takes it along.
+    # A change to the worker's own task does not wait for pending broadcasts, and flushes them.
     worker.outbox.touch(("task", "t2"), gap(Urgency.OWN, 1))
     await asyncio.sleep(1)
     assert worker.times == [1000, 1090, 1501, 1503]
@@ -91,7 +91,7 @@ async def test_an_idle_worker_hears_at_once_and_a_busy_one_after_the_gap() -> No
 
 
 @virtual
-async def test_a_worker_that_does_not_read_is_told_how_things_are() -> None:
+async def test_repeated_changes_are_coalesced_for_a_slow_worker() -> None:
     bench = Bench()
     worker = Worker(Outbox("w1", bench.assignments, LoopShare()), pause=10.0)
     await asyncio.sleep(1)
@@ -148,7 +148,7 @@ async def test_a_large_complete_set_comes_in_parts() -> None:
 
 
 @virtual
-async def test_an_error_ends_the_stream_even_when_something_waits() -> None:
+async def test_an_error_ends_the_stream_even_with_pending_changes() -> None:
     bench = Bench()
     worker = Worker(Outbox("w1", bench.assignments, LoopShare()))
     await asyncio.sleep(1)
@@ -161,7 +161,7 @@ async def test_an_error_ends_the_stream_even_when_something_waits() -> None:
 
 
 @virtual
-async def test_streams_take_turns_and_leave_room_for_others() -> None:
+async def test_streams_take_turns_and_do_not_starve_the_event_loop() -> None:
     pace = LoopShare(turns=10)
     rounds: list[int] = []
     now = 0
@@ -186,7 +186,7 @@ async def test_streams_take_turns_and_leave_room_for_others() -> None:
     assert len(rounds) == 94
     assert max(rounds.count(one) for one in rounds) <= 10
     assert len(set(rounds)) >= 10
-    # Whoever comes when nobody waits is not held up.
+    # Without a queue, a turn is granted immediately.
     await asyncio.sleep(1)
     before = asyncio.get_running_loop().time()
     await pace.turn()

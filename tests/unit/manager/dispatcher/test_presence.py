@@ -1,4 +1,4 @@
-"""Who is up: sessions and heartbeats on a clock of numbers."""
+"""Node liveness: sessions and heartbeats, with time passed in as plain numbers."""
 
 from random import Random
 
@@ -13,7 +13,7 @@ READY, DISCONNECTED = NodeState.NODE_STATE_READY, NodeState.NODE_STATE_DISCONNEC
 
 
 class Watched:
-    """Presence, and the changes it told of."""
+    """A `Presence` and the state changes that it reported."""
 
     def __init__(self) -> None:
         self.told: list[tuple[str, int]] = []
@@ -42,7 +42,7 @@ def test_heartbeats_keep_a_node_up_and_three_missed_ones_do_not(watched: Watched
         presence.heartbeat("n", session.id, last)
 
 
-def test_periods_are_jittered_around_the_clusters(watched: Watched) -> None:
+def test_heartbeat_periods_are_jittered_around_the_configured_period(watched: Watched) -> None:
     presence = watched.presence
     presence.asked_period = 5.0
     session, _ = presence.open("n", "", 0.0)
@@ -63,7 +63,7 @@ def test_periods_grow_with_the_cluster(watched: Watched) -> None:
     assert presence.heartbeat("n0", session.id, 1.0) >= 54
 
 
-def test_a_shorter_period_counts_at_once(watched: Watched) -> None:
+def test_a_shorter_period_takes_effect_immediately(watched: Watched) -> None:
     presence = watched.presence
     presence.asked_period = 60.0
     session, _ = presence.open("n", "", 0.0)
@@ -73,19 +73,19 @@ def test_a_shorter_period_counts_at_once(watched: Watched) -> None:
     assert alarm is not None
     assert alarm <= 1.0 + 3 * 1.1
     assert presence.expire(alarm) == [session]
-    # The first alarm still rings, and means nothing any more.
+    # The original deadline still fires, and has no effect.
     assert presence.expire(1000.0) == []
     assert watched.told == [("n", READY), ("n", DOWN)]
 
 
-def test_a_broken_stream_has_the_rest_of_its_time_to_come_back(watched: Watched) -> None:
+def test_a_disconnected_session_can_be_resumed_until_its_deadline(watched: Watched) -> None:
     presence = watched.presence
     session, _ = presence.open("n", "", 0.0)
     presence.detach(session, 0.0)
     assert presence.expire(2.9) == []
     resumed, replaced = presence.open("n", session.id, 2.9)
     assert (resumed.id, replaced) == (session.id, session)
-    # The old stream's end comes late and is nobody's business.
+    # The late end of the old stream is ignored.
     presence.detach(session, 2.9)
     assert presence.expire(3.0) == []
     presence.detach(resumed, 3.0)
@@ -95,7 +95,7 @@ def test_a_broken_stream_has_the_rest_of_its_time_to_come_back(watched: Watched)
     assert fresh.id != session.id
 
 
-def test_a_node_that_was_never_heard_of_has_twice_the_time(watched: Watched) -> None:
+def test_a_node_that_never_connected_gets_twice_the_timeout(watched: Watched) -> None:
     presence = watched.presence
     presence.expect("n", 0.0)
     presence.expect("n", 3.0)
@@ -105,7 +105,7 @@ def test_a_node_that_was_never_heard_of_has_twice_the_time(watched: Watched) -> 
     assert watched.told == [("n", DOWN)]
 
 
-def test_a_goodbye_is_believed_at_once(watched: Watched) -> None:
+def test_ending_a_session_marks_the_node_down_immediately(watched: Watched) -> None:
     presence = watched.presence
     session, _ = presence.open("n", "", 0.0)
     presence.end_session(session)
@@ -117,16 +117,16 @@ def test_a_goodbye_is_believed_at_once(watched: Watched) -> None:
     assert watched.told[-1] == ("n", DOWN)
 
 
-def test_time_in_which_we_did_not_run_is_not_the_nodes_fault(watched: Watched) -> None:
+def test_a_pause_of_the_leader_extends_deadlines(watched: Watched) -> None:
     presence = watched.presence
     session, _ = presence.open("n", "", 0.0)
-    # It had half a second more to go.
+    # The node had half a second left when the pause began.
     presence.postpone(57.5, 60.0)
     assert presence.expire(60.9) == []
     assert presence.expire(61.0) == [session]
 
 
-def test_a_node_that_was_heard_after_our_pause_gets_no_more_time_for_it(watched: Watched) -> None:
+def test_a_node_that_connected_after_the_leaders_pause_gets_no_extension(watched: Watched) -> None:
     presence = watched.presence
     session, _ = presence.open("n", "", 60.0)
     presence.postpone(57.5, 60.0)
@@ -134,7 +134,7 @@ def test_a_node_that_was_heard_after_our_pause_gets_no_more_time_for_it(watched:
     assert presence.expire(63.0) == [session]
 
 
-def test_moments_in_which_we_did_not_run_add_up_but_end_no_wait(watched: Watched) -> None:
+def test_short_pauses_of_the_leader_add_up_but_do_not_reset_the_deadline(watched: Watched) -> None:
     presence = watched.presence
     session, _ = presence.open("n", "", 0.0)
     for n in range(1, 11):
@@ -143,7 +143,7 @@ def test_moments_in_which_we_did_not_run_add_up_but_end_no_wait(watched: Watched
     assert presence.expire(5.5) == [session]
 
 
-def test_sessions_are_rationed_per_node(watched: Watched) -> None:
+def test_new_sessions_are_rate_limited_per_node(watched: Watched) -> None:
     presence = watched.presence
     for n in range(SESSIONS_PER_WINDOW):
         presence.open("n", "", n * 0.1)
@@ -153,7 +153,7 @@ def test_sessions_are_rationed_per_node(watched: Watched) -> None:
     presence.open("n", "", WINDOW)
 
 
-def test_a_forgotten_node_is_not_missed(watched: Watched) -> None:
+def test_a_forgotten_node_is_never_reported_down(watched: Watched) -> None:
     presence = watched.presence
     session, _ = presence.open("n", "", 0.0)
     assert presence.forget("n") is session
@@ -162,7 +162,7 @@ def test_a_forgotten_node_is_not_missed(watched: Watched) -> None:
     assert watched.told == [("n", READY)]
 
 
-def test_a_broken_stream_is_a_hint_at_every_size(watched: Watched) -> None:
+def test_a_broken_stream_shortens_the_timeout_in_a_large_swarm(watched: Watched) -> None:
     presence = watched.presence
     sessions = [presence.open(f"n{number}", "", 0.0)[0] for number in range(5000)]
     for one in sessions:
@@ -173,7 +173,7 @@ def test_a_broken_stream_is_a_hint_at_every_size(watched: Watched) -> None:
     assert presence.expire(4.0) == [session]
 
 
-def test_heartbeats_that_wait_in_our_own_line_cost_nobody_its_tasks(watched: Watched) -> None:
+def test_heartbeats_delayed_by_the_leaders_own_queue_mark_no_node_down(watched: Watched) -> None:
     presence = watched.presence
     due = {presence.open(f"n{number}", "", 0.0)[0]: 0.0 for number in range(20)}
     for tenth in range(600):
@@ -181,25 +181,25 @@ def test_heartbeats_that_wait_in_our_own_line_cost_nobody_its_tasks(watched: Wat
         assert presence.expire(now) == []
         for session, at in due.items():
             if at <= now:
-                # In the end they are six seconds late.
+                # The delay grows to six seconds.
                 due[session] = now + now / 10 + presence.heartbeat(session.node_id, session.id, now)
-    # Who does not come at all is found nevertheless.
+    # Nodes that stop sending heartbeats still expire.
     assert presence.expire(60 + 3 * 7.5)
 
 
-def test_while_others_come_back_nobody_is_given_up(watched: Watched) -> None:
+def test_no_node_expires_while_others_are_still_reconnecting(watched: Watched) -> None:
     presence = watched.presence
     for number in range(100):
         presence.expect(f"n{number}", 0.0)
     sessions = []
-    # A busy new leader takes two a second.
+    # A busy new leader accepts two sessions per second.
     for number in range(98):
         now = number / 2
         for session in sessions:
             presence.heartbeat(session.node_id, session.id, now)
         assert presence.expire(now) == []
         sessions.append(presence.open(f"n{number}", "", now)[0])
-    # The last two do not come.
+    # The last two nodes never connect.
     for session in sessions:
         presence.heartbeat(session.node_id, session.id, 50.0)
     assert presence.expire(51.4) == []
@@ -208,7 +208,7 @@ def test_while_others_come_back_nobody_is_given_up(watched: Watched) -> None:
     assert [node_id for node_id, state in watched.told if state == DOWN] == ["n98", "n99"]
 
 
-def test_who_may_wait_for_its_turn_to_come_back_is_waited_for(watched: Watched) -> None:
+def test_the_timeout_grows_with_the_time_needed_to_accept_reconnections(watched: Watched) -> None:
     presence = watched.presence
     sessions = [presence.open(f"n{number}", "", 0.0)[0] for number in range(5)]
     for session in sessions:
@@ -218,7 +218,7 @@ def test_who_may_wait_for_its_turn_to_come_back_is_waited_for(watched: Watched) 
     assert presence.expire(5.0)
 
 
-def test_one_that_comes_and_goes_keeps_nobody_else_up_for_ever(watched: Watched) -> None:
+def test_a_flapping_node_does_not_postpone_the_expiry_of_others_forever(watched: Watched) -> None:
     presence = watched.presence
     for number in range(20):
         presence.expect(f"n{number}", 0.0)
@@ -229,7 +229,7 @@ def test_one_that_comes_and_goes_keeps_nobody_else_up_for_ever(watched: Watched)
     assert len([node_id for node_id, state in watched.told if state == DOWN]) >= 19
 
 
-def test_of_many_lost_nodes_some_are_down_at_once_and_the_others_soon(watched: Watched) -> None:
+def test_many_lost_nodes_expire_at_a_limited_rate(watched: Watched) -> None:
     presence = watched.presence
     for number in range(400):
         presence.open(f"n{number}", "", 0.0)
@@ -244,7 +244,7 @@ def test_an_idle_connection_marks_its_node_down_at_every_swarm_size(watched: Wat
     for one in sessions:
         presence.heartbeat(one.node_id, one.id, 0.0)
     presence.heartbeat("n2", sessions[2].id, 8.0)
-    # What is shorter than three heartbeats of a small cluster means nothing; n2 came another way meanwhile.
+    # An idle time below three small-cluster heartbeat periods is ignored. n2 has sent a heartbeat by another path.
     for node_id, seconds in (("n1", 2.9), ("n2", 3.1), ("n3", 3.1), ("nobody", 9.0)):
         presence.silent(node_id, seconds, 10.0)
     assert presence.expire(10.0) == [sessions[3]]

@@ -1,4 +1,4 @@
-"""Registry credentials from helpers on the manager: fresh, asked for once, for tasks of the node only."""
+"""Registry credentials from credential helpers on the manager."""
 
 import asyncio
 import base64
@@ -39,7 +39,7 @@ def decoded(auth: str) -> dict[str, str]:
     return document
 
 
-async def test_a_helper_is_asked_once_for_many(helper: Path) -> None:
+async def test_concurrent_requests_run_the_helper_once(helper: Path) -> None:
     write(helper, """echo "{\\"Username\\": \\"me\\", \\"Secret\\": \\"for $host\\"}" """)
     helpers = Helpers({"registry.test:5000": "cloud"})
     answers = await asyncio.gather(*(helpers.credentials(IMAGE) for _ in range(5)))
@@ -55,7 +55,7 @@ async def test_a_helper_is_asked_once_for_many(helper: Path) -> None:
     await helpers.close()
 
 
-async def test_tokens_are_tokens(helper: Path) -> None:
+async def test_the_username_token_yields_an_identity_token(helper: Path) -> None:
     write(helper, """echo '{"Username": "<token>", "Secret": "t"}' """)
     helpers = Helpers({"registry.test:5000": "cloud"})
     assert decoded(await helpers.credentials(IMAGE))["identitytoken"] == "t"
@@ -69,7 +69,7 @@ async def test_tokens_are_tokens(helper: Path) -> None:
         ("echo secret", "credential helper docker-credential-cloud gave no JSON with Username and Secret"),
     ],
 )
-async def test_a_helper_that_fails_is_named_and_asked_again(helper: Path, body: str, why: str) -> None:
+async def test_a_failing_helper_is_named_in_the_error_and_retried(helper: Path, body: str, why: str) -> None:
     write(helper, body)
     helpers = Helpers({"registry.test:5000": "cloud"})
     with pytest.raises(Unavailable, match=why) as caught:
@@ -80,7 +80,7 @@ async def test_a_helper_that_fails_is_named_and_asked_again(helper: Path, body: 
     await helpers.close()
 
 
-async def test_a_helper_that_is_not_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_missing_helper_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # A folder in PATH that the user may not read would give another error.
     monkeypatch.setenv("PATH", str(tmp_path))
     helpers = Helpers({"registry.test:5000": "nowhere"})

@@ -1,4 +1,4 @@
-"""What workers report of their tasks, to a real server over mutual TLS."""
+"""Task status reports from workers, against a real server with mutual TLS."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from tests.unit.manager.dispatcher.swarm import RUNNING, Swarm, task
 SHUTDOWN = TaskState.TASK_STATE_SHUTDOWN
 
 
-async def test_a_report_is_in_the_store_when_it_is_answered(swarm: Swarm) -> None:
+async def test_a_report_is_committed_before_it_is_acknowledged(swarm: Swarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).connect()
     await agent.report({"t1": RUNNING}, "started")
@@ -21,7 +21,7 @@ async def test_a_report_is_in_the_store_when_it_is_answered(swarm: Swarm) -> Non
     assert status.HasField("applied_at")
 
 
-async def test_only_forward(swarm: Swarm) -> None:
+async def test_a_tasks_state_only_moves_forward(swarm: Swarm) -> None:
     await swarm.create(task("t1", "w1", state=RUNNING))
     agent = await (await swarm.node("w1")).connect()
     entries = swarm.proposer.entries
@@ -37,7 +37,7 @@ async def test_only_forward(swarm: Swarm) -> None:
     assert (status.state, status.message) == (SHUTDOWN, "")
 
 
-async def test_only_its_own_tasks_and_only_states_of_a_worker(swarm: Swarm) -> None:
+async def test_a_worker_may_report_only_its_own_tasks_and_only_worker_states(swarm: Swarm) -> None:
     await swarm.create(task("t1", "w1"), task("t2", "w2"))
     agent = await (await swarm.node("w1")).connect()
     with pytest.raises(PermissionDenied, match="task t2 is not on node w1"):
@@ -47,7 +47,7 @@ async def test_only_its_own_tasks_and_only_states_of_a_worker(swarm: Swarm) -> N
     assert swarm.store.tasks.get("t1").status.state < RUNNING
 
 
-async def test_many_reports_are_few_commits(swarm: Swarm) -> None:
+async def test_many_reports_are_batched_into_few_commits(swarm: Swarm) -> None:
     await swarm.create(*(task(f"t{n}", "w1") for n in range(250)))
     agent = await (await swarm.node("w1")).connect()
     entries = swarm.proposer.entries
@@ -71,7 +71,7 @@ async def test_a_report_that_consensus_refuses_fails(swarm: Swarm) -> None:
     assert swarm.store.tasks.get("t1").status.state == RUNNING
 
 
-async def test_long_texts_are_cut(swarm: Swarm) -> None:
+async def test_long_error_texts_are_truncated(swarm: Swarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).connect()
     update = UpdateTaskStatusRequest.Update(task_id="t1")
@@ -81,7 +81,7 @@ async def test_long_texts_are_cut(swarm: Swarm) -> None:
     assert len(swarm.store.tasks.get("t1").status.error) == 4096
 
 
-async def test_what_had_to_leave_its_node_is_rejected_once_it_has_stopped(swarm: Swarm) -> None:
+async def test_an_evicted_task_becomes_rejected_once_it_has_stopped(swarm: Swarm) -> None:
     leaving = task("t1", "w1", state=RUNNING)
     leaving.evicted = "assigned node no longer meets constraints"
     await swarm.create(leaving)
@@ -91,7 +91,7 @@ async def test_what_had_to_leave_its_node_is_rejected_once_it_has_stopped(swarm:
     assert (status.state, status.error) == (TaskState.TASK_STATE_REJECTED, leaving.evicted)
 
 
-async def test_on_a_stream_heartbeats_go_past_a_commit_and_errors_end_nothing(swarm: Swarm) -> None:
+async def test_the_report_stream_answers_heartbeats_during_a_commit_and_survives_errors(swarm: Swarm) -> None:
     await swarm.create(task("t1", "w1"), task("t2", "w2"))
     agent = await (await swarm.node("w1")).connect()
     heartbeat = HeartbeatRequest(session_id=agent.session_id)

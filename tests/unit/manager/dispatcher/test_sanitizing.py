@@ -1,4 +1,4 @@
-"""What nodes say of themselves: within limits, each address and key one node's, and nobody in the others' way."""
+"""Sanitizing of node descriptions: size limits, unique addresses and keys, and no effect on other nodes."""
 
 import asyncio
 from typing import Any
@@ -31,7 +31,7 @@ def key(letter: bytes, port: int = 51820) -> TunnelKey:
         ("0.0.0.0", ""),
     ],
 )
-def test_an_address_is_one(said: str, kept: str) -> None:
+def test_a_data_path_address_is_normalized_or_dropped(said: str, kept: str) -> None:
     assert sanitizing.described(NodeDescription(data_path_address=said)).data_path_address == kept
 
 
@@ -62,7 +62,7 @@ def test_every_field_has_a_limit() -> None:
     assert not sanitizing.described(small).network_devices, "a part of them would look like all"
 
 
-def test_numbers_and_times_are_such() -> None:
+def test_invalid_numbers_timestamps_and_control_characters_are_removed() -> None:
     usage = NodeUsage(cpu=float("nan"), load=float("inf"), pids=3)
     status = TaskStatus(message="a\x1b[31mb\nc")
     status.timestamp.seconds = 1 << 60
@@ -70,7 +70,7 @@ def test_numbers_and_times_are_such() -> None:
     sanitizing.bound(status)
     assert usage == NodeUsage(pids=3)
     assert status == TaskStatus(message="a�[31mb\nc")
-    # What was refused can be told, as that sign.
+    # The text with the replacement character can still be encoded.
     assert status.message.encode()
 
 
@@ -96,14 +96,14 @@ class Swarm:
         await asyncio.gather(self.running, return_exceptions=True)
 
     async def says(self, name: str, address: str = "", *keys: TunnelKey, seen: str | None = None) -> NodeDescription:
-        """What is kept of it."""
+        """Report a node description and return the stored version."""
         description = NodeDescription(hostname=name, data_path_address=address, tunnel_keys=keys)
         self.writer.want(name, StatusChange(READY, "", description, seen))
         await asyncio.wait_for(self.writer.written(name), 60)
         return self.store.nodes.get(name).description
 
 
-async def test_no_description_keeps_the_states_of_others_from_being_committed() -> None:
+async def test_an_oversized_description_does_not_block_other_nodes_status_commits() -> None:
     async with Swarm("bad", "worse", "good") as swarm:
         for name in ("bad", "worse"):
             large = NodeDescription(hostname=name)
@@ -117,7 +117,9 @@ async def test_no_description_keeps_the_states_of_others_from_being_committed() 
             assert swarm.store.nodes.get(name).status.state == READY
 
 
-async def test_what_the_store_refuses_all_the_same_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_description_that_the_store_refuses_is_dropped_and_the_status_is_kept(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(sanitizing, "described", lambda description: description)
     async with Swarm("bad") as swarm:
         large = NodeDescription(hostname="x" * 2_000_000)
@@ -126,16 +128,16 @@ async def test_what_the_store_refuses_all_the_same_is_left_out(monkeypatch: pyte
         assert swarm.store.nodes.get("bad").status.state == READY
 
 
-async def test_an_address_and_a_key_are_one_nodes() -> None:
+async def test_an_address_or_key_belongs_to_one_node() -> None:
     async with Swarm("one", "two", "three") as swarm:
         assert (await swarm.says("one", "10.0.0.1", key(b"a"))).data_path_address == "10.0.0.1"
         claimed = await swarm.says("two", "10.0.0.1", key(b"a"), key(b"b"), seen="10.0.0.2")
         assert (claimed.data_path_address, list(claimed.tunnel_keys)) == ("", [key(b"b")])
-        # An address that a node is seen at is its own, though it says nothing of it.
+        # A node's observed source address belongs to that node, even if the node does not claim it.
         assert (await swarm.says("one", seen="10.0.0.9")).data_path_address == ""
         assert (await swarm.says("two", "10.0.0.9", seen="10.0.0.2")).data_path_address == ""
         await swarm.says("one", "10.0.0.1", key(b"a"))
-        # Who really has the address is believed, and so is a machine that takes the place of one that is down.
+        # A claim is accepted if it comes from the claimed address, or from a machine that replaces a node that is down.
         assert (await swarm.says("three", "10.0.0.1", seen="10.0.0.1")).data_path_address == "10.0.0.1"
         for name in ("one", "three"):
             swarm.writer.want(name, StatusChange(DOWN, "gone"))
@@ -145,7 +147,7 @@ async def test_an_address_and_a_key_are_one_nodes() -> None:
         assert (anew.data_path_address, list(anew.tunnel_keys)) == ("10.0.0.1", [key(b"a")])
 
 
-async def test_what_a_node_claims_is_not_compared_with_every_node(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_checking_a_claim_does_not_scan_all_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Swarm("one", "two") as swarm:
         iterate = Table.__iter__
 

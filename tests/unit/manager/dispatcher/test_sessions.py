@@ -1,4 +1,4 @@
-"""Who is there: sessions, heartbeats, and what becomes of nodes that go; with a real server over mutual TLS."""
+"""Worker sessions, heartbeats and disconnections, against a real server with mutual TLS."""
 
 import asyncio
 from pathlib import Path
@@ -28,7 +28,7 @@ from tests.unit.manager.dispatcher.swarm import (
 )
 
 
-async def test_a_session_makes_the_node_ready_and_tells_what_the_worker_needs(swarm: Swarm) -> None:
+async def test_a_session_makes_the_node_ready_and_sends_the_managers_and_root_ca(swarm: Swarm) -> None:
     agent = await swarm.node("w1")
     await agent.connect(NodeDescription(hostname="one", data_path_address="10.1.0.1"))
     first = agent.sessions[0]
@@ -41,7 +41,7 @@ async def test_a_session_makes_the_node_ready_and_tells_what_the_worker_needs(sw
     assert 27 <= await agent.heartbeat() <= 33
 
 
-async def test_a_session_begins_with_the_managers_there_are_now(swarm: Swarm) -> None:
+async def test_a_session_starts_with_the_current_manager_list(swarm: Swarm) -> None:
     agent = await swarm.node("w1")
     for count in range(2, 5):
         swarm.managers.append(Peer(node_id=f"m{count}", address=f"10.0.0.{count}:2377"))
@@ -49,31 +49,31 @@ async def test_a_session_begins_with_the_managers_there_are_now(swarm: Swarm) ->
         assert len(agent.sessions[-1].managers) == count
 
 
-async def test_liveness_is_not_written(swarm: Swarm) -> None:
+async def test_heartbeats_are_not_written_to_the_store(swarm: Swarm) -> None:
     agent = await swarm.node("w1")
     await agent.connect(NodeDescription(hostname="one"))
     entries = swarm.proposer.entries
     for _ in range(5):
         await agent.heartbeat()
     assert swarm.proposer.entries == entries
-    # Nor is a description that says nothing new.
+    # An unchanged description is not written either.
     await agent.connect(NodeDescription(hostname="one"))
     assert swarm.proposer.entries == entries
 
 
-async def test_news_of_a_machine_come_with_a_heartbeat(swarm: Swarm) -> None:
+async def test_a_heartbeat_can_update_the_node_description(swarm: Swarm) -> None:
     agent = await swarm.node("w1")
     await agent.connect(NodeDescription(hostname="one"))
     await agent.heartbeat(NodeDescription(hostname="one", volumes=[Volume(name="data")]))
     await swarm.until(lambda: [one.name for one in swarm.store.nodes.get("w1").description.volumes] == ["data"])
     assert swarm.state("w1") == READY
-    # To whom that is of no use is not told of it.
+    # The change is not echoed back to the worker.
     await agent.heartbeat()
     assert len(agent.sessions) == 1
 
 
-async def test_a_worker_hears_that_managers_have_its_new_key(swarm: Swarm) -> None:
-    """It goes on to use the key only then."""
+async def test_a_worker_is_notified_when_its_new_key_is_stored(swarm: Swarm) -> None:
+    """The worker starts using a new tunnel key only after this notification."""
     agent = await (await swarm.node("w1")).join()
     described = NodeDescription(hostname="w1", tunnel_keys=[TunnelKey(public_key=b"n" * 32, generation=2, port=51820)])
     await agent.heartbeat(described)
@@ -85,14 +85,14 @@ async def test_registry_credentials_are_for_the_nodes_own_tasks(swarm: Swarm) ->
     await agent.connect()
     await other.connect()
     await swarm.create(task("t1", "w1"))
-    # Nobody gave this manager a helper.
+    # This manager has no credential helper.
     assert await agent.registry_auth("t1") == ""
     for asking, task_id in ((other, "t1"), (agent, "none")):
         with pytest.raises(NotFound, match=f"has no task {task_id}"):
             await asking.registry_auth(task_id)
 
 
-async def test_a_container_without_a_service_gets_a_place_on_an_attachable_network_only(swarm: Swarm) -> None:
+async def test_a_standalone_container_can_attach_only_to_an_attachable_network(swarm: Swarm) -> None:
     agent = await swarm.node("w1")
     await agent.connect()
     open_to_all, closed = network("open"), network("closed")
@@ -121,7 +121,7 @@ async def test_a_container_without_a_service_gets_a_place_on_an_attachable_netwo
         await attach("closed")
     with pytest.raises(NotFound, match="network missing not found"):
         await attach("missing")
-    # What the allocator will never give nobody waits for.
+    # An address that the allocator could never assign is refused immediately.
     for address in ("10.0.7.1", "10.0.7.2", "10.0.7.3", "10.0.7.5"):
         with pytest.raises(FailedPrecondition, match="Address already in use"):
             await attach("open", address)
@@ -131,7 +131,7 @@ async def test_a_container_without_a_service_gets_a_place_on_an_attachable_netwo
     await attach("open", "10.0.7.6")
 
 
-async def test_what_matters_to_the_worker_is_pushed_and_nothing_else(swarm: Swarm) -> None:
+async def test_only_changes_relevant_to_the_worker_are_pushed(swarm: Swarm) -> None:
     agent = await swarm.node("w1")
     await agent.connect()
     await swarm.change("w1", lambda node: setattr(node.description, "hostname", "echo"), "nodes")
@@ -149,7 +149,7 @@ async def test_what_matters_to_the_worker_is_pushed_and_nothing_else(swarm: Swar
     assert [peer.node_id for peer in agent.sessions[3].managers] == ["m1", "m2"]
 
 
-async def test_a_second_session_takes_the_firsts_place(swarm: Swarm) -> None:
+async def test_a_second_session_replaces_the_first(swarm: Swarm) -> None:
     first = await (await swarm.node("w1")).join()
     second = await swarm.agent("w1").connect()
     assert isinstance(await first.ending(first.session_stream), FailedPrecondition)
@@ -174,7 +174,7 @@ async def test_a_broken_session_is_disconnected_and_can_be_resumed(swarm: Swarm)
     await agent.listen()
 
 
-async def test_a_node_that_says_goodbye_is_down_at_once(swarm: Swarm) -> None:
+async def test_a_node_that_ends_its_session_is_down_immediately(swarm: Swarm) -> None:
     agent = await (await swarm.node("w1")).join()
     await agent.end_session()
     assert await agent.ending(agent.session_stream) is None
@@ -196,14 +196,14 @@ async def test_a_node_without_heartbeats_is_down_and_may_come_back(tmp_path: Pat
         assert swarm.state("w1") == READY
 
 
-async def test_a_node_that_never_came_is_down_in_the_end(tmp_path: Path) -> None:
+async def test_a_node_that_never_connects_is_eventually_down(tmp_path: Path) -> None:
     async with Swarm(tmp_path, period=0.1).serving() as swarm:
         await swarm.node("w1")
         assert swarm.state("w1") == UNKNOWN
         await swarm.until(lambda: swarm.state("w1") == DOWN)
 
 
-async def test_a_new_leader_knows_nobody_and_workers_come_back(swarm: Swarm) -> None:
+async def test_a_new_leader_marks_live_nodes_unknown_until_they_reconnect(swarm: Swarm) -> None:
     agents = [await (await swarm.node(f"w{n}")).join() for n in (1, 2)]
     gone = await swarm.node("w3")
     await gone.connect()
@@ -225,7 +225,7 @@ async def test_a_new_leader_knows_nobody_and_workers_come_back(swarm: Swarm) -> 
     assert swarm.state("w2") == UNKNOWN
 
 
-async def test_the_end_of_leadership_ends_what_waits_for_consensus(swarm: Swarm) -> None:
+async def test_losing_leadership_fails_calls_that_wait_for_consensus(swarm: Swarm) -> None:
     agent = await (await swarm.node("w1")).join()
     await swarm.create(task("t1", "w1"))
     swarm.proposer.open.clear()
@@ -240,7 +240,7 @@ async def test_the_end_of_leadership_ends_what_waits_for_consensus(swarm: Swarm)
     swarm.proposer.open.set()
 
 
-async def test_a_removed_node_is_told_and_not_taken_back(swarm: Swarm) -> None:
+async def test_a_removed_node_loses_its_session_and_cannot_reconnect(swarm: Swarm) -> None:
     agent = await (await swarm.node("w1")).join()
     await swarm.remove("w1", "nodes")
     assert isinstance(await agent.ending(agent.session_stream), NotFound)
@@ -248,7 +248,7 @@ async def test_a_removed_node_is_told_and_not_taken_back(swarm: Swarm) -> None:
         await agent.connect()
 
 
-async def test_who_registers_too_often_has_to_wait(swarm: Swarm) -> None:
+async def test_a_node_that_opens_sessions_too_often_is_rate_limited(swarm: Swarm) -> None:
     agent = await swarm.node("w1")
     for _ in range(10):
         await agent.connect()
@@ -257,7 +257,7 @@ async def test_who_registers_too_often_has_to_wait(swarm: Swarm) -> None:
     await (await swarm.node("w2")).connect()
 
 
-async def test_a_change_that_consensus_refuses_is_written_when_it_can_be(swarm: Swarm) -> None:
+async def test_a_status_change_that_consensus_refuses_is_retried(swarm: Swarm) -> None:
     agent = await (await swarm.node("w1")).connect()
     swarm.proposer.refuses = True
     await agent.end_session()
@@ -267,10 +267,10 @@ async def test_a_change_that_consensus_refuses_is_written_when_it_can_be(swarm: 
     await swarm.until(lambda: swarm.state("w1") == DOWN)
 
 
-async def test_the_address_is_that_of_the_node_also_behind_a_follower(swarm: Swarm) -> None:
+async def test_the_status_has_the_nodes_real_address_even_through_loopback_or_a_follower(swarm: Swarm) -> None:
     agent = await swarm.node("w1")
     await swarm.change("w1", lambda node: setattr(node.manager_status, "address", "10.0.0.7:2377"), "nodes")
-    # A manager's own worker comes in over loopback.
+    # A manager's own worker connects over loopback.
     await agent.connect()
     assert swarm.store.nodes.get("w1").status.address == "10.0.0.7"
     far = Caller(Kind.CALLER_WORKER, "w2", NodeRole.NODE_ROLE_WORKER, "192.0.2.9")

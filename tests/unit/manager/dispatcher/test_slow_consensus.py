@@ -1,4 +1,4 @@
-"""A node is not DOWN because its call to open a session waits for the managers. On virtual time."""
+"""A node is not marked DOWN while its request for a session waits for consensus. On virtual time."""
 
 import asyncio
 from contextlib import aclosing, suppress
@@ -18,7 +18,7 @@ from tests.unit.manager.dispatcher.swarm import DOWN
 
 
 class SlowProposer(LocalProposer):
-    """Reads and commits take so many seconds. The next `failing_reads` reads then fail."""
+    """A proposer whose reads take `read` seconds and commits `commit` seconds. The next `failing_reads` reads fail."""
 
     read = commit = 0.0
     failing_reads = 0

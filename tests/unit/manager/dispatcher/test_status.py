@@ -15,7 +15,7 @@ from tests.unit.manager.dispatcher.swarm import RUNNING, task
 
 
 async def commits_for(tasks: int) -> int:
-    """How many commits it takes to note that all of these tasks run, of which one starts every 10 ms."""
+    """Start one task every 10 ms. Return the number of commits that record all tasks as running."""
     store = Store()
     LocalProposer(store)
 
@@ -39,11 +39,11 @@ async def commits_for(tasks: int) -> int:
 
 
 @pytest.mark.parametrize(("tasks", "least", "most"), [(5, 5, 5), (100, 5, 12)])
-def test_many_tasks_that_start_share_commits_and_few_do_not_wait(tasks: int, least: int, most: int) -> None:
+def test_reports_are_batched_only_when_many_tasks_are_starting(tasks: int, least: int, most: int) -> None:
     assert least <= run(commits_for(tasks)) <= most
 
 
-def test_tasks_that_start_or_stop_are_counted() -> None:
+def test_unready_counts_the_tasks_that_are_not_running_yet() -> None:
     store = Store()
     assignments = Assignments(store, lambda nodes, keys, urgency: None)
     do_at_once(assignments.begin())

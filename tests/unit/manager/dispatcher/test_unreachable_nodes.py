@@ -1,4 +1,4 @@
-"""A machine that loses power in a big cluster, where heartbeats are rare: its connection stays, and is silent."""
+"""Power loss in a large cluster with infrequent heartbeats: the node's connection stays open but idle."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -18,7 +18,7 @@ from tests.unit.manager.dispatcher.swarm import DOWN, MANAGER, READY, Swarm
 
 
 class Wire:
-    """Between a worker and the manager. `cut`: nothing comes through any longer, and nothing is closed."""
+    """A TCP relay between a worker and the manager. `cut` stops forwarding without closing any connection."""
 
     def __init__(self, to: str) -> None:
         self._host, _, self._port = to.rpartition(":")
@@ -53,8 +53,10 @@ class Wire:
             server.close()
 
 
-async def test_it_is_found_long_before_its_heartbeats_run_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # A heartbeat in some minutes, as if there were very many nodes.
+async def test_a_dead_connection_is_detected_long_before_the_heartbeat_timeout(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Heartbeats are minutes apart, as in a very large cluster.
     monkeypatch.setattr(presence, "SPACING", 300)
     async with Swarm(tmp_path, period=1).serving() as swarm:
         await swarm.node("w1")
@@ -66,11 +68,13 @@ async def test_it_is_found_long_before_its_heartbeats_run_out(tmp_path: Path, mo
             wire.cut()
             await swarm.until(lambda: swarm.state("w1") == DOWN)
             assert swarm.store.nodes.get("w1").status.message == "its heartbeats failed to come"
-            # The other one says nothing either, but its end of the connection answers gRPC's pings.
+            # w2 sends no heartbeats either, but its connection answers gRPC's pings.
             assert swarm.state("w2") == READY
 
 
-async def test_a_follower_tells_the_leader_of_its_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_follower_reports_its_unreachable_workers_to_the_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(presence, "SPACING", 300)
     monkeypatch.setattr(presence, "_ON_ITS_WAY", 60)
     monkeypatch.setattr(IdleTimes, "seconds", lambda self, peer: 5.0 if peer == "ipv4:10.0.0.1:1" else 0.1)
@@ -90,7 +94,7 @@ async def test_a_follower_tells_the_leader_of_its_workers(tmp_path: Path, monkey
             await swarm.until(lambda: swarm.state("w1") == DOWN)
             assert swarm.state("w2") == READY
             telling.cancel()
-        # It is for managers to say.
+        # Only managers may report unreachable nodes.
         worker = swarm.agent("w2")
         with pytest.raises(PermissionDenied, match="a worker may not call"):
             await worker.call(worker.stub.TellSilentNodes(TellSilentNodesRequest(), wait_for_ready=True))

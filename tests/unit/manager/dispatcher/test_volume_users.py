@@ -19,7 +19,7 @@ NAMES = {"data", "data2", "db-1", "db-12", "db-n1", "db-old", "w1"}
         ("", set()),
     ],
 )
-def test_templates_name_what_they_can_expand_to(source: str, expected: set[str]) -> None:
+def test_a_templated_source_matches_every_volume_name_it_can_expand_to(source: str, expected: set[str]) -> None:
     service, node = Service(id="s1"), Node(id="n1")
     node.description.hostname = "w1"
     service.spec.annotations.name = "db"

@@ -31,7 +31,7 @@ FAILED = TaskState.TASK_STATE_FAILED
 
 
 class Worker:
-    """A worker that is asked, and sends what a test tells it to."""
+    """A simulated worker that records log subscriptions. Tests publish its lines."""
 
     def __init__(self, swarm: Swarm, node_id: str) -> None:
         self.channel = node_channel(swarm.identity(node_id), swarm.address)
@@ -54,7 +54,7 @@ class Worker:
             self.ending = error
 
     async def question(self, count: int = 1) -> SubscriptionMessage:
-        """The newest thing it is told, once there are so many."""
+        """Wait for `count` subscription messages and return the latest."""
         async with asyncio.timeout(TIMEOUT):
             while len(self.asked) < count:
                 self._news.clear()
@@ -93,7 +93,7 @@ class Publication:
 
 
 class Subscriber:
-    """`service logs`."""
+    """A client of SubscribeLogs, like `service logs`."""
 
     def __init__(self, channel: grpc.aio.Channel, request: SubscribeLogsRequest, reads: bool = True) -> None:
         self.messages: list[SubscribeLogsMessage] = []
@@ -126,7 +126,7 @@ class Subscriber:
                 await self._news.wait()
 
     async def end(self) -> None:
-        """Wait until it has everything."""
+        """Wait for the stream to end, and raise its error if it has one."""
         assert self.reader is not None
         async with asyncio.timeout(TIMEOUT):
             await self.reader
@@ -148,7 +148,8 @@ class Scene:
             node.description.hostname = f"host-{node_id}"
             node.status.state = NodeState.NODE_STATE_READY
             await self.swarm.create(node)
-        # The dispatcher has no session of theirs, and says so; what a test writes comes after that.
+        # The dispatcher marks nodes without a session UNKNOWN. Wait for that write, so that it cannot overwrite a
+        # test's.
         await self.swarm.until(lambda: self.swarm.state("w1") == self.swarm.state("w2") == UNKNOWN)
         web = Service(id="web")
         web.spec.annotations.name = "web"
@@ -192,7 +193,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
 
 @pytest.fixture
 async def hasty(tmp_path: Path) -> AsyncIterator[Scene]:
-    """Nodes that are silent for a tenth of a second are given up."""
+    """A scene whose broker gives up on a node after 0.1 s without an answer."""
     async with Swarm(tmp_path, answer_limit=0.1).serving() as swarm:
         scene = Scene(swarm)
         await scene.fill()
@@ -200,7 +201,7 @@ async def hasty(tmp_path: Path) -> AsyncIterator[Scene]:
         await scene.close()
 
 
-async def test_what_all_nodes_have_is_merged_in_order_of_time_and_then_it_ends(scene: Scene) -> None:
+async def test_logs_of_all_nodes_are_merged_by_timestamp(scene: Scene) -> None:
     one, two = await scene.worker("w1"), await scene.worker("w2")
     subscriber = scene.subscribe(tail=5, streams=[LogStream.LOG_STREAM_STDERR])
     question = await one.question()
@@ -210,7 +211,7 @@ async def test_what_all_nodes_have_is_merged_in_order_of_time_and_then_it_ends(s
     await first.send(line("t1", "1", at=1), line("t1", "4", at=4))
     second = Publication(two, (await two.question()).id)
     await second.send(line("t2", "2", at=2), line("t2", "3", at=3), line("t2", "4 too", at=4))
-    # What is no later than the last line of either is known to be complete.
+    # Lines up to the latest timestamp that both nodes have reached can be delivered.
     await subscriber.until(lines=5)
     await first.send(line("t1", "7", at=7), line("t1", "6, by a clock that was set back", at=6), close=True)
     await second.send(line("t2", "5", at=5), line("t2", "8", at=8), close=True)
@@ -223,7 +224,7 @@ async def test_what_all_nodes_have_is_merged_in_order_of_time_and_then_it_ends(s
     await second.finish()
 
 
-async def test_who_follows_gets_what_was_in_order_and_then_lines_as_they_come(scene: Scene) -> None:
+async def test_follow_delivers_the_backlog_in_order_and_then_lines_as_they_arrive(scene: Scene) -> None:
     one, two = await scene.worker("w1"), await scene.worker("w2")
     subscriber = scene.subscribe(follow=True)
     first, second = Publication(one, (await one.question()).id), Publication(two, (await two.question()).id)
@@ -239,7 +240,7 @@ async def test_who_follows_gets_what_was_in_order_and_then_lines_as_they_come(sc
     assert subscriber.warnings == []
 
 
-async def test_who_follows_until_a_time_is_done_then(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follow_with_until_ends_at_that_time(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscription, "_LAST_LINES", 0.2)
     one, two = await scene.worker("w1"), await scene.worker("w2")
     subscriber = scene.subscribe(follow=True, until=time.time() + 1)
@@ -249,29 +250,29 @@ async def test_who_follows_until_a_time_is_done_then(scene: Scene, monkeypatch: 
         assert question.options.HasField("until")
         publications.append(Publication(worker, question.id))
         await publications[-1].send(caught_up=True)
-    # Neither has said that it is done.
+    # The stream ends although neither worker has closed its publication.
     await subscriber.end()
     assert subscriber.warnings == []
 
 
-async def test_a_task_is_asked_for_only_where_it_is(scene: Scene) -> None:
+async def test_a_tasks_logs_are_requested_only_from_its_node(scene: Scene) -> None:
     one, two = await scene.worker("w1"), await scene.worker("w2")
     subscriber = scene.subscribe([], ["t2"])
     publication = Publication(two, (await two.question()).id)
     await publication.send(line("t2", "a"))
-    # Without a word that this was all, it may not have been.
+    # A publication that ends without `close` may be incomplete.
     await publication.finish()
     await subscriber.end()
     assert subscriber.warnings == ["node host-w2 broke off: lines may be missing"]
     assert one.asked == []
 
 
-async def test_followers_hear_of_tasks_and_nodes_that_come_later(scene: Scene) -> None:
+async def test_follow_includes_tasks_and_nodes_that_are_added_later(scene: Scene) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe([], ["t1"], follow=True)
     await Publication(one, (await one.question()).id).send(line("t1", "only"))
     await subscriber.until(lines=1)
-    # Of a service.
+    # The second subscriber follows the whole service.
     follower = scene.subscribe(follow=True)
     question = await one.question(2)
     publication = Publication(one, question.id)
@@ -285,7 +286,7 @@ async def test_followers_hear_of_tasks_and_nodes_that_come_later(scene: Scene) -
     assert subscriber.lines == ["only"]
 
 
-async def test_a_follower_that_goes_is_told_to_workers(scene: Scene) -> None:
+async def test_workers_are_notified_when_a_subscriber_disconnects(scene: Scene) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe(follow=True)
     id = (await one.question()).id
@@ -295,7 +296,7 @@ async def test_a_follower_that_goes_is_told_to_workers(scene: Scene) -> None:
     subscriber.call.cancel()
     closing = await one.question(2)
     assert (closing.id, closing.close) == (id, True)
-    # Lines that are on their way are nobody's any more.
+    # Lines still in flight are discarded.
     await publication.send(line("t1", "b"))
     await publication.finish()
 

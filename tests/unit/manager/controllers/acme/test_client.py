@@ -1,4 +1,4 @@
-"""An ACME server that cannot be had, or does not want to: said in one line."""
+"""The ACME client reports an unreachable or failing server in one line."""
 
 import http.server
 import json
@@ -11,7 +11,7 @@ import pytest
 
 
 def asked(server: str) -> str:
-    """What the client says of it."""
+    """Run the client against `server` and return its error message."""
     order = {"server": server, "server_root": "", "email": "", "account_key": "", "host": "a.example.com", "dns": False}
     command = [sys.executable, "-P", "-m", "flota.manager.controllers.acme.client"]
     said = subprocess.run(
@@ -28,19 +28,19 @@ class Busy(http.server.BaseHTTPRequestHandler):
     def log_message(self, format: str, *args: object) -> None: ...
 
 
-def test_nobody_answers() -> None:
+def test_a_refused_connection_is_reported() -> None:
     with socket.socket() as unreachable:
         unreachable.bind(("127.0.0.1", 0))
         error = asked(f"https://127.0.0.1:{unreachable.getsockname()[1]}/directory")
     assert error == "the ACME server cannot be reached: Connection refused"
 
 
-def test_its_name_does_not_resolve() -> None:
+def test_an_unresolvable_server_name_is_reported() -> None:
     assert asked("https://acme.invalid/directory").startswith("the ACME server cannot be reached: ")
 
 
 @pytest.mark.parametrize("path", ["directory", ""])
-def test_it_refuses(path: str) -> None:
+def test_an_http_error_status_is_reported(path: str) -> None:
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Busy) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         error = asked(f"http://127.0.0.1:{server.server_port}/{path}")

@@ -1,4 +1,4 @@
-"""The command that proves by DNS whose a host is."""
+"""The external command that publishes DNS-01 challenge records."""
 
 import asyncio
 from pathlib import Path
@@ -16,7 +16,7 @@ def program(folder: Path, text: str) -> str:
     return str(path)
 
 
-def test_it_is_told_what_to_write_and_has_its_variables(tmp_path: Path) -> None:
+def test_the_command_gets_the_action_the_record_and_its_variables(tmp_path: Path) -> None:
     command = program(tmp_path, f'echo "$1 $2 $3 $TOKEN" >> {tmp_path}/said')
     given = variables("# of the provider\nTOKEN = a=b\nnothing\n")
     for action in ("present", "cleanup"):
@@ -25,7 +25,7 @@ def test_it_is_told_what_to_write_and_has_its_variables(tmp_path: Path) -> None:
     assert said == [f"{action} _acme-challenge.example.com. xyz a=b" for action in ("present", "cleanup")]
 
 
-def test_what_goes_wrong_is_said_in_its_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_failing_or_hanging_command_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def tried(command: str) -> str:
         return asyncio.run(run(command, "present", "a.", "b", {}))
 

@@ -1,4 +1,4 @@
-"""The problems and the metrics tell of the certificates that visitors depend on."""
+"""Problems and metrics report the expiry of the certificates that routes use."""
 
 import time
 
@@ -24,7 +24,7 @@ CERTIFICATES = {
 }
 
 
-async def test_only_a_host_s_last_certificate_counts() -> None:
+async def test_only_the_latest_certificate_of_a_host_is_reported() -> None:
     store, service, registry = Store(), Service(id="s"), CollectorRegistry()
     LocalProposer(store)
     for name, (host, days) in CERTIFICATES.items():

@@ -1,4 +1,4 @@
-"""A certificate of one's own is looked at before nodes get it."""
+"""A user-supplied certificate is validated before nodes receive it."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from flota.rpc.errors import InvalidArgument
 from tests.certificates import certificate_for
 
 
-def test_a_key_of_another_certificate_is_refused() -> None:
+def test_a_mismatched_or_missing_private_key_is_refused() -> None:
     one, other = certificate_for("a.example.com"), certificate_for("a.example.com")
     read(one)
     begin = b"-----BEGIN PRIVATE"

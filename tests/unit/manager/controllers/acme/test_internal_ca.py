@@ -1,4 +1,4 @@
-"""Certificates for internal domains: clients that trust the root accept them, and nothing outside of the domains."""
+"""The internal CA: clients that trust its root accept its certificates only for the internal domains."""
 
 import subprocess
 from datetime import UTC, datetime, timedelta
@@ -18,7 +18,7 @@ def verified(authority: Authority, pem: bytes, host: str, folder: Path) -> str:
     return done.stdout + done.stderr
 
 
-def test_the_root_is_good_for_its_domains_only(tmp_path: Path) -> None:
+def test_the_root_is_valid_only_for_its_domains(tmp_path: Path) -> None:
     authority = Authority.make(["lan", "corp.example.com"], NOW)
     for host in ("shop.lan", "lan", "corp.example.com"):
         assert "OK" in verified(authority, authority.issue(host, NOW), host, tmp_path)
@@ -41,7 +41,7 @@ def test_a_new_root_is_needed_for_another_domain_and_shortly_before_expiry() -> 
     assert Authority.make(["lan"], NOW + timedelta(seconds=1)).name != authority.name
 
 
-def test_which_hosts_are_internal() -> None:
+def test_a_host_is_internal_if_it_is_in_an_internal_domain() -> None:
     assert is_internal("a.b.lan", ["lan"])
     assert is_internal("*.lan", ["lan"])
     assert is_internal("lan", ["corp", "lan"])

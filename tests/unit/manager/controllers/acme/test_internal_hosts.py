@@ -1,4 +1,4 @@
-"""Hosts in internal domains have certificates at all times, without anybody's doing."""
+"""Certificates for hosts in internal domains are issued and renewed automatically."""
 
 from datetime import UTC, datetime
 from random import Random
@@ -23,7 +23,7 @@ class Clock:
         return self.time
 
 
-async def test_they_are_renewed_and_follow_the_domains() -> None:
+async def test_internal_certificates_are_renewed_and_reissued_when_the_domains_change() -> None:
     store, clock = Store(), Clock()
     LocalProposer(store)
     cluster, service = Cluster(id="c"), Service(id="s")
@@ -64,7 +64,7 @@ async def test_they_are_renewed_and_follow_the_domains() -> None:
 
 
 @pytest.mark.parametrize("ahead", [2 * 3600.0, 40 * DAY, 5000 * DAY])
-async def test_one_that_was_signed_under_a_clock_that_was_ahead_is_replaced_under_the_same_root(ahead) -> None:
+async def test_a_certificate_issued_under_a_fast_clock_is_replaced_under_the_same_root(ahead) -> None:
     store, clock = Store(), Clock()
     LocalProposer(store)
     cluster = Cluster(id="c", spec={"internal_domains": ["lan"]})

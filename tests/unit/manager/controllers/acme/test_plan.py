@@ -14,7 +14,7 @@ from tests.certificates import certificate_for
 DAY = 86400.0
 
 
-def test_hosts_are_those_of_routes_without_wildcards() -> None:
+def test_hosts_of_lists_route_hosts_and_omits_wildcards_by_default() -> None:
     service = Service()
     for host in ("b.example.com", "*.example.com", "", "a.example.com", "b.example.com"):
         service.spec.routes.add(host=host)
@@ -33,7 +33,7 @@ def test_a_certificate_is_renewed_after_two_thirds_of_its_life() -> None:
     assert plan([], [ours], {}, 0) == Plan()
 
 
-def test_after_a_failure_a_host_waits_and_others_do_not() -> None:
+def test_a_failed_host_backs_off_without_delaying_others() -> None:
     failures = {"a.example.com": Failure(1, 1000.0, "no")}
     assert plan(["a.example.com", "b.example.com"], [], failures, 1000) == Plan("b.example.com")
     assert plan(["a.example.com"], [], failures, 1000) == Plan(wake_at=1300)
@@ -45,7 +45,7 @@ def test_after_a_failure_a_host_waits_and_others_do_not() -> None:
     assert Failure(99, 0.0, "no").again_at == DAY
 
 
-def test_what_is_no_certificate_with_its_key_is_refused() -> None:
+def test_invalid_certificates_and_keys_are_refused() -> None:
     one, other = certificate_for("a.example.com", "*.b.example.com"), certificate_for("b.example.com")
     facts = read(one)
     assert facts.covers("a.example.com")
@@ -62,7 +62,7 @@ def test_what_is_no_certificate_with_its_key_is_refused() -> None:
             read(wrong)
 
 
-def test_hosts_whose_tls_ends_elsewhere_get_no_certificate() -> None:
+def test_hosts_whose_tls_terminates_elsewhere_get_no_certificate() -> None:
     service, traefik = Service(), Service()
     service.spec.routes.add(host="own.example.com")
     service.spec.routes.add(host="db.example.com", protocol=HttpRoute.PROTOCOL_PASSTHROUGH)
@@ -80,7 +80,7 @@ def test_a_certificate_of_six_days_is_renewed_early_and_retried_often() -> None:
     assert replace(short, advised_at=7 * DAY).renew_at == 3 * DAY, "advice must not let it expire"
 
 
-def test_the_server_s_times_are_followed_within_bounds() -> None:
+def test_the_servers_retry_and_renewal_times_are_followed_within_bounds() -> None:
     assert Failure(1, 0.0, "no", retry_after=20).again_at == 20
     assert Failure(1, 0.0, "no", retry_after=2 * DAY).again_at == 2 * DAY
     assert Failure(11, 0.0, "no", retry_after=1).again_at == 1024

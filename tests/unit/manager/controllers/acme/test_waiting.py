@@ -10,7 +10,7 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 
 
-async def test_the_server_is_not_called_while_a_replaced_process_still_answers(monkeypatch):
+async def test_validation_waits_until_nodes_answer_the_challenge_consistently(monkeypatch):
     answers = ["404", "right", "right", "404", *["right"] * client_process._IN_A_ROW]
 
     async def ask(address, host, path):
@@ -24,7 +24,7 @@ async def test_the_server_is_not_called_while_a_replaced_process_still_answers(m
 
 
 class Server:
-    """Comes to its result after `seconds` on a clock that only sleeping moves."""
+    """A fake ACME server and clock. Validation succeeds after `seconds`. Only `sleep` advances the clock."""
 
     uri, error = "https://acme.test/challenge", None
 
@@ -52,7 +52,7 @@ def test_polling_follows_retry_after_but_a_long_one_does_not_lose_the_result(mon
     assert server.polls == polls
 
 
-def test_polling_ends(monkeypatch):
+def test_polling_stops_at_its_deadline(monkeypatch):
     monkeypatch.setattr(client, "time", server := Server(1e9))
     with pytest.raises(client.Pending):
         client.validate(server, SimpleNamespace(retry_after=50), None, server, None)

@@ -1,4 +1,4 @@
-"""Floating addresses: never two holders, whatever is cut off, and soon another one when one is lost."""
+"""Floating addresses: no address has two holders under any partition, and failover is quick."""
 
 from collections import Counter
 from random import Random
@@ -17,7 +17,7 @@ TICK = 0.05
 
 
 class World:
-    """Nodes, managers and messages that are late or lost; the rules are the real ones."""
+    """Simulated nodes and managers that run the real lease logic. Messages can be delayed or lost."""
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
@@ -29,9 +29,9 @@ class World:
         self.leases = {name: Leases() for name in FIT}
         self.cut: set[str] = set()
         self.asking: dict[str, float] = {}
-        # (when, what happens then)
+        # Scheduled events as (time, callback).
         self.coming: list[tuple[float, object]] = []
-        # When a request was sent that some leader granted: who comes later may know no more than that.
+        # The send time of the latest request that any leader granted. A new leader knows only this time.
         self.granted_at = self.now
         self.proposed: list[FloatingAddress] | None = None
         self.decided_at = 0.0
@@ -58,7 +58,7 @@ class World:
             self.proposed, self.decided_at = plan.addresses, self.now + self.rng.choice([0.0, 0.1, 0.6])
 
     def another_leader(self) -> None:
-        """What was proposed is committed before the new one begins, or never."""
+        """Elect a new leader. A pending proposal is either committed before the new leader starts, or lost."""
         if self.proposed is not None and self.rng.random() < 0.5:
             self.stored = self.proposed
         self.proposed = None
@@ -66,7 +66,7 @@ class World:
         self.grants = Grants(self.granted_at)
 
     def ask(self, name: str) -> None:
-        """One request at a time: the next one is sent when this one was answered or has taken too long."""
+        """Send a node's lease request. The next request follows only after a response or a timeout."""
         asked_at, leases = self.now, self.leases[name]
         self.asking[name] = asked_at + LEASE
         released = [one for one in leases.withdrawn if one.address not in leases.held(self.now)]
@@ -114,7 +114,7 @@ def test_an_address_never_has_two_holders(seed: int) -> None:
         assert all(count == 1 for count in world.holders().values())
 
 
-def test_every_address_has_a_holder_again_soon_after_one_is_cut_off() -> None:
+def test_an_address_fails_over_soon_after_its_holder_is_partitioned() -> None:
     world = World(1)
     world.delay = lambda: 0.0  # type: ignore[method-assign]
     while len(world.holders()) < 3:
@@ -134,7 +134,7 @@ def test_addresses_are_spread_over_nodes_that_are_in_their_subnets() -> None:
     assert Grants(0.0).plan([A], [], {"n1": ["nonsense"]}, 1, 0.0).addresses == []
 
 
-def test_a_node_that_gives_an_address_up_is_not_waited_for() -> None:
+def test_a_released_address_moves_without_waiting_for_its_lease() -> None:
     grants, fit = Grants(0.0), {"n2": FIT["n2"]}
     stored = [FloatingAddress(address=A, node_id="n1", grant=1)]
     assert grants.confirm(stored[0], 1.0)
@@ -145,20 +145,20 @@ def test_a_node_that_gives_an_address_up_is_not_waited_for() -> None:
     assert grants.plan([A], stored, fit, 2, 1.3).addresses == [FloatingAddress(address=A, node_id="n2", grant=2)]
 
 
-def test_nobody_else_means_that_it_stays() -> None:
+def test_an_address_stays_with_its_holder_if_no_other_node_is_eligible() -> None:
     grants, stored = Grants(0.0), [FloatingAddress(address=A, node_id="n1", grant=1)]
     assert grants.plan([A], stored, {}, 2, 100.0).addresses == stored
     assert grants.confirm(stored[0], 101.0)
 
 
-def test_an_address_that_is_not_wanted_any_longer_goes_when_nobody_holds_it() -> None:
+def test_an_unconfigured_address_is_dropped_after_its_lease_expires() -> None:
     grants, stored = Grants(0.0), [FloatingAddress(address=A, node_id="n1", grant=1)]
     assert grants.plan([], stored, FIT, 2, 1.0).addresses == stored
     assert grants.plan([], stored, FIT, 2, LEASE + MARGIN).addresses == []
 
 
-def test_a_new_leader_leaves_addresses_where_they_are_renewed() -> None:
-    """It has heard of few nodes yet."""
+def test_a_new_leader_leaves_an_address_with_a_holder_that_renews_it() -> None:
+    """Only a few nodes have connected to the new leader so far."""
     grants, ready = Grants(0.0), {"n2": FIT["n2"]}
     stored = [FloatingAddress(address=A, node_id="n1", grant=1), FloatingAddress(address=B, node_id="n3", grant=1)]
     assert grants.plan([A, B], stored, ready, 2, 0.1, {"n1", "n3"}).addresses == stored
@@ -167,8 +167,8 @@ def test_a_new_leader_leaves_addresses_where_they_are_renewed() -> None:
     assert after == [stored[0], FloatingAddress(address=B, node_id="n2", grant=2)]
 
 
-def test_addresses_come_to_rest() -> None:
-    """For a fairer spread they go to another node once, and never to one that was silent just now."""
+def test_rebalancing_moves_an_address_once_and_then_is_stable() -> None:
+    """An address does not move to a node that was recently unreachable."""
     grants, now = Grants(0.0), LEASE + MARGIN
     stored = [FloatingAddress(address=one, node_id="n1", grant=1) for one in (A, B)]
     moved = grants.plan([A, B], stored, {"n2": FIT["n2"]}, 2, now).addresses
@@ -191,7 +191,7 @@ def test_a_node_that_stops_is_not_given_its_address_again() -> None:
     assert grants.plan([A], stored, FIT, 2, 1.0).addresses == [FloatingAddress(address=A, node_id="n2", grant=2)]
 
 
-def test_two_nodes_beside_the_holder_are_next_in_line_and_stay_so() -> None:
+def test_each_address_has_up_to_two_stable_standby_nodes() -> None:
     nodes = {f"n{number}": ["10.0.0.0/24"] for number in range(5)} | {"six": ["fd00::/64"]}
     assert successors([A], {"n0"}, nodes, ()) == ["n1", "n2"]
     assert successors([A, B, V6], {"n0"}, nodes, ["n3"]) == ["n1", "n3", "six"]

@@ -1,10 +1,10 @@
-"""While there are routes, floating addresses belong on nodes whose front door answers."""
+"""While routes exist, floating addresses prefer nodes with a working reverse proxy."""
 
 from flota.manager.controllers.floating_addresses.loop import _with_doors
 from flota.v1.objects_pb2 import Cluster, Node
 
 
-def test_nodes_without_a_door_hold_only_what_no_door_can() -> None:
+def test_nodes_without_a_reverse_proxy_hold_addresses_only_as_a_fallback() -> None:
     cluster = Cluster()
     cluster.spec.front_door_constraints.append("node.hostname!=inner")
     cluster.spec.floating_addresses.append("10.0.0.9/24")

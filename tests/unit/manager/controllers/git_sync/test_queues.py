@@ -1,4 +1,4 @@
-"""Turns of fetches and builds, on virtual time, and the choice of the node that builds."""
+"""Queueing of fetches and builds (on virtual time), and the choice of the build node."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -27,7 +27,10 @@ GIB = 1 << 30
 
 
 class Queues(Repositories):
-    """A stack's name says what its commit does: `plain…` builds nothing, `hangs…` and `unfetched…` never end."""
+    """Fake repositories. A stack's name selects their behaviour.
+
+    `plain…` needs no build, `hangs…` never finishes its build, and `unfetched…` never finishes its fetch.
+    """
 
     def __init__(self, folder):
         super().__init__(folder / "disk", folder / "memory", self)
@@ -79,7 +82,7 @@ async def test_an_operator_with_many_stuck_stacks_delays_no_other(tmp_path, kind
 
 
 @on_virtual_time
-async def test_builds_that_hang_give_way_after_five_minutes_and_a_waiting_commit_keeps_no_checkout(tmp_path):
+async def test_hung_builds_yield_their_turn_after_five_minutes_and_waiting_commits_keep_no_checkout(tmp_path):
     queues = Queues(tmp_path)
     await queues.push("root", "hangs1", "hangs2", "hangs3", role=UserRole.USER_ROLE_ADMIN)
     await queues.push("bob", "plain", "built")
@@ -122,7 +125,7 @@ def node(name, memory=8 * GIB, architecture="x86_64", version="0.3.0", drained=F
         ([node("m1", 1 << 20), node("w1", pressures=[NodePressure.NODE_PRESSURE_DISK])], None),
     ],
 )
-def test_a_build_goes_to_a_node_with_room_and_by_preference_not_to_the_leader(nodes, chosen):
+def test_a_build_goes_to_a_node_with_free_capacity_and_avoids_the_leader(nodes, chosen):
     found = choose(nodes, nodes[0], "shop", {})
     assert (found and found.id) == chosen
 
@@ -151,7 +154,7 @@ def test_a_worker_may_fetch_the_base_images_of_its_builds_only_while_they_run():
     assert (access.may_find("w1", "sha256:a"), access.may_have("w1", "sha256:a")) == (False, False)
 
 
-def test_a_stack_keeps_its_node_until_other_builds_crowd_it():
+def test_a_stack_keeps_its_build_node_unless_another_build_runs_there():
     nodes = [node("m1"), *(node(f"w{number}", 3 * GIB + number) for number in range(5))]
     usual = choose(nodes, nodes[0], "shop", {})
     assert choose(nodes[::-1], nodes[0], "shop", {}) is usual
@@ -166,7 +169,7 @@ def test_a_node_without_the_memory_controller_builds_with_the_other_limits(tmp_p
 
 
 @on_virtual_time
-async def test_without_a_node_a_commit_waits_and_then_has_an_error(tmp_path):
+async def test_a_build_without_a_suitable_node_waits_and_then_fails(tmp_path):
     store = SimpleNamespace(nodes=[node("m1").node], services=[], tasks=[], clusters=[], networks={})
     builders, waits = Builders(store, SimpleNamespace(listens=bool), lambda: None, "m1"), []
     with pytest.raises(GitError, match="no node has room"):

@@ -1,4 +1,4 @@
-"""What a stack may follow, and what becomes of its runs."""
+"""Validation of a followed stack's spec, and the status after its deploy runs."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def spec(**fields) -> FollowSpec:
 
 
 @pytest.mark.parametrize("url", ["git@git.test:a/b.git", "ssh://git@git.test:2222/a", "git://10.0.0.1/a"])
-def test_the_usual_addresses_are_taken(url):
+def test_common_git_urls_are_accepted(url):
     check_follow(spec(url=url, git_secret="key", branch="release/1.2", paths=["./deploy/compose.yml"]))
 
 
@@ -28,13 +28,13 @@ def test_the_usual_addresses_are_taken(url):
         *(("paths", [path]) for path in ("/etc/passwd", "a/../../b", "")),
     ],
 )
-def test_what_could_lead_elsewhere_is_refused(field, value):
+def test_unsafe_urls_branches_and_paths_are_refused(field, value):
     with pytest.raises(SpecError) as refused:
         check_follow(spec(**{field: value}))
     assert "sesame" not in str(refused.value)
 
 
-def test_a_leader_that_fails_before_a_run_is_accepted_loses_nothing():
+def test_a_commit_is_retried_if_its_run_was_never_accepted_but_not_if_it_failed():
     deploy = FollowStatus(commit="a", revision=1, run=FollowStatus.Run(id="r", commit="b", revision=1))
     again = decisions.concluded(deploy, None, 0, 1)
     assert (decisions.decide(again, None, False), decisions.is_to_deploy(again, "b")) == (Step.POLL, True)

@@ -1,4 +1,4 @@
-"""Which lines a message has when more has happened than fits into it."""
+"""Which notices a message includes when they do not all fit."""
 
 import pytest
 

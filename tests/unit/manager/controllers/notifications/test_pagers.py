@@ -101,7 +101,7 @@ def test_opsgenie_and_jira_alerts_are_closed_by_their_alias(server, url, api):
     assert close.authorization == critical.authorization == f"GenieKey {TOKEN}"
 
 
-# For each further scheme: the rest of its URL, the key's field, the action's field, and its value in a resolve event.
+# For each other scheme: the rest of its URL, the key's field, the action's field, and its value in a resolve event.
 OTHERS = {
     "ilert": (TOKEN, "alertKey", "eventType", "RESOLVE"),
     "incidentio": (f"01GW2G3V0S59R238FAHPDS1R66/{TOKEN}", "deduplication_key", "status", "resolved"),

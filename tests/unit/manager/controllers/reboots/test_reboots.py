@@ -1,4 +1,4 @@
-"""The steps of one node's reboot, and who may ask for one. Whole queues are in tests/simulation."""
+"""The phases of one node's reboot, and who may request one. tests/simulation covers whole reboot queues."""
 
 from dataclasses import replace
 
@@ -27,7 +27,7 @@ SINCE, TIMEOUT = 1000, 100
 
 
 class Scene:
-    """Three managers, of which m1 leads and m3 has its turn."""
+    """Three managers. m1 is the leader, and m3 is being rebooted."""
 
     def __init__(self, phase, managers=3):
         self.tables = Store().trial()
@@ -58,7 +58,7 @@ class Scene:
 def test_a_reboot_goes_through_its_steps():
     scene = Scene("checking")
     assert scene.step(plan=MaintenancePlan()) == ("moving", "", Action.NOTHING)
-    # The node is told only after the phase is stored.
+    # The reboot command is sent only after the phase is stored.
     assert scene.step() == ("rebooting", "", Action.NOTHING)
     assert scene.step() == ("rebooting", "it has not shut down", Action.REBOOT)
     scene.node.status.state = DOWN
@@ -118,7 +118,7 @@ def test_the_leader_transfers_leadership_first(phase):
     assert scene.step() == (phase, "it is still the leader", Action.TRANSFER_LEADERSHIP)
 
 
-def test_only_the_check_gives_up_its_turn():
+def test_a_node_is_skipped_if_the_checking_phase_times_out_or_refuses():
     scene, plan = Scene("checking"), MaintenancePlan(waits=["job x is running there"])
     assert scene.step(TIMEOUT - 1, plan)[:2] == ("checking", "job x is running there")
     assert scene.step(TIMEOUT, plan)[0] == "skipped"
@@ -133,7 +133,7 @@ def test_neither_a_new_leader_nor_a_clock_step_ends_a_wait_early():
     assert [scene.step(10**5 + after)[0] for after in (TIMEOUT - 1, TIMEOUT)] == ["rebooting", "failed"]
 
 
-def test_a_node_waits_while_one_that_was_rebooted_before_it_is_lost_again():
+def test_a_reboot_waits_while_a_previously_rebooted_node_is_down_again():
     scene = Scene("checking")
     earlier = Node(id="w1")
     earlier.description.hostname, earlier.status.state, earlier.reboot.phase = "w1", DOWN, NodeReboot.PHASE_DONE
