@@ -18,7 +18,7 @@ def new_root() -> RootCa:
 
 
 def node_of(root: RootCa) -> tuple[bytes, bytes]:
-    """A manager's chain and key."""
+    """Issue a manager certificate under `root`. Return its chain and key."""
     request, key = create_request()
     return Signer.of(root).sign(request, "n1", NodeRole.NODE_ROLE_MANAGER, "c1"), key
 

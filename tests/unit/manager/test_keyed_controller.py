@@ -75,7 +75,7 @@ def test_a_key_that_always_raises_backs_off_and_does_not_delay_the_others():
     run(main())
 
 
-def test_an_expected_error_is_retried_and_is_no_defect():
+def test_an_expected_error_is_retried_and_not_reported_as_a_failure():
     async def main():
         async with running(Scripted(key=raising(Unavailable("no quorum")))) as controller:
             await asyncio.sleep(4)
@@ -96,7 +96,7 @@ def test_a_key_is_retried_when_something_that_it_awaits_is_cancelled():
     run(main())
 
 
-def test_without_a_supervisor_a_defect_ends_the_controller():
+def test_without_a_supervisor_an_unexpected_error_stops_the_controller():
     async def main():
         with pytest.raises(ExceptionGroup):
             await Scripted(key=raising(KeyError("x"))).run()

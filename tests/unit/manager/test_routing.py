@@ -1,4 +1,4 @@
-"""Calls that go to the leader, over real TLS on loopback."""
+"""Forwarding of calls to the leader, over real TLS on loopback."""
 
 import asyncio
 import datetime
@@ -30,7 +30,7 @@ from tests.addresses import free_address
 
 
 class Follower:
-    """A Raft member that knows who leads, and when it heard from the first leader."""
+    """A fake Raft follower. Tests set its leader and how long ago it last heard from that leader."""
 
     def __init__(self, leader: str) -> None:
         self.leader = leader
@@ -57,7 +57,7 @@ class Follower:
 
 
 class Control(control_pb2_grpc.ControlServicer):
-    """Says who asks; a watch has one message more whenever something happened."""
+    """A fake control API. GetCluster returns the caller's id. Watch sends one message per release of `happened`."""
 
     def __init__(self) -> None:
         self.happened = asyncio.Semaphore(0)
@@ -74,7 +74,7 @@ class Control(control_pb2_grpc.ControlServicer):
 
 
 class Swarm:
-    """A leader with a server, and the files of another manager."""
+    """A leader m1 with a server, and the identity files of a second manager m2."""
 
     def __init__(self, folder: Path) -> None:
         certificate, key = create_root()
@@ -90,18 +90,18 @@ class Swarm:
         self.serve(self.server)
 
     def serve(self, server: grpc.aio.Server) -> None:
-        """Have it answer, or pass on to who leads."""
+        """Register the test servicers on a server."""
         control_pb2_grpc.add_ControlServicer_to_server(self.control, server)
         tasks_pb2_grpc.add_TasksServicer_to_server(tasks_pb2_grpc.TasksServicer(), server)
 
     def certify(self, name: str) -> None:
-        """A new certificate, of the root that signs at the moment."""
+        """Issue a new certificate under the current signing root."""
         request, key = create_request()
         chain = Signer.of(self.root).sign(request, name, NodeRole.NODE_ROLE_MANAGER, "c1")
         Identity.store(self.folder / name, chain, key, self.root.certificate)
 
     def replace_root(self) -> None:
-        """A rotation from its beginning to its end."""
+        """Perform a complete root rotation."""
         rotation.begin(self.root, CaConfig(), datetime.datetime.now(datetime.UTC))
         self.certify("m1")
         self.certify("m2")
@@ -123,14 +123,14 @@ async def swarm(tmp_path: Path) -> AsyncIterator[Swarm]:
 
 
 async def who_asks(router: LeaderRouter) -> str:
-    """Who the leader says asks it through the router."""
+    """Call the leader through the router. Return the caller id that the leader saw."""
     channel = await router.leader_channel()
     assert channel is not None
     answer = await control_pb2_grpc.ControlStub(channel).GetCluster(control_pb2.GetClusterRequest(), timeout=60)
     return answer.cluster.id
 
 
-async def test_a_leader_that_trusts_another_root_is_asked_with_a_certificate_of_that(swarm: Swarm) -> None:
+async def test_the_router_uses_its_new_certificate_after_a_root_rotation(swarm: Swarm) -> None:
     router = swarm.router()
     assert await who_asks(router) == "m2"
     for _ in range(2):
@@ -158,7 +158,7 @@ async def test_a_connection_with_a_former_certificate_ends_after_its_last_call(s
         await used.wait_for_state_change(grpc.ChannelConnectivity.READY)
 
 
-async def test_a_stopping_manager_turns_calls_away_instead_of_forwarding_them(swarm: Swarm) -> None:
+async def test_a_stopping_manager_refuses_calls_instead_of_forwarding_them(swarm: Swarm) -> None:
     router = swarm.router()
     assert await who_asks(router) == "m2"
     router.stop_forwarding()
@@ -166,12 +166,12 @@ async def test_a_stopping_manager_turns_calls_away_instead_of_forwarding_them(sw
         await router.leader_channel()
 
 
-async def test_the_connection_stays_while_the_certificate_does(swarm: Swarm) -> None:
+async def test_the_connection_is_reused_while_the_certificate_is_unchanged(swarm: Swarm) -> None:
     router = swarm.router()
     assert await router.leader_channel() is await router.leader_channel()
 
 
-async def test_a_call_that_lasts_is_not_cut_off_by_a_new_certificate(swarm: Swarm) -> None:
+async def test_a_running_stream_survives_a_certificate_change(swarm: Swarm) -> None:
     router = swarm.router()
     channel = await router.leader_channel()
     assert channel is not None
@@ -185,13 +185,13 @@ async def test_a_call_that_lasts_is_not_cut_off_by_a_new_certificate(swarm: Swar
     swarm.control.happened.release()
     assert [message async for message in messages] == [control_pb2.WatchMessage()]
 
-    # Nobody needs the connection any more.
+    # The old channel is freed once nothing refers to it.
     del watching, messages, channel
     assert former() is None
 
 
 @pytest.mark.parametrize(("unreachable_for", "answered"), [(0.7, False), (0.1, True)])
-async def test_calls_to_a_former_leader_go_on_unless_it_was_replaced_because_it_was_unreachable(
+async def test_calls_to_a_former_leader_continue_unless_it_was_unreachable(
     swarm: Swarm, unreachable_for: float, answered: bool
 ) -> None:
     router, member = LeaderRouter(Identity(swarm.folder / "m2")), Follower(swarm.address)
@@ -218,7 +218,7 @@ async def test_calls_to_a_former_leader_go_on_unless_it_was_replaced_because_it_
 
 
 class Overtaken:
-    """A router whose first answer is of before a rotation that has come to its end since."""
+    """A router that completes a root rotation just before it returns its first channel, which is then outdated."""
 
     def __init__(self, swarm: Swarm) -> None:
         self._swarm = swarm
@@ -242,7 +242,7 @@ class Overtaken:
 
 @asynccontextmanager
 async def follower(swarm: Swarm, folder: Path) -> AsyncIterator[grpc.aio.Channel]:
-    """A channel to a manager that passes calls on."""
+    """Yield a channel to a manager that forwards calls to the leader."""
     server = local_server(folder / "socket", Overtaken(swarm))
     swarm.serve(server)
     await server.start()
@@ -251,9 +251,7 @@ async def follower(swarm: Swarm, folder: Path) -> AsyncIterator[grpc.aio.Channel
     await server.stop(0)
 
 
-async def test_a_stream_that_the_end_of_a_rotation_overtook_is_asked_for_once_more(
-    swarm: Swarm, tmp_path: Path
-) -> None:
+async def test_a_server_stream_that_raced_with_a_root_rotation_is_retried(swarm: Swarm, tmp_path: Path) -> None:
     async with follower(swarm, tmp_path) as channel:
         swarm.control.happened.release()
         swarm.control.happened.release()
@@ -261,7 +259,9 @@ async def test_a_stream_that_the_end_of_a_rotation_overtook_is_asked_for_once_mo
         assert len([message async for message in watching]) == 2
 
 
-async def test_who_has_sent_something_already_is_told_to_try_again(swarm: Swarm, tmp_path: Path) -> None:
+async def test_a_client_stream_that_raced_with_a_root_rotation_fails_as_unavailable(
+    swarm: Swarm, tmp_path: Path
+) -> None:
     async with follower(swarm, tmp_path) as channel:
         talking = tasks_pb2_grpc.TasksStub(channel).Exec(iter([tasks_pb2.ExecRequest()]), timeout=60)
         with pytest.raises(grpc.aio.AioRpcError, match=r"certificate was replaced .* try again") as caught:

@@ -1,4 +1,4 @@
-"""Every stored timestamp is classified, and a manager reads the wall clock only where that is meant."""
+"""Every stored timestamp is classified, and only listed manager modules read the wall clock."""
 
 import re
 from pathlib import Path
@@ -49,7 +49,7 @@ def test_only_the_listed_modules_read_the_wall_clock():
     assert found - {"store/store.py"} == set(WALL_CLOCK_READERS)
 
 
-async def test_notifiers_and_deploys_from_the_future_count_from_the_correction():
+async def test_future_timestamps_of_notifiers_and_deploys_are_clamped_to_the_corrected_clock():
     now, clock = 1.8e9, SimpleNamespace(now=lambda: 2.2e9)
     store = Store(clock)
     LocalProposer(store)
@@ -66,7 +66,7 @@ async def test_notifiers_and_deploys_from_the_future_count_from_the_correction()
 
 
 @pytest.mark.parametrize("step", [-86400, 86400])
-async def test_the_deploy_lock_of_an_older_client_lasts_one_lease_from_a_step(step):
+async def test_an_older_clients_deploy_lock_lasts_one_lease_after_a_clock_step(step):
     clock = SimpleNamespace(now=lambda: 1.8e9)
     store = Store(clock)
     LocalProposer(store)

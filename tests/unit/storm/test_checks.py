@@ -1,4 +1,4 @@
-"""Each check of the storm finds the harm that it is named for, and nothing in a storm without harm."""
+"""Each storm check detects its kind of violation, and reports nothing for a clean run."""
 
 import math
 from dataclasses import replace
@@ -75,7 +75,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("check", "count", "happened"), CASES)
-def test_a_check_counts_harm_and_only_harm(check, count, happened):
+def test_a_check_counts_exactly_its_violations(check, count, happened):
     assert len(list(check(happened))) == count
 
 

@@ -1,4 +1,4 @@
-"""The verdict of the storm's year on growth."""
+"""Leak detection in the storm's simulated year."""
 
 import pytest
 
@@ -40,11 +40,11 @@ def test_a_leak_is_found(counts):
         pytest.param(by_quarter(40, 42, 44, 46), id="within the tolerance"),
     ],
 )
-def test_what_levels_off_is_no_finding(counts):
+def test_growth_that_levels_off_is_not_a_finding(counts):
     assert list(growth.findings(samples(counts))) == []
 
 
-def test_a_finding_names_the_place_and_counts_a_missing_one_as_empty():
+def test_a_finding_names_its_location_and_counts_missing_samples_as_zero():
     found = growth.findings([{}] * 12 + samples(by_quarter(20, 40), ("w1", "files", "state/tasks")))
     assert list(found) == ["w1: files in its state/tasks, by quarter: 0, 0, 20, 40"]
 

@@ -11,7 +11,7 @@ FAULT = Event("cut", 5, 100, silent=("w1",))
 @pytest.mark.parametrize(
     ("starts", "count"), [("release released canary replica", 0), ("release release", 1), ("release replica", 1)]
 )
-def test_release_commands(starts, count):
+def test_a_repeated_or_bypassed_release_command_is_a_finding(starts, count):
     released = Released(starts=[(1.0, "good1", what) for what in starts.split()])
     assert len(list(releases_bypassed(Record(released=released)))) == count
 
@@ -27,7 +27,7 @@ def test_release_commands(starts, count):
         (Released(versions=[Version("good1", 0)]), [FAULT], 1),
     ],
 )
-def test_canaries(released, events, count):
+def test_a_wrong_or_missing_canary_verdict_is_a_finding(released, events, count):
     assert len(list(canaries_misjudged(Record(released=released, events=events)))) == count
 
 
@@ -35,5 +35,5 @@ def test_canaries(released, events, count):
     ("step", "events", "count"),
     [(Step(3, 0, 9), [], 0), (Step(3, 0, 150), [], 1), (Step(3, 0, 150), [FAULT], 0), (Step(3, 0), [FAULT], 1)],
 )
-def test_load(step, events, count):
+def test_slow_or_missing_autoscaling_is_a_finding(step, events, count):
     assert len(list(load_not_followed(Record(released=Released(steps=[step]), events=events)))) == count

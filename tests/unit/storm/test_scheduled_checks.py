@@ -18,7 +18,7 @@ from tests.storm.schedules import Observed, note_history, notices_repeated, sche
         ({10: "succeeded", 30: "succeeded"}, [10, 30], "not in the history"),
     ],
 )
-def test_scheduled_times(states, ran, finding):
+def test_a_repeated_lost_or_unrecorded_scheduled_run_is_a_finding(states, ran, finding):
     found = [text for _, text in scheduled_times_lost_or_doubled(Record(scheduled=Observed(states, ran)))]
     assert [finding in text for text in found] == [True] * bool(finding)
 
@@ -33,12 +33,12 @@ def test_scheduled_times_that_share_an_entry_are_in_the_history(skipped, lost):
 
 
 @pytest.mark.parametrize(("listed", "lost"), [({-80: "missed"}, 0), ({-200: "missed"}, 1)])
-def test_the_entry_for_a_corrected_clock_has_that_clock_s_time(listed, lost):
+def test_a_history_entry_may_carry_the_time_of_a_clock_that_was_behind(listed, lost):
     observed = Observed({10: "succeeded", 30: "succeeded"} | listed, [10, 30])
     record = Record(scheduled=observed, events=[Event("the clock is behind", 12, 34, clock_ahead=-100)], began=5)
     assert len(list(scheduled_times_lost_or_doubled(record))) == lost
 
 
 @pytest.mark.parametrize(("lines", "count"), [(["a", "Resolved: a", "a"], 0), (["a", "a"], 1), (["Resolved: a"], 1)])
-def test_notices(lines, count):
+def test_a_repeated_notice_or_an_unmatched_resolution_is_a_finding(lines, count):
     assert len(list(notices_repeated(Record(scheduled=Observed(notices=list(enumerate(lines))))))) == count

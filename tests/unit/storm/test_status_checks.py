@@ -1,4 +1,4 @@
-"""The storm's checks of `flota status` and of the nodes' logs find what they are named for, and nothing else."""
+"""The storm's checks of `flota status` and of the nodes' logs report real violations and nothing else."""
 
 import subprocess
 import sys
@@ -14,7 +14,7 @@ ROLLED_BACK = Listed("update-failed", "service", "web", "the update of service w
 
 
 def readings(*with_problem, until=300, problem=NODE_DOWN):
-    """One every five seconds; those within the given (from, to) ranges name a problem."""
+    """Return one status reading every five seconds. Readings within the (from, to) ranges list `problem`."""
     return [
         Reading(at, (problem,) if any(start <= at <= end for start, end in with_problem) else ())
         for at in range(0, until, 5)
@@ -67,14 +67,14 @@ def test_a_failed_update_may_stay_listed_only_if_it_was_the_last(count, verdicts
 
 
 @pytest.mark.parametrize(("count", "pause", "named"), [(1, 70, ()), (0, 50, ()), (0, 70, [(40, 80)])])
-def test_a_database_that_takes_no_rows_counts_like_failed_requests(count, pause, named):
+def test_a_database_that_accepts_no_rows_counts_like_failed_requests(count, pause, named):
     rows = {f"row{at}": float(at) for at in (*range(10), *range(10 + pause, 200))}
     record = Record(began=0.0, acknowledged=rows, readings=readings(*named))
     assert len(list(status.failures_unreported(record))) == count
 
 
 @pytest.mark.parametrize(("count", "listed_until"), [(1, 300), (1, 220), (0, 215), (0, 0)])
-def test_a_problem_counts_if_it_is_listed_two_minutes_after_all_was_well(count, listed_until):
+def test_a_problem_counts_if_it_is_still_listed_two_minutes_after_recovery(count, listed_until):
     record = Record(began=0.0, well_at=100.0, readings=readings((0, listed_until)))
     assert len(list(status.problems_lingering(record))) == count
 

@@ -1,4 +1,4 @@
-"""The checks of the storm over a volume can fail."""
+"""The storm's volume checks can fail."""
 
 from tests.storm.record import Run
 from tests.storm.volumes import VolumeRecord, rows_lost, two_writers

@@ -97,7 +97,7 @@ class Held(dict[tuple[str, ...], Any]):
         assert all(("config", one.config_id) in self for one in container.configs)
 
     def ids(self, kind: str) -> set[str]:
-        """Return the ids of the objects of one kind. A peer is identified by its task id, a service by its service id."""
+        """Return the ids of the objects of one kind: task ids for peers, service ids for services."""
         return {key[-1] for key in self if key[0] == kind}
 
 

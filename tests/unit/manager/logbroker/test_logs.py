@@ -301,7 +301,7 @@ async def test_workers_are_notified_when_a_subscriber_disconnects(scene: Scene) 
     await publication.finish()
 
 
-async def test_following_ends_with_what_is_followed(scene: Scene) -> None:
+async def test_follow_ends_when_the_followed_task_ends(scene: Scene) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe([], ["t1"], follow=True)
     publication = Publication(one, (await one.question()).id)
@@ -313,7 +313,7 @@ async def test_following_ends_with_what_is_followed(scene: Scene) -> None:
     assert subscriber.lines == ["a", "last words"]
 
 
-async def test_a_worker_that_had_nothing_left_is_asked_again(scene: Scene) -> None:
+async def test_a_worker_that_closed_its_publication_is_asked_again_for_a_new_task(scene: Scene) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe(follow=True)
     first = Publication(one, (await one.question()).id)
@@ -331,7 +331,7 @@ async def test_a_worker_that_had_nothing_left_is_asked_again(scene: Scene) -> No
     assert subscriber.lines == ["a", "b"]
 
 
-async def test_a_worker_that_comes_back_goes_on_where_it_was(scene: Scene) -> None:
+async def test_a_reconnected_worker_resumes_after_its_last_line(scene: Scene) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe(follow=True, tail=10)
     id = (await one.question()).id
@@ -349,7 +349,7 @@ async def test_a_worker_that_comes_back_goes_on_where_it_was(scene: Scene) -> No
     await subscriber.until(lines=2)
 
 
-async def test_nodes_that_are_down_or_gone_are_named_at_once(scene: Scene) -> None:
+async def test_down_or_removed_nodes_cause_an_immediate_warning(scene: Scene) -> None:
     def down(node: Node) -> None:
         node.status.state = NodeState.NODE_STATE_DOWN
 
@@ -359,7 +359,7 @@ async def test_nodes_that_are_down_or_gone_are_named_at_once(scene: Scene) -> No
     await Publication(one, (await one.question()).id).send(close=True)
     await subscriber.end()
     assert subscriber.warnings == ["node host-w2 is down: lines are missing"]
-    # One that goes down while it is listened to.
+    # A node goes down during a subscription.
     follower, once = scene.subscribe(follow=True), scene.subscribe([], ["t1"])
     await one.question(3)
     await scene.swarm.change("w1", down, "nodes")
@@ -372,8 +372,8 @@ async def test_nodes_that_are_down_or_gone_are_named_at_once(scene: Scene) -> No
     assert gone.warnings == ["node w2 was removed from the cluster: lines are missing"]
 
 
-async def test_nodes_that_do_not_answer_are_given_up(hasty: Scene) -> None:
-    # One that never listens, and one that does and says nothing.
+async def test_unresponsive_nodes_time_out_with_a_warning(hasty: Scene) -> None:
+    # w2 never listens for subscriptions. w1 listens but publishes nothing.
     one = await hasty.worker("w1")
     subscriber = hasty.subscribe()
     await subscriber.end()
@@ -381,7 +381,7 @@ async def test_nodes_that_do_not_answer_are_given_up(hasty: Scene) -> None:
         "node host-w1 does not answer (for 0.1 s): lines are missing",
         "node host-w2 does not answer (for 0.1 s): lines are missing",
     ]
-    # A follower only misses the one that cannot be asked.
+    # With follow, only the node that does not listen causes a warning.
     follower = hasty.subscribe(follow=True)
     await follower.until(warnings=1)
     assert follower.warnings == ["node host-w2 does not answer (for 0.1 s): lines are missing"]
@@ -391,7 +391,7 @@ async def test_nodes_that_do_not_answer_are_given_up(hasty: Scene) -> None:
     assert one.asked[-1].options.follow
 
 
-async def test_a_subscriber_that_does_not_read_makes_workers_wait(scene: Scene) -> None:
+async def test_a_subscriber_that_does_not_read_applies_backpressure_to_workers(scene: Scene) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe([], ["t1"], reads=False)
     publication = Publication(one, (await one.question()).id)
@@ -405,7 +405,7 @@ async def test_a_subscriber_that_does_not_read_makes_workers_wait(scene: Scene) 
         await publication.send(close=True)
 
     pouring = asyncio.create_task(pour())
-    # Until it moves no more. Other subscribers are not held up.
+    # Loop until the publisher is blocked. Other subscribers must still be served.
     before = -1
     while sent != before:
         before = sent
@@ -423,7 +423,7 @@ async def test_a_subscriber_that_does_not_read_makes_workers_wait(scene: Scene) 
     assert lines == 18_000
 
 
-async def test_a_worker_speaks_only_for_itself(scene: Scene) -> None:
+async def test_a_worker_can_publish_only_the_requested_logs_of_its_own_tasks(scene: Scene) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe([], ["t1"])
     id = (await one.question()).id
@@ -442,7 +442,7 @@ async def test_a_worker_speaks_only_for_itself(scene: Scene) -> None:
     other.call.cancel()
 
 
-async def test_the_end_of_leadership_ends_everything(scene: Scene) -> None:
+async def test_losing_leadership_ends_all_log_streams(scene: Scene) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe(follow=True)
     await one.question()
@@ -466,14 +466,14 @@ async def test_the_end_of_leadership_ends_everything(scene: Scene) -> None:
         (["web"], [], {"streams": [0]}, InvalidArgument, "invalid stream 'UNSPECIFIED'"),
     ],
 )
-async def test_what_cannot_be_asked_for(
+async def test_invalid_subscriptions_are_refused(
     scene: Scene, services: list[str], tasks: list[str], options: dict[str, Any], error: type[FlotaError], text: str
 ) -> None:
     with pytest.raises(error, match=text):
         await scene.subscribe(services, tasks, **options).end()
 
 
-async def test_an_access_log_is_asked_of_all_nodes_if_the_service_has_one(scene: Scene) -> None:
+async def test_an_access_log_must_be_enabled_and_is_requested_from_all_nodes(scene: Scene) -> None:
     with pytest.raises(FailedPrecondition, match="service web has no access log: flota service update --access-log"):
         await scene.subscribe(access=True).end()
     quiet = Service(id="quiet")

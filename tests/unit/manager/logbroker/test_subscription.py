@@ -18,7 +18,7 @@ def subscription(follow: bool = True) -> Subscription:
     return made
 
 
-def test_a_full_buffer_makes_the_worker_wait_until_somebody_reads() -> None:
+def test_a_full_buffer_blocks_the_worker_until_the_subscriber_reads() -> None:
     async def story() -> None:
         sub = subscription()
         lines = [LogMessage(data=b"x" * 1000)] * 100
@@ -32,7 +32,7 @@ def test_a_full_buffer_makes_the_worker_wait_until_somebody_reads() -> None:
 
         pouring = asyncio.create_task(pour())
         await asyncio.sleep(100)
-        # A message is never cut: the one that fills it goes in whole.
+        # A batch is never split: the batch that fills the buffer is accepted whole.
         assert put == MAX_WAITING // 100_000 + 1
         stream = sub.messages()
         got = 0
@@ -44,7 +44,7 @@ def test_a_full_buffer_makes_the_worker_wait_until_somebody_reads() -> None:
     run(story())
 
 
-def test_whoever_waits_is_let_go_when_the_subscriber_goes() -> None:
+def test_ending_a_subscription_unblocks_its_publishers() -> None:
     async def story() -> None:
         sub = subscription()
         pouring = asyncio.create_task(sub.put("w1", "call", [LogMessage(data=b"x" * MAX_WAITING)]))
@@ -58,7 +58,7 @@ def test_whoever_waits_is_let_go_when_the_subscriber_goes() -> None:
     run(story())
 
 
-def test_an_old_call_has_no_say_after_the_node_was_asked_again() -> None:
+def test_a_superseded_call_is_ignored_after_the_node_was_asked_again() -> None:
     async def story() -> None:
         sub = subscription(follow=False)
         sub.question("w1")
@@ -73,7 +73,7 @@ def test_an_old_call_has_no_say_after_the_node_was_asked_again() -> None:
     run(story())
 
 
-def test_one_who_followed_what_has_ended_is_not_kept_waiting() -> None:
+def test_follow_ends_three_seconds_after_the_followed_tasks_ended() -> None:
     async def story() -> None:
         sub = subscription()
         await sub.put("w1", "call", [LogMessage(data=b"last")])

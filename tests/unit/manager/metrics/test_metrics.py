@@ -1,4 +1,4 @@
-"""What a manager counts, also under Docker's names."""
+"""The manager's metrics, including those with Docker's metric names."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -66,7 +66,7 @@ def task(name: str, state: "TaskState.ValueType", desired: "TaskState.ValueType"
 LABELS = {"service_name": "shop_web", "service_id": "s1", "service_mode": "replicated", "stack": "shop"}
 
 
-async def test_replicas_wanted_and_running(shown: Shown) -> None:
+async def test_service_gauges_track_replicas_and_update_state(shown: Shown) -> None:
     def create(tx: Transaction) -> None:
         tx.create(web(3))
         for one in (task("a", RUNNING), task("b", RUNNING, SHUTDOWN), task("c", TaskState.TASK_STATE_FAILED, SHUTDOWN)):
@@ -92,7 +92,7 @@ async def test_replicas_wanted_and_running(shown: Shown) -> None:
     assert shown.series("flota_service_replicas_running") == shown.series("flota_service_update_state") == []
 
 
-async def test_dockers_names(shown: Shown) -> None:
+async def test_dockers_swarm_metrics_are_exported(shown: Shown) -> None:
     def create(tx: Transaction) -> None:
         tx.create(web(1))
         tx.create(task("a", RUNNING))

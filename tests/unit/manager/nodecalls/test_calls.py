@@ -1,4 +1,4 @@
-"""Calls of the leader into a node that listens anew."""
+"""The leader's calls to a node that reopens its ListenCalls stream."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -17,14 +17,14 @@ async def only(request: bytes) -> AsyncIterator[bytes]:
     yield request
 
 
-async def test_a_node_that_listens_anew_is_told_of_calls_that_it_has_not_begun_to_answer(tmp_path: Path) -> None:
+async def test_a_new_listen_stream_receives_only_the_unanswered_calls(tmp_path: Path) -> None:
     async with Swarm(tmp_path).serving() as swarm, asyncio.timeout(TIMEOUT):
         stub: Any = NodeCallsStub((await swarm.node("w1")).channel)
         former = stub.ListenCalls(ListenCallsRequest())
         answers = swarm.node_calls.call("w1", "/flota.v1.Tasks/Top", only(b"question"))
         asking = asyncio.ensure_future(anext(answers))
         told = await former.read()
-        # It says nothing, for it may not over that connection.
+        # The node does not answer, as if it were not authorized on the first connection.
         listening = stub.ListenCalls(ListenCallsRequest())
         assert await listening.read() == told
         answer, late = stub.Answer(), stub.Answer()
@@ -35,7 +35,7 @@ async def test_a_node_that_listens_anew_is_told_of_calls_that_it_has_not_begun_t
             await late.read()
         await answer.write(AnswerMessage(response=b"answer"))
         assert await asking == b"answer"
-        # Nor is it told of what it has begun.
+        # A call that the node has started to answer is not announced again.
         third, another = stub.ListenCalls(ListenCallsRequest()), swarm.node_calls.call("w1", "/x", only(b""))
         await third.wait_for_connection()
         waiting = asyncio.ensure_future(anext(another))

@@ -18,7 +18,7 @@ SLOW, UNREACHABLE, OLD = TimeoutError(), Unavailable("it does not answer"), Perm
 
 
 class Nodes:
-    """Every packet passes. `problems`: what the first calls for the trial networks meet on each node."""
+    """Fake nodes on which every probe succeeds. `problems` lists, per node, the errors of its first trial calls."""
 
     def __init__(self, problems: dict[str, list[Exception]]) -> None:
         self._problems = {name: list(some) for name, some in problems.items()}

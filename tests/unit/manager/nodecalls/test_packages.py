@@ -8,7 +8,7 @@ from flota.v1.upgrades_pb2 import CopyPackageRequest, Package, PackagePart
 
 
 class Nodes:
-    """Every node has the package with the digest "theirs", and keeps what it gets."""
+    """Fake nodes. Each serves a package with the digest "theirs". Uploaded parts are recorded."""
 
     def __init__(self) -> None:
         self.received: list[PackagePart] = []
@@ -22,7 +22,7 @@ class Nodes:
             yield self.received[0].package.SerializeToString()
 
 
-async def test_another_package_than_the_users_reaches_no_node() -> None:
+async def test_a_package_with_an_unexpected_digest_is_not_copied() -> None:
     calls = UpgradeCalls(None, nodes := Nodes())
     request = CopyPackageRequest(node_id="m1", source_id="w1", version="2", sha256="the user's")
     with pytest.raises(FailedPrecondition, match="w1 has another package"):

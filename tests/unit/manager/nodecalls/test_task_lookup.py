@@ -1,4 +1,4 @@
-"""Which running task a person means, on a manager and on a worker."""
+"""Resolving a user's task reference to a running task, on a manager and on a worker."""
 
 from collections.abc import Iterator
 
@@ -62,7 +62,7 @@ async def store() -> Store:
         ("agent.host-n2", "eee"), ("agent.n1", "ddd"), ("agent", "ddd"),
     ],
 )  # fmt: skip
-async def test_names(store: Store, wanted: str, found: str) -> None:
+async def test_a_reference_resolves_to_a_running_task(store: Store, wanted: str, found: str) -> None:
     assert running_task(store, wanted).id == found
 
 
@@ -80,7 +80,9 @@ async def test_names(store: Store, wanted: str, found: str) -> None:
         ("aaa", InvalidArgument, "task 'aaa' is ambiguous"),
     ],
 )
-async def test_what_is_refused(store: Store, wanted: str, error: type[FlotaError], words: str) -> None:
+async def test_unknown_ambiguous_and_stopped_tasks_are_refused(
+    store: Store, wanted: str, error: type[FlotaError], words: str
+) -> None:
     with pytest.raises(error) as caught:
         running_task(store, wanted)
     assert words in str(caught.value)
@@ -96,7 +98,7 @@ def known() -> Iterator[tuple[Task, TaskStatus]]:
     ("wanted", "found"),
     [("bbb", "bbb"), ("bb", "bbb"), ("web.2.bbb", "bbb"), ("web.2", "bbb"), ("web", "aaa2"), ("agent.n1", "ddd")],
 )
-def test_names_on_a_worker(wanted: str, found: str) -> None:
+def test_a_worker_resolves_references_to_its_own_tasks(wanted: str, found: str) -> None:
     assert on_worker.running_task(known(), wanted).id == found
 
 
@@ -108,6 +110,6 @@ def test_names_on_a_worker(wanted: str, found: str) -> None:
         ("down", FailedPrecondition, "task down is not running: it is failed"),
     ],
 )
-def test_what_a_worker_refuses(wanted: str, error: type[FlotaError], words: str) -> None:
+def test_a_worker_refuses_unknown_remote_and_stopped_tasks(wanted: str, error: type[FlotaError], words: str) -> None:
     with pytest.raises(error, match=words):
         on_worker.running_task(known(), wanted)

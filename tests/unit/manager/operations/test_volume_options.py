@@ -1,4 +1,4 @@
-"""Changes of a volume's driver options that no node would take are refused."""
+"""Changes to a volume's driver options are refused if no node would accept them."""
 
 import pytest
 
@@ -28,7 +28,9 @@ def spec(options: dict[str, str]) -> ServiceSpec:
         (NFS, NFS | {"size": "1"}, "unknown driver option"),
     ],
 )
-async def test_a_change_of_options(old: dict[str, str], new: dict[str, str], why: str) -> None:
+async def test_only_compatible_changes_of_driver_options_are_accepted(
+    old: dict[str, str], new: dict[str, str], why: str
+) -> None:
     tx, node = Store(VirtualClock()).trial(), Node(id="n1")
     node.description.volumes.add(name="data", driver="local", options=old)
     tx.create(node)

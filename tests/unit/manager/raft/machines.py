@@ -27,7 +27,7 @@ from tests.addresses import free_address
 
 
 class Register:
-    """A state machine that remembers everything it was given."""
+    """A state machine that records every applied entry."""
 
     def __init__(self) -> None:
         self.applied: list[tuple[int, bytes]] = []
@@ -129,7 +129,7 @@ class Machines:
         return machine
 
     async def up(self, count: int) -> list[Machine]:
-        """A group of `count` voters."""
+        """Start a group of `count` voters."""
         machines = [self.make(f"m{number}") for number in range(1, count + 1)]
         for machine in machines:
             await self.start(machine, join=machines[0].address if machine is not machines[0] else None)
@@ -151,7 +151,7 @@ class Machines:
         await machine.stop()
 
     async def leader(self, within: float = 60.0) -> Machine:
-        """The one running machine that leads."""
+        """Wait until exactly one running machine is the leader, and return it."""
 
         def leaders() -> list[Machine]:
             return [self.all[name] for name in self.running if self.all[name].node.is_leader]
@@ -166,7 +166,7 @@ class Machines:
 
 
 async def leave(machine: Machine, through: Machine) -> None:
-    """Have the manager `through` take one out that asks for it."""
+    """Make `machine` leave the group by sending its request to the manager `through`."""
     async with node_channel(machine.identity, through.address) as channel:
         await RaftMembershipStub(channel).Leave(RaftLeaveRequest(), timeout=60)
 

@@ -1,4 +1,4 @@
-"""Keys of a Raft directory: what opens it, how they change while records are written, what is forgotten."""
+"""Encryption keys of a Raft directory: unlocking, rotation during writes, and removal of old keys."""
 
 import json
 import re
@@ -43,7 +43,7 @@ def test_a_locked_directory_opens_with_its_key_only(tmp_path: Path) -> None:
     for keys, words in (((), "give the unlock key"), ((SECOND,), "give the right unlock key")):
         with pytest.raises(StorageLocked, match=words):
             Storage.open(tmp_path, keys)
-    # Of several the one that fits: a manager may have ended between two.
+    # Several keys may be given, because a manager may have crashed while changing from one to the next.
     storage, loaded = Storage.open(tmp_path, (SECOND, FIRST))
     assert [entry.data for entry in loaded.entries] == [b"entry 2", b"entry 3", b"entry 4"]
     assert storage.keys.kek == FIRST
@@ -52,7 +52,7 @@ def test_a_locked_directory_opens_with_its_key_only(tmp_path: Path) -> None:
     Storage.open(tmp_path)[0].close()
 
 
-def test_after_a_snapshot_nothing_is_left_that_an_old_key_opens(tmp_path: Path) -> None:
+def test_old_keys_cannot_decrypt_the_directory_after_a_snapshot(tmp_path: Path) -> None:
     storage = begun(tmp_path)
     old = (tmp_path / "keys.json").read_text()
     storage.renew_keys(FIRST)
@@ -63,13 +63,13 @@ def test_after_a_snapshot_nothing_is_left_that_an_old_key_opens(tmp_path: Path) 
     assert storage.forget_old_keys()
     storage.persist(None, entries(4))
     storage.close()
-    # With what was on the disk before, also when somebody kept it.
+    # Restore the old key file, as if an attacker had kept a copy.
     (tmp_path / "keys.json").write_text(old)
     with pytest.raises(StorageCorrupt, match="is not known here"):
         Storage.open(tmp_path)
 
 
-def test_a_snapshot_that_arrives_while_keys_are_changed_can_be_read_afterwards(tmp_path: Path) -> None:
+def test_a_snapshot_received_during_a_key_rotation_is_readable(tmp_path: Path) -> None:
     storage = begun(tmp_path)
     draft = storage.snapshots.draft(meta(9))
     draft.write(b"first ")
@@ -91,7 +91,7 @@ def test_a_snapshot_that_arrives_while_keys_are_changed_can_be_read_afterwards(t
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK])
-def test_a_snapshot_is_read_as_it_was_written_and_no_end_of_it_is_missed(tmp_path: Path, size: int) -> None:
+def test_a_snapshot_round_trips_and_any_truncation_is_detected(tmp_path: Path, size: int) -> None:
     storage, _ = Storage.open(tmp_path)
     state = bytes(size)
     storage.save_snapshot(meta(1), (state[at : at + 300_007] for at in range(0, size, 300_007)))
@@ -99,7 +99,7 @@ def test_a_snapshot_is_read_as_it_was_written_and_no_end_of_it_is_missed(tmp_pat
     assert (found, b"".join(pieces)) == (meta(1), state)
     path = storage.snapshots.paths()[0]
     whole = path.read_bytes()
-    # Cut in the middle, and between any two records.
+    # Truncate in the middle, and at every record boundary.
     for length in (len(whole) // 2, *(found.start() for found in re.finditer(b"FLRG", whole))):
         path.write_bytes(whole[:length])
         with pytest.raises(StorageCorrupt, match="the snapshot"):
@@ -107,7 +107,7 @@ def test_a_snapshot_is_read_as_it_was_written_and_no_end_of_it_is_missed(tmp_pat
     storage.close()
 
 
-def test_the_name_of_a_segment_whose_sync_failed_is_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_segment_whose_directory_sync_failed_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     storage = begun(tmp_path)
     before = set((tmp_path / "log").iterdir())
 
@@ -126,7 +126,9 @@ def test_the_name_of_a_segment_whose_sync_failed_is_made_anew(tmp_path: Path, mo
     storage.close()
 
 
-def test_keys_that_cannot_be_saved_have_not_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_rotation_that_cannot_be_saved_leaves_the_keys_unchanged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     storage = begun(tmp_path)
 
     def full(*_: object, **__: object) -> None:
@@ -144,13 +146,13 @@ def test_keys_that_cannot_be_saved_have_not_changed(tmp_path: Path, monkeypatch:
     assert loaded.entries[-1].index == 4
 
 
-def test_what_is_sealed_while_keys_change_can_be_opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_sealed_during_a_key_rotation_can_be_unsealed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ring = KeyRing.open(tmp_path)
     save = encryption.write_durably
     seen: list[bytes] = []
 
     def slowly(*args: object, **options: object) -> None:
-        # What another thread does at the moment when the new keys are on their way to the disk.
+        # Seal data in another thread while the new keys are being written.
         other = threading.Thread(target=lambda: seen.append(ring.seal(ring.current, b"x", b"place")))
         other.start()
         other.join()
@@ -163,7 +165,7 @@ def test_what_is_sealed_while_keys_change_can_be_opened(tmp_path: Path, monkeypa
     assert ring.unseal(before, seen[0], b"place") == b"x"
 
 
-def test_secrets_of_the_identity_outlive_one_change(tmp_path: Path) -> None:
+def test_identity_secrets_survive_exactly_one_rotation(tmp_path: Path) -> None:
     ring = KeyRing.open(tmp_path)
     (oldest,) = ring.identity_secrets
     ring.renew(FIRST)
@@ -173,7 +175,7 @@ def test_secrets_of_the_identity_outlive_one_change(tmp_path: Path) -> None:
     assert KeyRing.open(tmp_path, [SECOND]).identity_secrets == ring.identity_secrets
 
 
-def test_a_damaged_file_of_keys_is_no_locked_one(tmp_path: Path) -> None:
+def test_a_corrupt_key_file_is_reported_as_corrupt_and_not_as_locked(tmp_path: Path) -> None:
     ring = KeyRing.open(tmp_path)
     path = tmp_path / "keys.json"
     stored = json.loads(path.read_text())

@@ -1,10 +1,13 @@
-"""A new leader knows for how long no earlier one can have proved that it leads: leases of others may rest on that."""
+"""A new leader knows a lower bound on the time since any earlier leader last confirmed its leadership.
+
+Leases that earlier leaders granted can be timed from that bound.
+"""
 
 from tests.unit.manager.raft.transcript import Group
 
 
 def elected(*lines: str) -> int:
-    """What member 2 knows once it has been elected."""
+    """Run the transcript commands, which must elect member 2. Return its `leaderless_ticks`."""
     group = Group()
     for line in ("cluster 1 2 3 election=10 lease=8", *(f"quietly tick {id} 10" for id in (1, 2, 3)), *lines):
         group.run(line)

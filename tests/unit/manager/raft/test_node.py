@@ -28,7 +28,7 @@ async def machines(tmp_path: Path) -> AsyncIterator[Machines]:
     await made.down()
 
 
-async def test_a_single_manager_commits_and_finds_everything_after_a_restart(machines: Machines) -> None:
+async def test_a_single_manager_keeps_its_entries_across_a_crash(machines: Machines) -> None:
     (only,) = await machines.up(1)
     for number in range(5):
         result = await only.node.propose(b"%d" % number)
@@ -40,7 +40,7 @@ async def test_a_single_manager_commits_and_finds_everything_after_a_restart(mac
 
 
 async def test_a_single_manager_leads_at_once(tmp_path: Path) -> None:
-    # Its clock does not tick within this test.
+    # The Raft clock never ticks during this test.
     machines = Machines(tmp_path, RaftConfig(tick=600, heartbeat=600, election=1200, patience=60))
     only = machines.make("m1")
     await machines.start(only)
@@ -50,7 +50,7 @@ async def test_a_single_manager_leads_at_once(tmp_path: Path) -> None:
         await machines.down()
 
 
-async def test_who_joins_waits_for_no_heartbeat(tmp_path: Path) -> None:
+async def test_a_joiner_becomes_a_voter_without_waiting_for_a_heartbeat(tmp_path: Path) -> None:
     machines = Machines(tmp_path, RaftConfig(tick=600, heartbeat=600, election=1200, patience=60))
     first, second = machines.make("m1"), machines.make("m2")
     try:
@@ -62,9 +62,9 @@ async def test_who_joins_waits_for_no_heartbeat(tmp_path: Path) -> None:
         await machines.down()
 
 
-async def test_a_member_whose_server_cannot_start_lets_go_of_its_directory(tmp_path: Path) -> None:
+async def test_a_member_whose_server_cannot_start_unlocks_its_directory(tmp_path: Path) -> None:
     served = asyncio.get_running_loop().create_future()
-    # Neither is used before others can reach this member.
+    # The state machine and transport are not used until the server is up.
     parts = {"state_machine": None, "transport": None}
     opening = asyncio.create_task(RaftNode.open(tmp_path, node_id="m1", address="127.0.0.1:1", served=served, **parts))
     served.cancel()
@@ -75,7 +75,7 @@ async def test_a_member_whose_server_cannot_start_lets_go_of_its_directory(tmp_p
     assert not loaded.entries
 
 
-async def test_proposers_of_a_driver_that_failed_are_told(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_proposals_fail_after_the_driver_has_crashed(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
     (only,) = await machines.up(1)
 
     def defect(_: int, __: bytes) -> object:
@@ -89,7 +89,7 @@ async def test_proposers_of_a_driver_that_failed_are_told(machines: Machines, mo
             await only.node.propose(b"taken by nobody")
 
 
-async def test_three_managers_agree_and_a_follower_says_who_leads(machines: Machines) -> None:
+async def test_three_managers_replicate_and_a_follower_redirects_to_the_leader(machines: Machines) -> None:
     first, second, third = await machines.up(3)
     await asyncio.gather(*(first.node.propose(b"%d" % number) for number in range(200)))
     with pytest.raises(NotLeader) as caught:
@@ -116,7 +116,7 @@ async def test_nothing_acknowledged_is_lost_when_the_leader_crashes(machines: Ma
     await eventually(lambda: all(machine.state.values == kept for machine in machines.all.values()))
 
 
-async def test_a_manager_that_was_away_for_long_gets_a_snapshot(machines: Machines) -> None:
+async def test_a_manager_that_lags_behind_the_compacted_log_gets_a_snapshot(machines: Machines) -> None:
     first, _, third = await machines.up(3)
     await machines.crash(third)
     for number in range(200):
@@ -128,7 +128,7 @@ async def test_a_manager_that_was_away_for_long_gets_a_snapshot(machines: Machin
 
 
 @pytest.mark.parametrize("where", ["SnapshotFiles.draft", "SnapshotDraft.finish", "SnapshotDraft.keep"])
-async def test_a_snapshot_that_the_disk_refuses_is_told_and_taken_when_it_can_be(
+async def test_a_snapshot_that_fails_on_a_full_disk_is_reported_and_retried(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
     first, _, third = await machines.up(3)
@@ -146,12 +146,12 @@ async def test_a_snapshot_that_the_disk_refuses_is_told_and_taken_when_it_can_be
         await eventually(lambda: "No space left" in third.node.disk_problem)
     await eventually(lambda: third.state.applied == first.state.applied)
     await eventually(lambda: third.node.disk_problem == "")
-    # Of the attempts nothing is left.
+    # The failed attempts leave no files behind.
     snapshots = third.directory / "snapshots"
     await eventually(lambda: [path.suffix for path in snapshots.iterdir()] == [".snap"])
 
 
-async def test_a_snapshot_that_cannot_be_read_is_replaced_by_another_one(machines: Machines) -> None:
+async def test_a_leader_replaces_its_corrupt_snapshot(machines: Machines) -> None:
     first, _, third = await machines.up(3)
     await machines.crash(third)
     for number in range(200):
@@ -167,7 +167,7 @@ async def test_a_snapshot_that_cannot_be_read_is_replaced_by_another_one(machine
     await machines.start(first)
 
 
-async def test_without_a_quorum_a_write_fails_in_a_second_and_names_who_is_missing(
+async def test_without_a_quorum_a_write_fails_quickly_and_names_the_missing_managers(
     machines: Machines,
 ) -> None:
     first, second, third = await machines.up(3)
@@ -188,13 +188,13 @@ async def test_without_a_quorum_a_write_fails_in_a_second_and_names_who_is_missi
     assert [status.node_id for status in first.node.members] == ["m1"]
 
 
-async def test_a_graceful_stop_hands_leadership_on_first(machines: Machines) -> None:
+async def test_a_graceful_stop_transfers_leadership_first(machines: Machines) -> None:
     first, second, third = await machines.up(3)
     await machines.stop(first)
     assert second.node.raft.role.value == "leader" or third.node.raft.role.value == "leader"
 
 
-async def test_removal_keeps_a_quorum_and_the_removed_one_is_told(machines: Machines) -> None:
+async def test_removal_preserves_the_quorum_and_notifies_the_removed_member(machines: Machines) -> None:
     first, second, third = await machines.up(3)
     await machines.crash(third)
     await eventually(lambda: not first.node.transport.reachable(third.node.raft.id))
@@ -231,7 +231,7 @@ async def test_leadership_is_announced_only_when_everything_before_it_is_applied
     assert list(seen.values()) == [20]
 
 
-async def test_a_joiner_answers_a_leader_that_its_first_snapshot_does_not_know(machines: Machines) -> None:
+async def test_a_joiner_answers_a_leader_that_is_missing_from_its_first_snapshot(machines: Machines) -> None:
     first, second = await machines.up(2)
     await first.node.transfer_leadership("m2")
     await eventually(lambda: second.node.is_leader)
@@ -239,7 +239,7 @@ async def test_a_joiner_answers_a_leader_that_its_first_snapshot_does_not_know(m
     await machines.stop(first)
     third = machines.make("m3")
     await machines.start(third, join=second.address)
-    # Also when it has to begin again before it has caught up.
+    # The joiner restarts before it has caught up.
     await machines.crash(third)
     await machines.start(third, join=second.address)
     async with asyncio.timeout(60):
@@ -248,7 +248,7 @@ async def test_a_joiner_answers_a_leader_that_its_first_snapshot_does_not_know(m
     await eventually(lambda: third.node.is_leader)
 
 
-async def test_a_member_that_was_away_answers_a_leader_that_came_meanwhile(machines: Machines) -> None:
+async def test_a_restarted_member_answers_a_leader_that_joined_while_it_was_down(machines: Machines) -> None:
     first, _, third = await machines.up(3)
     await machines.crash(third)
     fourth = machines.make("m4")
@@ -265,7 +265,7 @@ async def test_a_member_that_was_away_answers_a_leader_that_came_meanwhile(machi
 
 
 @pytest.mark.parametrize("leads", [False, True])
-async def test_a_member_that_comes_back_under_another_address_is_found_there(machines: Machines, leads: bool) -> None:
+async def test_a_member_that_restarts_at_a_new_address_is_found_there(machines: Machines, leads: bool) -> None:
     first, *others = await machines.up(3)
     moved = first if leads else others[1]
     await machines.crash(moved)
@@ -284,7 +284,9 @@ async def test_a_member_that_comes_back_under_another_address_is_found_there(mac
 
 
 @pytest.mark.parametrize("swapped", [False, True])
-async def test_members_that_all_have_new_addresses_need_one_address_each(machines: Machines, swapped: bool) -> None:
+async def test_members_that_all_changed_address_reconnect_through_one_known_address(
+    machines: Machines, swapped: bool
+) -> None:
     group = await machines.up(3)
     await group[0].node.propose(b"before")
     await eventually(lambda: all(len(one.node.raft.conf.voters) == 3 for one in group))
@@ -306,7 +308,7 @@ async def test_members_that_all_have_new_addresses_need_one_address_each(machine
     await eventually(lambda: all(machine.state.values == [b"before", b"after"] for machine in group))
 
 
-async def test_the_clone_of_a_member_does_not_get_its_place(machines: Machines, tmp_path: Path) -> None:
+async def test_the_clone_of_a_member_cannot_replace_it(machines: Machines, tmp_path: Path) -> None:
     leader, original, _ = await machines.up(3)
     clone = copy.copy(original)
     clone.address, clone.directory = free_address(), shutil.copytree(original.directory, tmp_path / "clone")
@@ -322,7 +324,7 @@ async def test_the_clone_of_a_member_does_not_get_its_place(machines: Machines, 
         await clone.crash()
 
 
-async def test_a_sync_that_fails_is_no_promise_and_is_made_good_later(
+async def test_a_failed_sync_acknowledges_nothing_and_the_member_recovers(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (only,) = await machines.up(1)
@@ -336,7 +338,7 @@ async def test_a_sync_that_fails_is_no_promise_and_is_made_good_later(
         with pytest.raises(NoQuorum, match=r"cannot write to its disk: \[Errno 5\] Input/output error"):
             await only.node.propose(b"perhaps")
         assert not only.node.is_leader
-        # From then on nobody waits to hear it.
+        # Later calls fail immediately with the same error.
         for call in (only.node.wait_for_leader(), only.node.read_barrier(), only.node.propose(b"never")):
             with pytest.raises(NoQuorum, match="cannot write to its disk"):
                 await call
@@ -348,7 +350,7 @@ async def test_a_sync_that_fails_is_no_promise_and_is_made_good_later(
     assert [value for value in only.state.values if value in (b"kept", b"after")] == [b"kept", b"after"]
 
 
-async def test_large_entries_are_not_kept_for_slow_followers_beyond_a_size(tmp_path: Path) -> None:
+async def test_entries_kept_for_slow_followers_are_limited_in_bytes(tmp_path: Path) -> None:
     machines = Machines(tmp_path, RaftConfig(snapshot_entries=50, keep_entries=500, keep_bytes=10_000))
     try:
         (only,) = await machines.up(1)

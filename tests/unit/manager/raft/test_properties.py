@@ -1,4 +1,4 @@
-"""Quorums, configurations and the log against the plainest descriptions of them."""
+"""Property tests that compare quorums, configurations and the log with naive reference definitions."""
 
 from itertools import chain, combinations
 
@@ -23,7 +23,7 @@ configurations = st.builds(
 
 
 def majorities(voters: list[int]) -> list[set[int]]:
-    """Every set that is more than half of the voters; of no voters, the empty one."""
+    """Return all majorities of `voters`. With no voters, the empty set is the only majority."""
     if not voters:
         return [set()]
     return [
@@ -32,7 +32,7 @@ def majorities(voters: list[int]) -> list[set[int]]:
 
 
 def quorums(conf: ConfState) -> list[set[int]]:
-    """Every union of a majority of each half."""
+    """Return every union of a majority of the incoming voters and a majority of the outgoing voters."""
     halves = majorities(list(conf.voters)), majorities(list(conf.voters_outgoing))
     return [one | other for one in halves[0] for other in halves[1]]
 
@@ -44,7 +44,9 @@ def test_an_index_is_committed_when_some_quorum_has_it(conf: ConfState, has: dic
 
 
 @given(configurations, st.dictionaries(st.sampled_from(IDS), st.booleans()))
-def test_an_election_is_won_by_a_quorum_and_lost_when_none_is_left(conf: ConfState, votes: dict[int, bool]) -> None:
+def test_an_election_is_won_by_a_quorum_and_lost_when_no_quorum_is_possible(
+    conf: ConfState, votes: dict[int, bool]
+) -> None:
     granted = {id for id, vote in votes.items() if vote}
     possible = granted | {id for id in IDS if id not in votes}
     won = any(quorum <= granted for quorum in quorums(conf))
@@ -91,7 +93,7 @@ def log_of(some_terms: list[int]) -> RaftLog:
 
 
 @given(terms, terms)
-def test_the_search_for_agreement_never_passes_the_last_common_entry(leader: list[int], follower: list[int]) -> None:
+def test_the_conflict_search_never_skips_the_last_common_entry(leader: list[int], follower: list[int]) -> None:
     ours, theirs = log_of(leader), log_of(follower)
     common = 0
     while common < min(len(leader), len(follower)) and leader[: common + 1] == follower[: common + 1]:
@@ -102,14 +104,14 @@ def test_the_search_for_agreement_never_passes_the_last_common_entry(leader: lis
         following = ours.find_conflict_by_term(hint, theirs.term(hint) or 0)
         assert common <= following < index
         index, questions = following, questions + 1
-    # A question a term at most, not one an entry.
+    # The search takes at most one round trip per term, not one per entry.
     assert questions <= len(set(leader)) + len(set(follower))
 
 
 @given(
     st.lists(st.tuples(st.sampled_from(("sent", "acknowledged", "lost", "heartbeat")), st.integers(0, 30)), max_size=40)
 )
-def test_a_window_is_bounded_and_never_counts_bytes_that_landed(events: list[tuple[str, int]]) -> None:
+def test_the_inflight_window_is_bounded_and_its_byte_count_is_consistent(events: list[tuple[str, int]]) -> None:
     progress = Progress(next=1, max_inflight=4, max_inflight_bytes=100)
     progress.become_replicate()
     last = 0
@@ -132,7 +134,7 @@ def test_a_window_is_bounded_and_never_counts_bytes_that_landed(events: list[tup
 
 
 @pytest.mark.parametrize("answered", [False, True])
-def test_a_leader_keeps_no_rounds_that_are_confirmed(answered: bool) -> None:
+def test_a_leader_discards_confirmed_heartbeat_rounds(answered: bool) -> None:
     group = Group()
     group.run("cluster 1 2 3" if answered else "cluster 1")
     group.run("quietly campaign 1")

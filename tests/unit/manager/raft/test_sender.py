@@ -1,4 +1,4 @@
-"""When messages of the leader leave. On virtual time."""
+"""The timing of the leader's outgoing messages. On virtual time."""
 
 import asyncio
 
@@ -11,7 +11,7 @@ PROBED = 7
 
 
 class Wire:
-    """A transport that notes (seconds, receiver, commit index)."""
+    """A transport that records (seconds, receiver, commit index)."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[float, int, int]] = []
@@ -24,14 +24,14 @@ def append(to: int, commit: int, entries: int = 0) -> RaftMessage:
     return RaftMessage(type=APPEND, to=to, commit=commit, entries=[Entry()] * entries)
 
 
-def test_a_commit_index_waits_for_entries_and_a_probe_does_not() -> None:
+def test_a_commit_only_append_waits_for_entries_but_a_probe_does_not() -> None:
     async def story() -> list[tuple[float, int, int]]:
         wire = Wire()
         sender = Sender(wire, lambda message: None, lambda id: id == PROBED)  # type: ignore[arg-type]
         sender.send([append(2, 10), append(3, 10), append(PROBED, 10)])
         await asyncio.sleep(0.02)
         sender.send([append(2, 11, entries=1)])
-        # What follows the index tells it too late: it goes first.
+        # A delayed commit index is flushed before any later message to the same follower.
         await asyncio.sleep(0.01)
         sender.send([append(2, 12), RaftMessage(type=HEARTBEAT, to=2, commit=12)])
         await asyncio.sleep(1)

@@ -1,4 +1,4 @@
-"""Raft's messages come from the member that they name."""
+"""A Raft message is accepted only from the member that it names as its sender."""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -17,7 +17,7 @@ from tests.unit.manager.raft.machines import Machines
 WORKER = NodeRole.NODE_ROLE_WORKER
 
 
-async def test_no_manager_speaks_for_another_one(tmp_path: Path) -> None:
+async def test_a_manager_cannot_impersonate_another(tmp_path: Path) -> None:
     machines = Machines(tmp_path)
     first, second = await machines.up(2)
     stranger = machines.make("m3")
@@ -39,7 +39,7 @@ async def test_no_manager_speaks_for_another_one(tmp_path: Path) -> None:
         await machines.down()
 
 
-async def test_a_former_manager_is_told_so_and_not_listened_to(tmp_path: Path) -> None:
+async def test_a_former_managers_messages_are_rejected_with_an_explanation(tmp_path: Path) -> None:
     """A removed manager must stop sending: together with other removed ones it could form a second swarm."""
     machines = Machines(tmp_path)
     (first,) = await machines.up(1)
@@ -52,7 +52,8 @@ async def test_a_former_manager_is_told_so_and_not_listened_to(tmp_path: Path) -
             said = ""
             while not said:
                 call = RaftTransportStub(channel).Stream()
-                # gRPC loses an answer that comes, and ends the stream, while it still sends. Members ask again, too.
+                # gRPC drops a response that ends the stream while the client is still sending. Retry, as real members
+                # do.
                 with suppress(grpc.aio.AioRpcError):
                     await call.write(RaftBatch(messages=[message]))
                     said = (await call.read()).error

@@ -1,4 +1,4 @@
-"""What a Raft directory holds after a start, whatever was cut short or refused before it."""
+"""Recovery of a Raft directory after crashes and failed writes."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -34,9 +34,9 @@ def opened(directory: Path) -> Loaded:
 
 
 def cut_short(directory: Path, last: int) -> None:
-    """A follower ends when a leader's snapshot at 100 has its name, and before a record says what it replaced.
+    """Simulate a follower that crashes after storing a leader's snapshot at index 100, but before logging that it did.
 
-    Its entries from 41 on were never decided: it led in term 2, and nobody heard it.
+    Its entries from index 41 on are uncommitted: it wrote them as an isolated leader in term 2.
     """
     storage, _ = Storage.open(directory)
     storage.persist(HardState(term=1), entries(1, 40, term=1))
@@ -47,7 +47,7 @@ def cut_short(directory: Path, last: int) -> None:
 
 @pytest.mark.parametrize("last", [50, 100, 120])
 @pytest.mark.parametrize("said_first", [False, True])
-def test_a_snapshot_that_was_just_kept_has_replaced_the_log_for_good(
+def test_a_snapshot_stored_just_before_a_crash_permanently_replaces_the_log(
     tmp_path: Path, last: int, said_first: bool
 ) -> None:
     cut_short(tmp_path, last)
@@ -55,7 +55,7 @@ def test_a_snapshot_that_was_just_kept_has_replaced_the_log_for_good(
     assert (loaded.snapshot.index, loaded.entries) == (100, [])
     assert (loaded.hard_state.term, loaded.hard_state.commit) == (3, 100)
     if said_first:
-        # The next record may be about anything.
+        # The first record after the restart need not contain entries.
         storage.persist(HardState(term=4, voted_for=2, commit=100), [])
     storage.persist(None, entries(101, 102, term=4))
     storage.close()
@@ -65,7 +65,7 @@ def test_a_snapshot_that_was_just_kept_has_replaced_the_log_for_good(
 
 
 def first_release(storage: Storage) -> None:
-    """It forgot on the disk what it knew in memory of a log that was replaced."""
+    """Behave like the first release, which did not record on disk that a snapshot had replaced the log."""
     storage._restored = 0
 
 
@@ -82,7 +82,7 @@ def first_release(storage: Storage) -> None:
     ],
     ids=["commit", "entries", "vote"],
 )
-def test_a_log_of_the_first_release_that_went_on_behind_such_a_snapshot_opens_whole(
+def test_a_first_release_log_that_continues_after_an_unlogged_snapshot_loads_completely(
     tmp_path: Path, last: int, write: Callable[[Storage], object]
 ) -> None:
     cut_short(tmp_path, last)
@@ -91,7 +91,7 @@ def test_a_log_of_the_first_release_that_went_on_behind_such_a_snapshot_opens_wh
     write(storage)
     storage.close()
     assert [entry.index for entry in opened(tmp_path).entries] == [101, 102]
-    # And from then on, whatever snapshots come.
+    # The log also stays readable after later snapshots.
     storage, loaded = Storage.open(tmp_path)
     storage.persist(None, entries(103, 130, term=loaded.entries[-1].term))
     storage.save_snapshot(meta(125, loaded.entries[-1].term), [b"newer state"])
@@ -101,7 +101,7 @@ def test_a_log_of_the_first_release_that_went_on_behind_such_a_snapshot_opens_wh
     assert [entry.index for entry in loaded.entries] == list(range(101, 131))
 
 
-def test_entries_that_are_missing_behind_the_snapshot_are_damage(tmp_path: Path) -> None:
+def test_a_gap_in_the_entries_after_the_snapshot_is_corruption(tmp_path: Path) -> None:
     storage, _ = Storage.open(tmp_path)
     storage.save_snapshot(meta(10), [b"state"])
     storage.persist(HardState(term=3, commit=10), entries(11, 12, term=3))
@@ -112,7 +112,7 @@ def test_entries_that_are_missing_behind_the_snapshot_are_damage(tmp_path: Path)
 
 
 def log_of(directory: Path, last: int, term: int = 1) -> Path:
-    """A log with a record for each entry, all equally long; returns its file."""
+    """Write a log with one equally long record per entry, and return its file."""
     storage, _ = Storage.open(directory)
     for index in range(1, last + 1):
         storage.persist(HardState(term=term), [Entry(term=term, index=index, data=bytes(1000))])
@@ -121,8 +121,8 @@ def log_of(directory: Path, last: int, term: int = 1) -> Path:
 
 
 @pytest.mark.parametrize("kept", [1, 4])
-def test_what_a_deleted_log_left_on_the_disk_is_no_damage(tmp_path: Path, kept: int) -> None:
-    """A failed write can make a file longer without writing it: ext4 then shows what its blocks had before."""
+def test_stale_blocks_of_a_deleted_log_are_not_corruption(tmp_path: Path, kept: int) -> None:
+    """A failed write can extend a file without writing data. ext4 then exposes the blocks' previous content."""
     stale = log_of(tmp_path / "deleted", 9).read_bytes()
     file = log_of(tmp_path / "own", kept)
     file.write_bytes(file.read_bytes() + stale[file.stat().st_size :])
@@ -130,14 +130,14 @@ def test_what_a_deleted_log_left_on_the_disk_is_no_damage(tmp_path: Path, kept: 
         assert [entry.index for entry in opened(tmp_path / "own").entries] == list(range(1, kept + 1))
 
 
-def test_earlier_records_behind_the_last_one_are_no_damage(tmp_path: Path) -> None:
+def test_a_repeated_record_at_the_end_is_not_corruption(tmp_path: Path) -> None:
     file = log_of(tmp_path, 4)
     data = file.read_bytes()
     file.write_bytes(data + data[data.rindex(b"FLRG") :])
     assert [entry.index for entry in opened(tmp_path).entries] == [1, 2, 3, 4]
 
 
-def test_an_unreadable_record_before_others_is_damage(tmp_path: Path) -> None:
+def test_an_unreadable_record_in_the_middle_is_corruption(tmp_path: Path) -> None:
     file = log_of(tmp_path, 4)
     data = bytearray(file.read_bytes())
     data[-2500] ^= 1
@@ -147,7 +147,7 @@ def test_an_unreadable_record_before_others_is_damage(tmp_path: Path) -> None:
 
 
 def fails_once(patch: pytest.MonkeyPatch, where: object, name: str) -> None:
-    """The next call does nothing but fail."""
+    """Make the next call of `where.name` raise EIO without any other effect."""
     real = getattr(where, name)
 
     def fails(*_: object, **__: object) -> None:
@@ -158,7 +158,7 @@ def fails_once(patch: pytest.MonkeyPatch, where: object, name: str) -> None:
 
 
 @pytest.mark.parametrize(("where", "name"), [(Path, "unlink"), (snapshots, "sync_directory"), (Path, "replace")])
-def test_a_snapshot_that_could_not_be_kept_is_kept_the_next_time(
+def test_keep_snapshot_can_be_retried_after_an_io_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: object, name: str
 ) -> None:
     storage, _ = Storage.open(tmp_path)
@@ -174,12 +174,10 @@ def test_a_snapshot_that_could_not_be_kept_is_kept_the_next_time(
     storage.close()
 
 
-def test_a_snapshot_that_is_written_anew_is_there_also_when_that_fails(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_rewrite_of_a_snapshot_does_not_lose_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     storage, _ = Storage.open(tmp_path)
     storage.save_snapshot(meta(5), [b"state"])
-    # As after a change of keys, when nothing else has changed.
+    # The same snapshot is rewritten after a key rotation if no entries were added.
     fails_once(monkeypatch, snapshots, "sync_directory")
     with pytest.raises(OSError, match="Input/output"):
         storage.save_snapshot(meta(5), [b"state"])

@@ -1,4 +1,4 @@
-"""Every transcript is what the members really say (transcript.py tells how to read and to write one)."""
+"""Every transcript matches the real output of the Raft members. transcript.py explains the format."""
 
 from pathlib import Path
 
@@ -10,10 +10,10 @@ TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
-def test_members_say_what_the_transcript_says(path: Path) -> None:
+def test_the_members_output_matches_the_transcript(path: Path) -> None:
     text = path.read_text()
     assert rewritten(text).splitlines() == text.splitlines()
 
 
-def test_there_is_a_transcript_for_every_subtle_case() -> None:
+def test_at_least_18_transcripts_are_found() -> None:
     assert len(TRANSCRIPTS) >= 18

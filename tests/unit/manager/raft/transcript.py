@@ -1,4 +1,4 @@
-"""Transcripts: text files in which a person types a command and members of a group answer.
+"""Transcripts: text files of commands to a Raft group, each followed by the members' output.
 
     > cluster 1 2 3
     > tick 1 10
@@ -6,12 +6,13 @@
     1: persists term 2 vote 1
     1 → 2: pre-vote for term 2, log ends 1/1
 
-Lines with `#` explain; a command begins with `>`; what follows it up to the next command is what the members said. The
-commands are the methods of `Group` that begin with `do_`. Messages wait in the mail until they are delivered; what a
-member wants to persist is on its disk only after `write` (or `persist`), so a crash can come in between.
+A line that begins with `#` is a comment, and one that begins with `>` is a command. The lines after a command are its
+output. The commands are the methods of `Group` that begin with `do_`. Messages stay queued until they are delivered.
+A member's state reaches its disk only on `write` (or `persist`), so a transcript can crash the member before that.
 
-    python -m tests.unit.manager.raft.transcript FILE …     # write anew what is said; read the difference before
-    committing it
+To regenerate the output, run this command, and review the diff before committing it:
+
+    python -m tests.unit.manager.raft.transcript FILE …
 """
 
 import itertools
@@ -43,7 +44,7 @@ _OPTIONS = {
 
 
 class FixedTimeouts(Random):
-    """Member 1 waits election_ticks for a leader, member 2 one more, and so on."""
+    """Deterministic election timeouts: election_ticks for member 1, one tick more for member 2, and so on."""
 
     def __init__(self, id: int) -> None:
         super().__init__(id)
@@ -55,7 +56,7 @@ class FixedTimeouts(Random):
 
 @dataclass
 class Disk:
-    """What outlives a crash. The state machine is the list of what was applied."""
+    """The state that survives a crash. The state machine is the list of applied values."""
 
     state: HardState = field(default_factory=HardState)
     snapshot: SnapshotMeta = field(default_factory=SnapshotMeta)
@@ -96,7 +97,7 @@ class Machine:
 
 
 class Group:
-    """Members, the mail between them, and the commands."""
+    """The members, their undelivered messages (`mail`), and the transcript commands."""
 
     def __init__(self, core: type[Raft] = Raft) -> None:
         self._core = core
@@ -112,7 +113,7 @@ class Group:
         self._proposals = itertools.count(1)
 
     def run(self, line: str) -> list[str]:
-        """What a command makes the members say. Raises AssertionError when an invariant is broken."""
+        """Run a command and return its output. Raise AssertionError if an invariant is broken."""
         name, *words = line.split()
         command: Callable[..., Iterable[str] | None] = getattr(self, f"do_{name.replace('-', '_')}")
         try:
@@ -122,7 +123,7 @@ class Group:
         self._check()
         return said
 
-    # Who there is.
+    # Commands that create members.
 
     def do_cluster(self, *words: str) -> None:
         """cluster 1 2 3 [learner=4] [lease=8] …: a new group, and the options of all its members."""
@@ -139,11 +140,11 @@ class Group:
             self.members[id] = Machine(id, self.config, Disk(HardState(term=1, commit=1), meta), self._core)
 
     def do_new(self, *ids: str) -> None:
-        """new 4: a member that knows nothing yet."""
+        """new 4: add a member with an empty disk."""
         for id in map(int, ids):
             self.members[id] = Machine(id, self.config, Disk(), self._core)
 
-    # What happens to one.
+    # Commands that act on one member.
 
     def do_tick(self, id: str, count: str = "1") -> None:
         for _ in range(int(count)):
@@ -152,7 +153,7 @@ class Group:
             member.raft.tick()
 
     def do_sleep(self, id: str, ticks: str) -> None:
-        """Its clock goes on, but it does not get to run."""
+        """Advance the member's clock without running any ticks."""
         self._one(id).raft.clock += int(ticks)
 
     def do_campaign(self, id: str) -> None:
@@ -187,7 +188,7 @@ class Group:
         self._one(id).raft.report_unreachable(int(other))
 
     def do_snapshot(self, id: str, keep: str = "0") -> Iterator[str]:
-        """Write the state machine out and forget the entries behind it, but `keep` of them."""
+        """Take a snapshot and compact the log, keeping the last `keep` applied entries."""
         member = self._one(id)
         log, disk = member.raft.log, member.disk
         term = log.term(log.applied)
@@ -208,10 +209,10 @@ class Group:
             self.members[id].start()
             yield f"{id}: {state_words(self.members[id].raft)}"
 
-    # Disk.
+    # Commands for persistence.
 
     def do_take(self, id: str) -> Iterator[str]:
-        """Take one Ready: messages that may leave at once are in the mail, nothing is on disk yet."""
+        """Take one Ready and post the messages that need not wait for the disk. Nothing is persisted yet."""
         member = self._one(id)
         assert member.taken is None, f"{id} has not persisted what it took"
         ready = member.raft.ready()
@@ -221,7 +222,7 @@ class Group:
             yield from self._post(member, ready.messages)
 
     def do_persist(self, id: str) -> Iterator[str]:
-        """What was taken is on disk: messages that rest on it leave, entries are applied, reads are served."""
+        """Persist the taken Ready, post the messages that depend on it, apply entries, and serve reads."""
         member = self._one(id)
         ready, member.taken = member.taken, None
         assert ready is not None, f"{id} has taken nothing"
@@ -239,7 +240,7 @@ class Group:
                 yield f"{id}: read {name} at {index} sees {' '.join(member.values) or 'nothing'}"
 
     def do_urgent(self, id: str) -> Iterator[str]:
-        """What may leave while something is being written."""
+        """Post the messages that may be sent while a disk write is in progress."""
         member = self._one(id)
         yield from self._post(member, member.raft.urgent())
 
@@ -254,10 +255,10 @@ class Group:
                     break
                 yield from self.do_persist(id)
 
-    # Mail.
+    # Commands for message delivery.
 
     def do_deliver(self, *ids: str) -> Iterator[str]:
-        """Deliver what is in the mail, for these members or for all; nobody writes."""
+        """Deliver pending messages to these members (default: all). Nothing is persisted."""
         to = set(map(int, ids)) or set(self.members)
         mail, self.mail = self.mail, []
         for message, data in mail:
@@ -267,7 +268,7 @@ class Group:
                 yield from self._deliver(message, data)
 
     def do_lose(self, *ids: str) -> Iterator[str]:
-        """Lose what is in the mail, for these members or for all."""
+        """Drop pending messages to these members (default: all)."""
         to = set(map(int, ids)) or set(self.members)
         for message, _ in self.mail:
             if message.to in to:
@@ -288,13 +289,13 @@ class Group:
             yield from self.do_deliver(*map(str, some))
 
     def do_quietly(self, *words: str) -> None:
-        """quietly COMMAND …: what is said is of no interest."""
+        """quietly COMMAND …: run a command and discard its output."""
         name, *rest = words
         for _ in getattr(self, f"do_{name}")(*rest) or ():
             pass
 
     def do_cut(self, *words: str) -> None:
-        """cut 1 2 | 3: between two sides; cut 1 > 2: one way only."""
+        """cut 1 2 | 3: partition two sides. cut 1 > 2: block one direction only."""
         one_way = ">" in words
         middle = words.index(">" if one_way else "|")
         left, right = map(int, words[:middle]), list(map(int, words[middle + 1 :]))
@@ -305,7 +306,7 @@ class Group:
     def do_heal(self) -> None:
         self.cuts.clear()
 
-    # Looking.
+    # Commands for inspection.
 
     def do_state(self, *ids: str) -> Iterator[str]:
         for id in map(int, ids or map(str, self.members)):
@@ -322,7 +323,7 @@ class Group:
         for id in map(int, ids or map(str, self.members)):
             yield f"{id}: {' '.join(self.members[id].values) or 'nothing'}"
 
-    # Machinery.
+    # Helpers.
 
     def _one(self, id: str) -> Machine:
         member = self.members[int(id)]
@@ -380,7 +381,7 @@ class Group:
         yield f"{member.id}: applies {entry_words(entry)}"
 
     def _check(self) -> None:
-        """Election safety, log matching, and that no state machine differs (figure 3.2)."""
+        """Assert election safety and log matching (figure 3.2). `_apply` asserts state machine safety."""
         for member in self.members.values():
             raft = member.raft
             if member.up and raft.role is Role.LEADER:
@@ -390,7 +391,7 @@ class Group:
             a, b = one.raft.log, other.raft.log
             low, high = max(a.first_index, b.first_index), min(a.last_index, b.last_index)
             agrees = [a.term(index) == b.term(index) for index in range(low, high + 1)]
-            # Once they agree at an index, they agree at all before it.
+            # Logs that agree at an index must agree at all earlier indices.
             assert agrees == sorted(agrees, reverse=True), f"logs {one.id} and {other.id} match after a difference"
 
 
@@ -405,7 +406,7 @@ def _copied(part: object) -> object:
 
 
 def rewritten(text: str, core: type[Raft] = Raft) -> str:
-    """The transcript with what its members really say. Raises AssertionError when they break an invariant."""
+    """Return the transcript with the members' actual output. Raise AssertionError if an invariant is broken."""
     group = Group(core)
     lines: list[str] = []
     skipping = False

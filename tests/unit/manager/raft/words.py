@@ -1,4 +1,4 @@
-"""How transcripts put messages, entries and states into words."""
+"""Formatting of messages, entries and states in transcripts."""
 
 from flota.manager.raft.core import Raft, Role
 from flota.manager.raft.progress import ProgressState
@@ -13,7 +13,7 @@ _CHANGES = {
 
 
 def entry_words(entry: Entry) -> str:
-    """`5/2 x`: index, term, what."""
+    """Format an entry as `5/2 x`: index, term and content."""
     if entry.type == Entry.TYPE_CONF_CHANGE:
         change = ConfChange.FromString(entry.data)
         steps = [f"{_CHANGES[step.type]}={step.member.raft_id}" for step in change.changes]
@@ -26,7 +26,7 @@ def entry_words(entry: Entry) -> str:
 
 
 def configuration(conf: ConfState) -> str:
-    """Voters, learners and the outgoing half."""
+    """Format the voters, outgoing voters and learners."""
     words = ["voters", *map(str, sorted(conf.voters))]
     if conf.voters_outgoing:
         words += ["and", *map(str, sorted(conf.voters_outgoing))]
@@ -38,7 +38,7 @@ def configuration(conf: ConfState) -> str:
 
 
 def state_words(raft: Raft) -> str:
-    """Role, term, log, and how far a leader's followers are."""
+    """Format the role, term and log range, and for a leader its followers' progress."""
     log = raft.log
     words = f"{raft.role.value} in term {raft.term}"
     if raft.role is Role.FOLLOWER:
@@ -60,7 +60,7 @@ def state_words(raft: Raft) -> str:
 
 
 def message_words(message: RaftMessage) -> str:
-    """`1 → 2: append after 4/2 [5/2 x] commit 4`; the term stands there when the reader needs it."""
+    """Format a message, such as `1 → 2: append after 4/2 [5/2 x] commit 4`. The term is shown only where needed."""
     kind = RaftMessage.Type.Name(message.type)[len("TYPE_") :].lower().replace("_", "-")
     head = f"{getattr(message, 'from')} → {message.to}: "
     if message.type == RaftMessage.TYPE_APPEND:

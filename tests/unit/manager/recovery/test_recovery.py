@@ -60,7 +60,7 @@ SNAPSHOT = BackupSnapshot(id="abc", size_bytes=1, node="w1")
 
 
 class Swarm(Cluster):
-    """Has the target `nas`, and answers for the nodes."""
+    """A cluster with the backup target `nas`. It also fakes the nodes' responses."""
 
     def __init__(self):
         super().__init__(clock=VirtualClock())
@@ -105,7 +105,7 @@ class Swarm(Cluster):
         await self.control.CreateService(CreateServiceRequest(spec=spec), None)
 
     async def lose(self, backed_up=(), drill=False):
-        """Replace the state by the first state of a recovery, with the new nodes n1 and n2."""
+        """Simulate total loss: replace the state with a recovery's initial state, and add the new nodes n1 and n2."""
         data, catalog = b"".join(self.store.snapshot()()), Catalog()
         state = State.parse(data)
         recovery = Recovery(backup_id="1", target="nas", drill=drill, nodes=state.lost_nodes())
@@ -131,7 +131,7 @@ class Swarm(Cluster):
         await asyncio.sleep(5)
 
     def places(self, service):
-        """The slot and the node of each task that is wanted."""
+        """Return the slot and node hostname of each unfinished task."""
         tasks = self.store.tasks.by("service", self.service(service).id)
         names = {node.id: node.description.hostname for node in self.store.nodes}
         wanted = (one for one in tasks if one.status.state <= TaskState.TASK_STATE_RUNNING)
@@ -187,7 +187,7 @@ async def test_a_service_starts_only_with_all_its_volumes_on_its_nodes_replaceme
 
 
 @in_virtual_time
-async def test_the_restored_backup_replaces_an_older_one_that_the_swarms_backup_knew(swarm):
+async def test_the_restored_snapshot_replaces_an_older_one_in_the_backup_status(swarm):
     await swarm.give("w1", "data")
     await swarm.create("db", "source=data")
     await swarm.add_task("db", 1, "w1")
@@ -199,7 +199,7 @@ async def test_the_restored_backup_replaces_an_older_one_that_the_swarms_backup_
 
 
 @in_virtual_time
-async def test_an_interrupted_restore_is_completed_but_another_volume_is_not_taken_for_it(swarm):
+async def test_an_interrupted_restore_completes_but_an_unrelated_volume_is_not_adopted(swarm):
     await swarm.give("w1", "data", "left")
     await swarm.lose(["data", "left"])
     swarm.loses_answer = True
@@ -410,7 +410,7 @@ async def test_new_credentials_replace_the_stored_ones_and_external_loops_resume
 
 
 @in_virtual_time
-async def test_a_target_does_not_get_the_url_of_another(swarm):
+async def test_a_recovery_refuses_the_url_of_another_backup_target(swarm):
     target = {"name": "offsite", "url": "/offsite", "password_secret": "password"}
     await swarm.backups.SetBackupTarget(SetBackupTargetRequest(target=target), None)
     access = BackupRepository(url="/offsite/", password=b"x")
@@ -423,7 +423,7 @@ async def test_a_target_does_not_get_the_url_of_another(swarm):
 
 
 @in_virtual_time
-async def test_a_drill_does_not_reach_the_outside(swarm):
+async def test_a_drill_does_not_touch_external_systems(swarm):
     await swarm.create("files", "source=nfs,volume-opt=type=nfs,volume-opt=device=:/x,volume-opt=o=addr=192.0.2.1")
     await swarm.create("mailing", replicated_job={"total_completions": 1})
     driver = {"name": "gelf", "options": {"gelf-address": "udp://192.0.2.1:12201"}}
@@ -442,7 +442,7 @@ async def test_a_drill_does_not_reach_the_outside(swarm):
 
 
 @in_virtual_time
-async def test_a_drill_runs_no_loop_that_acts_on_the_outside(swarm):
+async def test_a_drill_suspends_the_loops_that_act_on_external_systems(swarm):
     await swarm.lose(drill=True)
     await swarm.start()
     groups = loop_groups(swarm.operations, MagicMock(servicers=[], external_servicers=[]))

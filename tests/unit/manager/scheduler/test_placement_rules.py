@@ -1,4 +1,4 @@
-"""The scheduler's rules (docs/reference/services.md, "Scheduling"), each by its name."""
+"""The scheduler's placement rules (docs/reference/services.md, "Scheduling")."""
 
 from collections import Counter
 from random import Random
@@ -34,7 +34,7 @@ def node(name: str, cpus: float = 8, memory: int = 16, **labels: str) -> Node:
 
 
 class Cluster:
-    """Nodes, and what was placed on them."""
+    """A set of nodes and the tasks placed on them."""
 
     def __init__(self, *nodes: Node) -> None:
         self.set = NodeSet()
@@ -50,7 +50,7 @@ class Cluster:
         return self.placement.place([Group(asked, ids)], now)
 
     def put(self, on: str, count: int = 1, service: str = "web", **demand: object) -> None:
-        """Tasks that run there already."""
+        """Add tasks that already run on the node `on`."""
         for _ in range(count):
             self._made += 1
             asked = Demand(**{"service_id": service, "version": 1} | demand)  # type: ignore[arg-type]
@@ -63,7 +63,7 @@ class Cluster:
 # Filters.
 
 
-def test_the_filters_are_swarms_in_its_order_with_affinity_before_volumes_and_our_own_last() -> None:
+def test_the_filters_run_in_the_documented_order() -> None:
     assert [one.name for one in FILTERS] == [
         "ready", "resources", "constraints", "platform", "host ports", "max replicas", "affinity", "volumes",
         "release", "features", "network policy", "network devices", "tunnels", "steady", "reserved",
@@ -81,7 +81,7 @@ def test_only_nodes_that_are_ready_and_active_are_used() -> None:
     assert cluster.on() == {"good": 4}
 
 
-def test_a_node_that_is_about_to_run_out_of_something_gets_no_new_tasks() -> None:
+def test_a_node_under_resource_pressure_gets_no_new_tasks() -> None:
     full = node("full")
     full.description.pressures.append(NodePressure.NODE_PRESSURE_DISK)
     cluster = Cluster(full, node("good"))
@@ -93,7 +93,7 @@ def test_a_node_that_is_about_to_run_out_of_something_gets_no_new_tasks() -> Non
     ]
 
 
-def test_reservations_are_never_more_than_a_node_has() -> None:
+def test_reservations_never_exceed_a_nodes_capacity() -> None:
     cluster = Cluster(node("a", cpus=2), node("b", cpus=1))
     outcome = cluster.place(4, cpu=10**9)
     assert cluster.on() == {"a": 2, "b": 1}
@@ -101,14 +101,14 @@ def test_reservations_are_never_more_than_a_node_has() -> None:
     assert cluster.place(1, memory=17 * GIB).unplaced
 
 
-def test_the_systems_reserve_is_not_handed_out() -> None:
+def test_the_system_reserve_is_not_available_to_tasks() -> None:
     small = node("a", memory=4)
     small.description.system_reserve_bytes = 1
     assert len(Cluster(small).place(4, memory=GIB).placed) == 3
 
 
 @pytest.mark.parametrize("demand", [{}, {"memory": 1}, {"binpack": True, "memory": 1}, {"apart": ("db",)}])
-def test_a_node_takes_500_replicas_of_a_service_unless_it_has_its_own_maximum(demand: dict[str, object]) -> None:
+def test_max_replicas_per_node_defaults_to_500(demand: dict[str, object]) -> None:
     cluster = Cluster(node("a"), node("b"))
     for count in (1001, 1):
         assert [why for _, why in cluster.place(count, **demand).unplaced] == [
@@ -131,7 +131,7 @@ def test_generic_resources_are_counted_or_named() -> None:
     assert len(outcome.unplaced) == 1
 
 
-def test_all_resources_of_a_kind_are_those_of_one_node() -> None:
+def test_requesting_all_of_a_generic_resource_needs_a_node_where_none_is_in_use() -> None:
     counted, named, none = node("counted"), node("named"), node("none")
     counted.description.resources.generic.add(kind="gpu", count=2)
     for name in ("g1", "g2", "g3"):
@@ -148,7 +148,7 @@ def test_a_host_port_is_used_once_on_a_node() -> None:
     outcome = cluster.place(3, ports=((0, 8080),))
     assert cluster.on() == {"a": 1, "b": 1}
     assert outcome.unplaced[0][1] == "no suitable node (host-mode port already in use on 2 nodes)"
-    # Another protocol is another port.
+    # The same port number with another protocol does not conflict.
     assert not cluster.place(2, service_id="dns", ports=((1, 8080),)).unplaced
 
 
@@ -168,11 +168,11 @@ def test_max_replicas_per_node() -> None:
         ((("linux", "arm64"), ("linux", "amd64")), True),
     ],
 )  # fmt: skip
-def test_one_of_the_images_platforms_is_the_nodes(platforms: tuple[tuple[str, str], ...], fits: bool) -> None:
+def test_a_node_must_match_one_of_the_images_platforms(platforms: tuple[tuple[str, str], ...], fits: bool) -> None:
     assert bool(Cluster(node("a")).place(platforms=platforms).placed) == fits
 
 
-def test_why_not_is_counted_by_the_first_filter_that_refuses_the_most_frequent_first() -> None:
+def test_explain_counts_each_nodes_first_refusal_and_sorts_by_frequency() -> None:
     down = node("down")
     down.status.state = NodeState.NODE_STATE_DOWN
     cluster = Cluster(down, node("a", cpus=1), node("b", cpus=1), node("c", zone="east"))
@@ -216,7 +216,7 @@ def test_constraints(expression: str, fits: bool) -> None:
 
 
 @pytest.mark.parametrize("expression", ["node.role=worker", "x", "==x", "node.role==", "service.db==near"])
-def test_constraints_that_cannot_be_read(expression: str) -> None:
+def test_malformed_constraints_are_refused(expression: str) -> None:
     with pytest.raises(ConstraintError, match="constraint"):
         parse(expression)
 
@@ -224,7 +224,7 @@ def test_constraints_that_cannot_be_read(expression: str) -> None:
 # Ranking.
 
 
-def test_fewer_tasks_of_the_service_first_then_fewer_tasks_in_all() -> None:
+def test_nodes_are_ranked_by_tasks_of_the_service_then_by_total_tasks() -> None:
     cluster = Cluster(node("a"), node("b"), node("c"))
     cluster.put("a", 1)
     cluster.put("b", 5, service="other")
@@ -234,7 +234,7 @@ def test_fewer_tasks_of_the_service_first_then_fewer_tasks_in_all() -> None:
     assert cluster.on() == {"a": 1, "b": 1, "c": 1}
 
 
-def test_a_node_where_the_service_failed_five_times_in_five_minutes_goes_last() -> None:
+def test_a_node_where_the_service_failed_five_times_in_five_minutes_ranks_last() -> None:
     cluster = Cluster(node("bad"), node("good"))
     cluster.put("good", 10)
     for number in range(5):
@@ -245,13 +245,13 @@ def test_a_node_where_the_service_failed_five_times_in_five_minutes_goes_last() 
         cluster.set.note_failure(failed)
     cluster.place(1, now=110)
     assert cluster.on() == {"good": 11}
-    # Not for another version of it, and not for ever.
+    # The penalty applies only to the failed version, and it expires.
     cluster.place(1, now=110, version=2)
     cluster.place(1, now=105 + FAILURES_COUNT_FOR)
     assert cluster.on() == {"good": 11, "bad": 2}
 
 
-def test_a_node_with_one_stuck_task_of_the_service_goes_last() -> None:
+def test_a_node_with_one_stuck_task_of_the_service_ranks_last() -> None:
     cluster = Cluster(node("bad"), node("good"))
     cluster.put("good", 10)
     failed = Task(service_id="web", node_id="bad")
@@ -265,21 +265,21 @@ def test_a_node_with_one_stuck_task_of_the_service_goes_last() -> None:
 # Spread preferences.
 
 
-def test_tasks_are_dealt_evenly_over_the_branches_of_a_label_a_missing_one_is_a_branch() -> None:
+def test_tasks_are_spread_evenly_over_label_values_and_a_missing_label_is_one_value() -> None:
     cluster = Cluster(node("e1", zone="east"), node("e2", zone="east"), node("e3", zone="east"),
                       node("w1", zone="west"), node("n1"))  # fmt: skip
     cluster.place(9, preferences=("node.labels.zone",))
     assert cluster.on() == {"e1": 1, "e2": 1, "e3": 1, "w1": 3, "n1": 3}
 
 
-def test_levels_are_dealt_one_below_the_other() -> None:
+def test_spread_preferences_are_applied_hierarchically() -> None:
     cluster = Cluster(node("a", zone="z1", rack="r1"), node("b", zone="z1", rack="r1"),
                       node("c", zone="z1", rack="r2"), node("d", zone="z2", rack="r3"))  # fmt: skip
     cluster.place(8, preferences=("node.labels.zone", "node.labels.rack"))
     assert cluster.on() == {"a": 1, "b": 1, "c": 2, "d": 4}
 
 
-def test_what_is_there_counts_also_on_nodes_that_take_no_more_and_a_full_branch_passes_its_share_on() -> None:
+def test_spread_counts_tasks_on_paused_nodes_and_overflows_from_a_full_zone() -> None:
     paused = node("e1", zone="east")
     paused.spec.availability = NodeAvailability.NODE_AVAILABILITY_PAUSE
     cluster = Cluster(paused, node("e2", zone="east", cpus=1), node("w1", zone="west"))
@@ -290,10 +290,10 @@ def test_what_is_there_counts_also_on_nodes_that_take_no_more_and_a_full_branch_
     assert cluster.on() == {"e1": 2, "e2": 1, "w1": 5}
 
 
-# Beyond Swarm.
+# Rules that Docker Swarm does not have.
 
 
-def test_binpack_fills_the_fullest_node_that_has_room_first() -> None:
+def test_binpack_prefers_the_fullest_node_with_free_capacity() -> None:
     cluster = Cluster(node("a", cpus=4), node("b", cpus=4), node("c", cpus=4))
     cluster.put("b", 1, service="other", cpu=10**9)
     cluster.place(5, binpack=True, cpu=10**9)
@@ -312,7 +312,7 @@ def test_binpack_fills_the_fullest_node_that_has_room_first() -> None:
         ("placement { max_replicas: 3 }", True),
     ],
 )
-def test_tasks_that_never_fill_a_node_are_spread_whatever_the_strategy(spec: str, packs: bool) -> None:
+def test_binpack_applies_only_to_tasks_with_reservations_or_max_replicas(spec: str, packs: bool) -> None:
     task = text_format.Parse(f"spec {{ {spec} }}", Task())
     assert Demand.of(task, BINPACK).binpack == packs
     task.spec.placement.strategy = BINPACK
@@ -327,7 +327,7 @@ def with_devices(name: str, *devices: str) -> Node:
     return made
 
 
-def test_a_node_without_required_tunnels_takes_no_task_of_a_plain_network() -> None:
+def test_a_node_without_required_tunnels_takes_no_task_of_an_unencrypted_network() -> None:
     nodes = [node(name) for name in ("first", "bare", "keyed", "private")]
     for number, one in enumerate(nodes):
         one.meta.created_at.seconds, one.status.address = number, f"203.0.113.{number}"
@@ -349,7 +349,9 @@ def test_a_node_without_required_tunnels_takes_no_task_of_a_plain_network() -> N
 
 @pytest.mark.parametrize("address", ["10.0.0.1", "203.0.113.1"], ids=["in the private network", "the oldest"])
 @pytest.mark.parametrize(("busy", "expected"), [("bare", {"bare": 4}), ("far1", {"far1": 2, "far2": 2})])
-def test_tasks_of_plain_networks_keep_to_the_side_that_has_most_tasks(address: str, busy: str, expected) -> None:
+def test_tasks_of_unencrypted_networks_prefer_the_connected_nodes_with_most_tasks(
+    address: str, busy: str, expected
+) -> None:
     nodes = [node(name) for name in ("bare", "far1", "far2")]
     for number, one in enumerate(nodes[1:], 2):
         one.meta.created_at.seconds, one.status.address = number, f"203.0.113.{number}"
@@ -366,7 +368,7 @@ def test_tasks_of_plain_networks_keep_to_the_side_that_has_most_tasks(address: s
         assert cluster.on(name) == {name: 1}
 
 
-def test_a_task_with_copies_keeps_off_an_older_worker_after_one_without() -> None:
+def test_a_task_with_volume_copies_avoids_older_workers() -> None:
     old, new = node("old"), node("new")
     new.description.copies_volumes = True
     cluster = Cluster(old, new)
@@ -378,7 +380,7 @@ def test_a_task_with_copies_keeps_off_an_older_worker_after_one_without() -> Non
 @pytest.mark.parametrize(
     "text", ['allow_from: "api"', 'endpoint { spec { ports { publish_mode: PUBLISH_MODE_HOST allow: "10.0.0.0/8" } } }']
 )
-def test_a_task_that_limits_its_clients_keeps_off_an_older_worker(text: str) -> None:
+def test_a_task_with_a_network_policy_avoids_older_workers(text: str) -> None:
     old, new = node("old"), node("new")
     new.description.enforces_policy = True
     cluster = Cluster(old, new)
@@ -398,7 +400,7 @@ def test_a_task_that_limits_its_clients_keeps_off_an_older_worker(text: str) -> 
         "pre_stop {}",
     ],
 )
-def test_a_task_with_a_newer_setting_of_its_container_keeps_off_an_older_worker(text: str) -> None:
+def test_a_task_with_a_newer_container_setting_avoids_older_workers(text: str) -> None:
     old, new = node("old"), node("new")
     old.description.engine.version = "0.2.0"
     cluster = Cluster(old, new)
@@ -410,7 +412,7 @@ def test_a_task_with_a_newer_setting_of_its_container_keeps_off_an_older_worker(
     assert said == f"no suitable node (flota on 1 node is too old for {demand.feature.what})"
 
 
-def test_tasks_in_the_lan_go_to_nodes_that_have_the_device_or_do_not_tell() -> None:
+def test_macvlan_tasks_go_to_nodes_that_have_the_parent_device_or_report_no_devices() -> None:
     lan = Network(id="lan")
     lan.spec.driver.name, lan.spec.driver.options["parent"] = "macvlan", "eth1"
     task = text_format.Parse("spec { networks { target: 'lan' } networks { target: 'other' } }", Task())
@@ -443,17 +445,15 @@ def test_tasks_in_the_lan_go_to_nodes_that_have_the_device_or_do_not_tell() -> N
         ("veth12ab.20", True),
     ],
 )
-def test_a_node_makes_the_device_of_a_vlan_and_tells_of_no_device_of_a_single_container(
-    parent: str, fits: bool
-) -> None:
+def test_a_vlan_needs_only_its_parent_device_and_veth_devices_are_assumed_to_exist(parent: str, fits: bool) -> None:
     assert has_device(reported(["eth0", "lo", "bond0.7", "veth999", "fl-abc"]), parent) == fits
 
 
-def test_a_node_with_too_many_devices_says_nothing_of_them() -> None:
+def test_a_node_with_too_many_devices_reports_none() -> None:
     assert reported([f"vlan{number}" for number in range(MAX_DEVICES + 1)]) == []
 
 
-def test_apart_and_near_are_checked_for_every_task_of_a_group() -> None:
+def test_affinity_and_anti_affinity_are_checked_for_every_task_of_a_group() -> None:
     cluster = Cluster(node("a"), node("b"), node("c"))
     cluster.put("a", 1, service="db")
     cluster.place(4, apart=("db",))
@@ -472,7 +472,7 @@ def test_apart_and_near_are_checked_for_every_task_of_a_group() -> None:
         st.tuples(st.integers(1, 12), st.integers(0, 2), st.booleans(), st.booleans(), st.integers(0, 3)), max_size=6
     ),
 )
-def test_nothing_is_overcommitted_and_what_is_left_over_fits_nowhere(
+def test_no_node_is_overcommitted_and_unplaced_tasks_fit_nowhere(
     cpus: list[int], zones: list[str], groups: list[tuple[int, int, bool, bool, int]]
 ) -> None:
     nodes = [node(f"n{at}", cpus=many, zone=zone) for at, (many, zone) in enumerate(zip(cpus, zones, strict=False))]

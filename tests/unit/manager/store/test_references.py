@@ -5,7 +5,7 @@ import re
 from flota.manager.store.references import FIELDS
 from flota.manager.store.schema import KINDS
 
-# A field of text is suspect if its name has one of these words.
+# A string field may be a reference if its name contains one of these words.
 SUSPECT = re.compile(r"(^|_)(secret|config|network|image|user|owner|page|target|by)s?(_|$)")
 # Fields that the index leaves out on purpose, each with all fields below it.
 NOT_INDEXED = {
@@ -36,7 +36,7 @@ EXEMPT = {f"flota.v1.{name}" for names in NOT_INDEXED.values() for name in names
 
 
 def text_fields(message, prefix="", above=()):
-    """The path and descriptor of each field of text below a message, and of each exempt field."""
+    """Yield the path and descriptor of each string field and each exempt field below a message."""
     for field in message.fields:
         inner = field.message_type
         if inner is not None and inner.GetOptions().map_entry:

@@ -1,4 +1,4 @@
-"""The store, with a consensus of one."""
+"""The store, with single-member consensus."""
 
 import asyncio
 from collections.abc import Callable
@@ -41,7 +41,7 @@ def task(id: str, service_id: str = "s1", node_id: str = "", slot: int = 1) -> T
     return Task(id=id, service_id=service_id, node_id=node_id, slot=slot)
 
 
-async def test_what_was_created_is_found_by_id_name_prefix_and_index(store: Store) -> None:
+async def test_a_created_object_is_found_by_id_name_prefix_and_index(store: Store) -> None:
     def change(tx: Transaction) -> None:
         tx.create(service("abc", "web"))
         tx.create(task("t1", "abc", "n1", 1))
@@ -55,7 +55,7 @@ async def test_what_was_created_is_found_by_id_name_prefix_and_index(store: Stor
     assert store.services.get("abc").meta.version.index == store.index == 1
 
 
-async def test_an_update_moves_the_indices_and_the_version(store: Store) -> None:
+async def test_an_update_changes_the_indices_and_the_version(store: Store) -> None:
     await store.update(lambda tx: tx.create(task("t1", node_id="n1")))
     changed = Task()
     changed.CopyFrom(store.tasks.get("t1"))
@@ -84,7 +84,7 @@ async def test_a_transaction_sees_its_own_writes(store: Store) -> None:
     assert store.tasks.get("old") is None
 
 
-async def test_a_change_that_rests_on_an_old_version_is_refused_and_nothing_of_it_is_applied(store: Store) -> None:
+async def test_a_transaction_with_a_stale_version_is_refused_entirely(store: Store) -> None:
     await store.update(lambda tx: tx.create(task("t1")))
     stale = Task()
     stale.CopyFrom(store.tasks.get("t1"))
@@ -100,7 +100,7 @@ async def test_a_change_that_rests_on_an_old_version_is_refused_and_nothing_of_i
 
 
 class Asleep:
-    """A leader's consensus after a sleep: what others have committed since arrives while it asks whether it leads."""
+    """The proposer of a deposed leader that was suspended. The missed commit is applied during the first read barrier."""
 
     def __init__(self, store: Store, missed: Callable[[Transaction], None]) -> None:
         self._store, self._missed = store, missed
@@ -118,7 +118,7 @@ class Asleep:
             assert self._store.apply(self._store.index + 1, transaction.to_entry(0)) is None
 
 
-async def test_after_a_sleep_an_update_that_changes_nothing_rests_on_the_newest_state(store: Store) -> None:
+async def test_a_stale_leader_reevaluates_an_empty_transaction_on_the_newest_state(store: Store) -> None:
     await store.update(lambda tx: tx.create(service("s", "web")))
     old = store.services.get("s")
     newer = service("s", "db")
@@ -137,7 +137,7 @@ async def test_after_a_sleep_an_update_that_changes_nothing_rests_on_the_newest_
     assert await store.update(lambda tx: tx.services.get("s").spec.annotations.name) == "db"
 
 
-async def test_after_a_sleep_a_refusal_rests_on_the_newest_state(store: Store) -> None:
+async def test_a_stale_leader_reevaluates_a_refusal_on_the_newest_state(store: Store) -> None:
     await store.update(lambda tx: tx.create(service("s", "web")))
 
     def remove(tx: Transaction) -> str:
@@ -149,13 +149,13 @@ async def test_after_a_sleep_a_refusal_rests_on_the_newest_state(store: Store) -
     asleep = Asleep(store, lambda tx: tx.create(service("m", "made")))
     assert await store.update(remove) == "m"
     assert asleep.asked == 1
-    # Still so on the newest state: then it is said.
+    # The error is raised if it also occurs on the newest state.
     asleep = Asleep(store, lambda tx: tx.remove(tx.services.get("m")))
     with pytest.raises(NotFound):
         await store.update(remove)
 
 
-async def test_an_update_that_is_committed_asks_nobody_besides(store: Store) -> None:
+async def test_a_committed_update_needs_no_read_barrier(store: Store) -> None:
     barriers = 0
 
     class Counting(LocalProposer):
@@ -198,7 +198,7 @@ async def test_a_change_is_run_again_when_it_lost_a_race(store: Store) -> None:
     assert store.nodes.get("n1").status.message == "first second"
 
 
-async def test_require_makes_a_decision_rest_on_what_it_does_not_change(store: Store) -> None:
+async def test_require_fails_the_transaction_if_the_required_object_was_removed(store: Store) -> None:
     await store.update(lambda tx: tx.create(Config(id="c1")))
     seen = store.configs.get("c1")
     await store.update(lambda tx: tx.remove(seen))
@@ -253,7 +253,7 @@ async def test_a_waiting_watcher_wakes_up(store: Store) -> None:
         assert [event.object.id for event in await waiting] == ["t1"]
 
 
-async def test_a_watch_resumes_after_a_version_or_says_that_it_cannot(store: Store) -> None:
+async def test_a_watch_resumes_after_a_version_or_raises_compacted(store: Store) -> None:
     for number in range(5):
         await store.update(lambda tx, number=number: tx.create(task(f"t{number}")))
     with store.watch("task", after=3) as changes:
@@ -312,7 +312,7 @@ async def test_a_batch_splits_and_an_oversized_transaction_is_refused(store: Sto
         await store.update(lambda tx: tx.create(big))
 
 
-def test_the_keys_of_a_task_are_those_of_its_indices() -> None:
+def test_a_tasks_combined_key_function_agrees_with_its_indices() -> None:
     kind = KINDS["task"]
     made = task("t1", "s1", "n1", 3)
     made.spec.networks.add(target="front")
@@ -324,7 +324,7 @@ def test_the_keys_of_a_task_are_those_of_its_indices() -> None:
         assert list(map(set, kind.keys(one))) == [set(keys_of(one)) for keys_of in kind.indices.values()]
 
 
-def test_events_are_kept_by_their_number_not_by_that_of_transactions() -> None:
+def test_retention_counts_events_and_not_transactions() -> None:
     hub = WatchHub(retained=10)
     for index in range(1, 6):
         things = [
@@ -334,12 +334,12 @@ def test_events_are_kept_by_their_number_not_by_that_of_transactions() -> None:
     assert [event.index for event in hub.open((), after=3).drain()] == [4] * 4 + [5] * 4
     with pytest.raises(Compacted, match="kept: after 3"):
         hub.open((), after=2)
-    # One transaction is kept, however large.
+    # The latest transaction is retained even if it exceeds the limit.
     hub.publish([Event("task", StoreAction.KIND_CREATE, task(str(n)), None, 6, Timestamp()) for n in range(50)])
     assert len(hub.open((), after=5).drain()) == 50
 
 
-def test_past_events_are_as_they_were() -> None:
+def test_retained_events_equal_the_published_events() -> None:
     hub, published = WatchHub(retained=900), []
     states: dict[str, Task] = {}
     for index in range(1, 400):
@@ -357,7 +357,7 @@ def test_past_events_are_as_they_were() -> None:
     assert hub.open(("task", "node"), after=hub.complete_since).drain() == published[-900:]
     assert not hub.open(("node",), after=hub.complete_since).drain()
     assert [event for batch in hub.kept() for event in batch()] == published[-900:]
-    # Of what is no longer kept, nothing is.
+    # The packer forgets objects whose events are no longer retained.
     assert len(hub._packer._latest) <= 300 + 7
 
 

@@ -1,4 +1,4 @@
-"""A message that is cut anywhere is cut anew, between its fields."""
+"""`whole_fields` regroups arbitrary chunks of a protobuf message at field boundaries."""
 
 import pytest
 from google.protobuf.message import DecodeError
@@ -9,7 +9,7 @@ from flota.manager.store.streaming_decoder import whole_fields
 from flota.v1.objects_pb2 import Task
 from flota.v1.store_pb2 import Object, StoreSnapshot, SwarmEvent
 
-# All kinds of fields: bytes, and (a task alone) numbers, too.
+# SNAPSHOT has length-delimited fields. TASK also has a varint field.
 SNAPSHOT = StoreSnapshot(
     objects=[Object(task=Task(id="t" * length)) for length in (0, 1, 100, 200, 40_000)],
     events=[SwarmEvent(), SwarmEvent()],
@@ -18,7 +18,7 @@ TASK = Task(id="t1", slot=2**40, service_id="s").SerializeToString()
 
 
 @given(st.lists(st.integers(1, 60), min_size=1), st.sampled_from([SNAPSHOT, TASK]))
-def test_parts_merge_to_the_message_and_each_is_one(sizes: list[int], data: bytes) -> None:
+def test_parts_concatenate_to_the_message_and_each_parses_alone(sizes: list[int], data: bytes) -> None:
     kind = StoreSnapshot if data is SNAPSHOT else Task
     pieces, at = [], 0
     for size in sizes:
@@ -31,7 +31,7 @@ def test_parts_merge_to_the_message_and_each_is_one(sizes: list[int], data: byte
 
 
 @pytest.mark.parametrize("cut", range(1, len(TASK)))
-def test_what_ends_in_the_middle_of_a_field_is_no_message(cut: int) -> None:
+def test_data_that_ends_inside_a_field_is_refused(cut: int) -> None:
     try:
         Task.FromString(TASK[:cut])
     except DecodeError:
@@ -42,6 +42,6 @@ def test_what_ends_in_the_middle_of_a_field_is_no_message(cut: int) -> None:
 
 
 @pytest.mark.parametrize("data", [b"\x0b", b"\xff" * 11, b"\x0a" + b"\xff" * 11])
-def test_what_is_no_message_is_refused(data: bytes) -> None:
+def test_malformed_data_is_refused(data: bytes) -> None:
     with pytest.raises(DecodeError):
         list(whole_fields([data]))

@@ -1,4 +1,4 @@
-"""What a newer release writes, and this one does not know, is kept or left alone."""
+"""The store preserves unknown object kinds and ignores unknown actions that a newer release writes."""
 
 import dataclasses
 
@@ -14,7 +14,7 @@ from flota.v1.objects_pb2 import Cluster, Config, Service
 from flota.v1.store_pb2 import Object, ObjectHead, StoreAction, StoreTransaction
 
 CREATE, UPDATE, REMOVE = StoreAction.KIND_CREATE, StoreAction.KIND_UPDATE, StoreAction.KIND_REMOVE
-# Field 3 of the object, of a kind that has the number 49: "hello".
+# Field 3 with the value "hello". The tests put it into an object of the unknown kind 49.
 CONTENT = bytes([3 << 3 | 2, 5]) + b"hello"
 
 
@@ -33,7 +33,7 @@ def kept(store: Store) -> list[Message]:
     return [thing for table in store._unknown.values() for thing in table]
 
 
-def test_an_object_of_an_unknown_kind_lives_as_any_other() -> None:
+def test_an_object_of_an_unknown_kind_can_be_created_updated_and_removed() -> None:
     store = Store()
     assert store.apply(1, entry(CREATE, motto("a"))) is None
     assert isinstance(store.apply(2, entry(CREATE, motto("a"))), Conflict)
@@ -46,7 +46,7 @@ def test_an_object_of_an_unknown_kind_lives_as_any_other() -> None:
     assert kept(store) == []
 
 
-def test_snapshots_carry_it_byte_by_byte() -> None:
+def test_snapshots_preserve_unknown_objects_byte_for_byte() -> None:
     store = Store()
     store.apply(1, entry(CREATE, motto("a")))
     store.apply(2, entry(CREATE, Object(config=Config(id="c"))))
@@ -59,14 +59,14 @@ def test_snapshots_carry_it_byte_by_byte() -> None:
     assert kept(other) == []
 
 
-def test_the_envelope_is_the_one_that_came() -> None:
+def test_an_unknown_objects_envelope_round_trips() -> None:
     envelope = motto("a" * 300)
     assert closed(*opened(envelope)) == envelope
     with pytest.raises(ValueError, match="without an object"):
         opened(Object())
 
 
-def test_an_unknown_action_changes_nothing_that_is_known() -> None:
+def test_an_unknown_action_is_ignored() -> None:
     store = Store()
     service = Service(id="s")
     service.spec.annotations.name = "web"

@@ -1,4 +1,4 @@
-"""The session's parts without a network: reports put together, assignments put together, managers chosen."""
+"""The agent's components, without a network: status reporting, assembly of assignments, and manager selection."""
 
 import asyncio
 from random import Random
@@ -22,7 +22,7 @@ PREPARING, READY, RUNNING, FAILED = (
 
 
 class Managing:
-    """What managers are told, and when."""
+    """A fake manager that records status reports and their times."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[float, dict[str, int]]] = []
@@ -42,7 +42,7 @@ def status(state: TaskState.ValueType, error: str = "") -> TaskStatus:
 
 
 @virtual
-async def test_what_matters_is_told_at_once_and_steps_that_pass_never() -> None:
+async def test_running_is_reported_immediately_and_short_intermediate_states_are_skipped() -> None:
     reporter, managing = Reporter(), Managing()
     running = asyncio.create_task(reporter.run(managing.send))
     await asyncio.sleep(1)
@@ -55,7 +55,7 @@ async def test_what_matters_is_told_at_once_and_steps_that_pass_never() -> None:
 
 
 @virtual
-async def test_a_step_that_lasts_is_told() -> None:
+async def test_a_lasting_intermediate_state_is_reported_after_a_timeout() -> None:
     reporter, managing = Reporter(), Managing()
     running = asyncio.create_task(reporter.run(managing.send))
     reporter.put("a", status(PREPARING))
@@ -67,7 +67,7 @@ async def test_a_step_that_lasts_is_told() -> None:
 
 
 @virtual
-async def test_many_go_into_one_call_while_another_is_on_its_way() -> None:
+async def test_reports_are_batched_while_a_call_is_in_flight() -> None:
     reporter, managing = Reporter(), Managing()
     managing.takes = 0.5
     running = asyncio.create_task(reporter.run(managing.send))
@@ -86,7 +86,7 @@ async def test_many_go_into_one_call_while_another_is_on_its_way() -> None:
 
 
 @virtual
-async def test_the_last_of_the_tasks_that_start_does_not_wait_for_an_answer_about_others() -> None:
+async def test_the_last_starting_task_is_reported_without_waiting_for_a_call_in_flight() -> None:
     reporter, managing = Reporter(), Managing()
     managing.takes = 0.5
     running = asyncio.create_task(reporter.run(managing.send))
@@ -97,7 +97,7 @@ async def test_the_last_of_the_tasks_that_start_does_not_wait_for_an_answer_abou
     await asyncio.sleep(0.1)
     reporter.put("b", status(RUNNING))
     await asyncio.sleep(0.1)
-    # Two calls are on their way.
+    # Two calls are already in flight, so this report has to wait.
     reporter.put("d", status(RUNNING))
     await asyncio.sleep(5)
     assert managing.calls == [(0.5, {"a": RUNNING}), (0.7, {"b": RUNNING, "c": RUNNING}), (1.0, {"d": RUNNING})]
@@ -105,7 +105,7 @@ async def test_the_last_of_the_tasks_that_start_does_not_wait_for_an_answer_abou
 
 
 @virtual
-async def test_last_starts_keep_the_gap_between_calls() -> None:
+async def test_a_report_of_the_last_start_keeps_the_minimum_gap_between_calls() -> None:
     reporter, managing = Reporter(), Managing()
     managing.takes = 0.5
     running = asyncio.create_task(reporter.run(managing.send))
@@ -118,7 +118,7 @@ async def test_last_starts_keep_the_gap_between_calls() -> None:
 
 
 @virtual
-async def test_it_is_told_again_over_the_next_session() -> None:
+async def test_a_failed_report_is_resent_in_the_next_session() -> None:
     reporter, managing = Reporter(), Managing()
     managing.errors = [Unavailable("gone")]
     reporter.put("a", status(RUNNING))
@@ -151,7 +151,7 @@ def message(kind: AssignmentsMessage.Type.ValueType, before: int, *ids: str, mor
 COMPLETE, INCREMENTAL = AssignmentsMessage.TYPE_COMPLETE, AssignmentsMessage.TYPE_INCREMENTAL
 
 
-def test_a_complete_set_is_taken_when_all_of_it_is_here() -> None:
+def test_a_complete_set_is_returned_only_after_its_last_part() -> None:
     assembly = Assembly()
     assert assembly.take(message(COMPLETE, 0, "a", more=True)) is None
     assert assembly.take(message(COMPLETE, 1, "b", more=True)) is None
@@ -172,7 +172,7 @@ def test_a_complete_set_is_taken_when_all_of_it_is_here() -> None:
         [message(COMPLETE, 0, more=True), message(COMPLETE, 2)],
     ],
 )
-def test_a_gap_is_noticed(messages: list[AssignmentsMessage]) -> None:
+def test_a_gap_in_the_message_sequence_is_detected(messages: list[AssignmentsMessage]) -> None:
     assembly = Assembly()
     for one in messages[:-1]:
         assembly.take(one)
@@ -180,7 +180,7 @@ def test_a_gap_is_noticed(messages: list[AssignmentsMessage]) -> None:
         assembly.take(messages[-1])
 
 
-def test_a_manager_that_failed_goes_to_the_end_of_the_line() -> None:
+def test_a_failed_manager_is_tried_last() -> None:
     managers = Managers(["a", "b", "c"], Random(1))
     first = managers.candidates()[0]
     managers.failed(first)
@@ -191,7 +191,7 @@ def test_a_manager_that_failed_goes_to_the_end_of_the_line() -> None:
     assert managers.candidates()[0] == first
 
 
-def test_a_manager_that_is_gone_costs_half_a_second_while_there_are_others() -> None:
+def test_the_connect_timeout_starts_at_half_a_second_if_there_are_other_managers() -> None:
     managers = Managers(["a", "b"], Random(1))
     limits = []
     for _ in range(5):
@@ -204,7 +204,7 @@ def test_a_manager_that_is_gone_costs_half_a_second_while_there_are_others() -> 
     assert Managers(["a"], Random(1)).connecting == 8.0
 
 
-def test_the_list_of_managers_is_the_clusters_and_the_one_that_works() -> None:
+def test_the_candidates_are_the_clusters_managers_plus_the_working_address() -> None:
     managers = Managers(["a"], Random(1))
     managers.succeeded("a")
     managers.update([Peer(address="b"), Peer(address="c")])
@@ -221,7 +221,7 @@ def test_the_list_of_managers_is_the_clusters_and_the_one_that_works() -> None:
     assert managers.candidates()[0] == "b"
 
 
-def test_where_the_node_joined_has_its_turn_when_all_others_failed_and_is_never_forgotten() -> None:
+def test_join_addresses_are_tried_last_and_never_forgotten() -> None:
     managers = Managers(["a"], Random(1), last_resort=["a", "by.name"])
     managers.succeeded("a")
     managers.update([Peer(address="b")])
@@ -229,7 +229,7 @@ def test_where_the_node_joined_has_its_turn_when_all_others_failed_and_is_never_
     for _ in range(6):
         seen.append(managers.candidates()[0])
         managers.failed(seen[-1])
-    # "a" worked last; what it told of and the name it was found under follow, again and again.
+    # Each cycle tries the last working manager and the announced one, then the join address.
     assert set(seen[:2]) == {"a", "b"}
     assert seen[2] == "by.name"
     assert sorted(seen[3:]) == ["a", "b", "by.name"]
@@ -237,7 +237,7 @@ def test_where_the_node_joined_has_its_turn_when_all_others_failed_and_is_never_
     assert managers.candidates()[0] != "by.name"
 
 
-def test_waits_grow_to_two_seconds_and_begin_anew_after_a_session() -> None:
+def test_the_backoff_grows_to_two_seconds_and_resets_after_a_session() -> None:
     managers = Managers(["a"], Random(1))
     waits = [managers.failed("a") for _ in range(20)]
     assert 0.05 <= waits[0] <= 0.1
@@ -248,6 +248,6 @@ def test_waits_grow_to_two_seconds_and_begin_anew_after_a_session() -> None:
 
 
 @pytest.mark.parametrize("words", [["gpu"], ["=1"], ["gpu="], ["gpu=1", "gpu=2"], ["gpu=1", "gpu=a"]])
-def test_generic_resources_that_make_no_sense(words: list[str]) -> None:
+def test_invalid_generic_resources_are_refused(words: list[str]) -> None:
     with pytest.raises(ValueError, match="generic resource"):
         generic_resources(words)

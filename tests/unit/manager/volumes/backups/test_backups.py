@@ -53,7 +53,7 @@ HOUR = 3600
 
 
 class Swarm(Cluster):
-    """Has the target `nas`, and stands in for the nodes."""
+    """A cluster with the backup target `nas`. It also fakes the nodes' responses."""
 
     def __init__(self) -> None:
         super().__init__(clock=VirtualClock())
@@ -154,7 +154,7 @@ async def test_backups_follow_their_schedule_and_missed_ones_are_made_up_once(sw
 
 
 @in_virtual_time
-async def test_a_failure_is_retried_less_and_less_often_until_it_works(swarm: Swarm) -> None:
+async def test_a_failed_backup_is_retried_with_backoff(swarm: Swarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.create()
     swarm.answers = False
@@ -170,7 +170,7 @@ async def test_a_failure_is_retried_less_and_less_often_until_it_works(swarm: Sw
 
 
 @in_virtual_time
-async def test_a_job_that_hangs_is_overdue_and_gets_no_second_one(swarm: Swarm) -> None:
+async def test_a_hanging_backup_becomes_overdue_and_is_not_started_twice(swarm: Swarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.create()
     swarm.takes = 10 * HOUR
@@ -286,7 +286,7 @@ async def test_the_password_of_a_target_cannot_be_removed(swarm: Swarm) -> None:
 
 
 @in_virtual_time
-async def test_a_node_is_told_which_repositories_the_target_must_have(swarm: Swarm) -> None:
+async def test_a_backup_request_lists_the_repositories_expected_at_the_target(swarm: Swarm) -> None:
     await swarm.holder("w1", "data", "logs")
     await swarm.holder("w2", "elsewhere")
     for volume in ("data", "data", "logs", "elsewhere"):
@@ -358,7 +358,7 @@ async def test_the_volumes_of_each_slot_are_one_set_if_their_schedules_agree(swa
 
 
 @in_virtual_time
-async def test_a_node_is_told_whose_locks_may_be_abandoned(swarm: Swarm) -> None:
+async def test_a_backup_request_lists_down_nodes_whose_locks_may_be_stale(swarm: Swarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.add_node("w2", state=NodeState.NODE_STATE_DOWN)
     await swarm.back_up()
@@ -366,7 +366,7 @@ async def test_a_node_is_told_whose_locks_may_be_abandoned(swarm: Swarm) -> None
 
 
 class Restores:
-    """Stands in for the nodes in restore tests and restores in place."""
+    """Fakes the nodes for restore tests and in-place restores."""
 
     def __init__(self, swarm: Swarm) -> None:
         self.swarm, swarm.jobs.nodes = swarm, self
@@ -421,7 +421,7 @@ async def test_a_failed_restore_test_is_a_problem_until_one_passes(swarm: Swarm)
 
 
 @in_virtual_time
-async def test_a_new_leader_repeats_an_interrupted_restore_test_on_a_node_with_room(swarm: Swarm) -> None:
+async def test_a_new_leader_repeats_an_interrupted_restore_test_on_a_node_with_free_space(swarm: Swarm) -> None:
     nodes = Restores(swarm)
     await swarm.holder("w1", "data")
     await swarm.holder("w2")
@@ -438,7 +438,7 @@ async def test_a_new_leader_repeats_an_interrupted_restore_test_on_a_node_with_r
 
 
 @in_virtual_time
-async def test_a_restore_test_that_a_fast_clock_has_planned_is_planned_again(swarm: Swarm) -> None:
+async def test_a_restore_test_scheduled_under_a_fast_clock_is_rescheduled(swarm: Swarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.create(plan="to=nas,verify=@hourly")
     [series], now = planned(swarm.store).values(), swarm.clock.now()
@@ -529,7 +529,7 @@ async def test_a_refused_swap_fails_the_restore_and_releases_the_task(swarm: Swa
 
 
 @in_virtual_time
-async def test_a_stack_with_operators_gets_no_backup_of_an_earlier_volume_of_another_owner(swarm: Swarm) -> None:
+async def test_a_stack_with_operators_cannot_restore_a_previous_owners_backup(swarm: Swarm) -> None:
     nodes, location, created = Restores(swarm), {"volume": "data"}, "2026-01-02T00:00:00+00:00"
     await swarm.holder("w1", "data")
     node = copy.deepcopy(swarm.node("w1"))
