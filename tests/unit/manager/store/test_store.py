@@ -100,7 +100,7 @@ async def test_a_transaction_with_a_stale_version_is_refused_entirely(store: Sto
 
 
 class Asleep:
-    """The proposer of a deposed leader that was suspended. The missed commit is applied during the first read barrier."""
+    """The proposer of a suspended, deposed leader. The first read barrier applies the commit that it missed."""
 
     def __init__(self, store: Store, missed: Callable[[Transaction], None]) -> None:
         self._store, self._missed = store, missed

@@ -27,7 +27,7 @@ def subjects():
 
 
 @pytest.mark.parametrize("days_ago", [87, 91])
-async def test_the_presented_certificate_counts_and_not_the_stored_one(tmp_path, unused_tcp_port, days_ago):
+async def test_the_presented_certificate_is_checked_instead_of_the_stored_one(tmp_path, unused_tcp_port, days_ago):
     stored, served = tmp_path / "stored", tmp_path / "served"
     issue(stored, 0)
     issue(served, days_ago)
@@ -38,7 +38,7 @@ async def test_the_presented_certificate_counts_and_not_the_stored_one(tmp_path,
     try:
         assert not await check_listeners(stored, listeners)
         assert subjects() == ["the port"]
-        # The latest time at which a node renews its certificate.
+        # 72 days is the latest age at which a node renews its certificate.
         issue(served, 72)
         assert await check_listeners(stored, listeners)
         assert subjects() == []

@@ -1,4 +1,4 @@
-"""A worker's session with a real dispatcher over mutual TLS: what it is told, and what it does when managers fail."""
+"""A worker's session with a real dispatcher over mutual TLS: assignments, and behaviour when managers fail."""
 
 import asyncio
 import socket
@@ -45,7 +45,7 @@ TIMEOUT = 60.0
 
 
 class Taken:
-    """Takes assignments over, and notes them."""
+    """Records the assignments that it receives."""
 
     def __init__(self) -> None:
         self.messages: list[tuple[bool, list[tuple[str, ...]]]] = []
@@ -72,12 +72,12 @@ class Taken:
 
     @property
     def completes(self) -> int:
-        """How many complete sets came."""
+        """The number of complete sets received."""
         return sum(complete for complete, _ in self.messages)
 
 
 class Member:
-    """One node's membership, running."""
+    """A running `Membership` of one node."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ async def member(swarm: Swarm, *addresses: str) -> AsyncIterator[Member]:
         await one.close()
 
 
-async def test_it_is_told_what_to_run_and_of_changes(swarm: Swarm) -> None:
+async def test_a_worker_receives_its_assignments_and_their_changes(swarm: Swarm) -> None:
     async with member(swarm) as one:
         await swarm.create(task("t1", "w1"))
         await one.taken.until(lambda: ("task", "t1") in one.taken.keys)
@@ -131,11 +131,11 @@ async def test_it_is_told_what_to_run_and_of_changes(swarm: Swarm) -> None:
         await one.taken.until(lambda: not one.taken.keys)
         assert one.taken.completes == 1
         assert one.membership.connected
-    # A task that has crashed waits for the managers as long as there is a session.
+    # `connected` must be reset: while it is true, a crashed task waits for the managers to restart it.
     assert not one.membership.connected
 
 
-async def test_what_managers_say_reaches_whoever_listens(swarm: Swarm) -> None:
+async def test_session_messages_reach_all_listeners(swarm: Swarm) -> None:
     async with member(swarm) as one:
         words = one.words.all()
         async with asyncio.timeout(TIMEOUT):
@@ -146,16 +146,16 @@ async def test_what_managers_say_reaches_whoever_listens(swarm: Swarm) -> None:
             )
             second = await anext(words)
             assert second.node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
-        # Who comes later hears the last word.
+        # A late listener receives the most recent message.
         assert await anext(one.words.all()) == second
 
 
-async def test_a_dead_manager_is_passed_over(swarm: Swarm) -> None:
+async def test_a_dead_manager_is_skipped(swarm: Swarm) -> None:
     async with member(swarm, "127.0.0.1:1", swarm.address, "127.0.0.1:2") as one:
         await one.taken.until(lambda: one.taken.completes > 0)
 
 
-async def test_who_knows_of_a_dead_manager_only_goes_back_to_where_it_joined(swarm: Swarm) -> None:
+async def test_a_worker_that_knows_only_a_dead_manager_falls_back_to_its_join_address(swarm: Swarm) -> None:
     await swarm.node("w1")
     by_name = swarm.address.replace("127.0.0.1", "localhost")
     one = Member(Identity(swarm._directory / "w1"), "127.0.0.1:1", last_resort=[by_name])
@@ -165,7 +165,7 @@ async def test_who_knows_of_a_dead_manager_only_goes_back_to_where_it_joined(swa
         await one.close()
 
 
-async def test_a_new_leader_gets_a_session_and_what_was_not_told(swarm: Swarm) -> None:
+async def test_a_new_leader_gets_a_session_and_the_pending_reports(swarm: Swarm) -> None:
     await swarm.create(task("t1", "w1"))
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
@@ -177,7 +177,7 @@ async def test_a_new_leader_gets_a_session_and_what_was_not_told(swarm: Swarm) -
         assert ("task", "t1") in one.taken.keys
 
 
-async def test_a_broken_connection_is_no_reason_for_a_new_session(swarm: Swarm) -> None:
+async def test_a_session_is_resumed_after_a_broken_connection(swarm: Swarm) -> None:
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
         before = one.words.last
@@ -190,14 +190,14 @@ async def test_a_broken_connection_is_no_reason_for_a_new_session(swarm: Swarm) 
         assert one.words.last.session_id == before.session_id
 
 
-async def test_a_session_that_ran_out_is_replaced(swarm: Swarm) -> None:
+async def test_an_expired_session_is_replaced(swarm: Swarm) -> None:
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
         agent = swarm.agent("w1")
         for sessions in (2, 3):
             before = one.words.last
             assert before is not None
-            # The managers take it for gone.
+            # End the session on the manager's side.
             agent.sessions.append(before)
             await agent.end_session()
             await one.taken.until(lambda sessions=sessions: one.taken.completes == sessions)
@@ -205,7 +205,7 @@ async def test_a_session_that_ran_out_is_replaced(swarm: Swarm) -> None:
             assert one.words.last.session_id != before.session_id
 
 
-async def test_a_node_that_was_removed_ends_its_tasks(swarm: Swarm) -> None:
+async def test_a_removed_node_drops_all_its_assignments(swarm: Swarm) -> None:
     await swarm.create(task("t1", "w1"))
     async with member(swarm) as one:
         await one.taken.until(lambda: ("task", "t1") in one.taken.keys)
@@ -213,7 +213,7 @@ async def test_a_node_that_was_removed_ends_its_tasks(swarm: Swarm) -> None:
         await one.taken.until(lambda: one.taken.messages[-1] == (True, []))
 
 
-async def test_a_defect_of_one_part_is_not_the_others(swarm: Swarm) -> None:
+async def test_an_exception_in_one_component_does_not_affect_the_others(swarm: Swarm) -> None:
     await swarm.node("w1")
 
     class Broken:
@@ -237,7 +237,7 @@ async def test_a_defect_of_one_part_is_not_the_others(swarm: Swarm) -> None:
         await one.close()
 
 
-async def test_leaving_is_said_and_final(swarm: Swarm) -> None:
+async def test_leave_marks_the_node_down_and_stops_the_membership(swarm: Swarm) -> None:
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
         await one.membership.leave()
@@ -247,7 +247,7 @@ async def test_leaving_is_said_and_final(swarm: Swarm) -> None:
         assert not one.membership.connected
 
 
-async def test_a_restart_is_announced_and_no_new_session_takes_it_back(swarm: Swarm) -> None:
+async def test_an_announced_restart_is_not_undone_by_a_new_session(swarm: Swarm) -> None:
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
         await one.membership.announce_restart()
@@ -256,7 +256,7 @@ async def test_a_restart_is_announced_and_no_new_session_takes_it_back(swarm: Sw
         assert is_restarting(swarm.store.nodes.get("w1"))
 
 
-async def test_managers_that_answer_nothing_are_tried_beside_the_others(swarm: Swarm) -> None:
+async def test_an_unresponsive_manager_does_not_delay_connecting_to_another(swarm: Swarm) -> None:
     await swarm.node("w1")
     identity, given_up = Identity(swarm._directory / "w1"), []
     with socket.create_server(("127.0.0.1", 0)) as mute:
@@ -268,7 +268,7 @@ async def test_managers_that_answer_nothing_are_tried_beside_the_others(swarm: S
     assert (link.address, given_up) == (swarm.address, [])
 
 
-async def test_leaving_when_nobody_listens(swarm: Swarm) -> None:
+async def test_leave_finishes_when_no_manager_is_reachable(swarm: Swarm) -> None:
     async with member(swarm, "127.0.0.1:1") as one:
         await one.membership.leave()
         async with asyncio.timeout(TIMEOUT):
@@ -282,7 +282,7 @@ def _state(swarm: Swarm, task_id: str) -> TaskState.ValueType:
 
 
 class Forgetful(DispatcherServicer):
-    """A manager that leaves out a message of the first assignments stream, and the second stream goes on for ever."""
+    """A manager that skips a message in the first assignments stream. The second stream has no gap."""
 
     def __init__(self) -> None:
         self.streams = 0
@@ -328,7 +328,7 @@ class Slow(DispatcherServicer):
 
 
 class Older(Slow):
-    """A manager of an older release that passes on what the leader says, and does not know Reports."""
+    """A manager of an older release. It forwards the leader's session message but does not implement Reports."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -351,7 +351,7 @@ class Older(Slow):
 
 @asynccontextmanager
 async def facing(manager: DispatcherServicer, directory: Path) -> AsyncIterator[Member]:
-    """A member whose only manager is `manager`."""
+    """Yield a member whose only manager is `manager`."""
     root, key = create_root()
     signer, trust = Signer(root, key), Trust(root)
     for name, role in (("m", NodeRole.NODE_ROLE_MANAGER), ("w", NodeRole.NODE_ROLE_WORKER)):
@@ -369,7 +369,7 @@ async def facing(manager: DispatcherServicer, directory: Path) -> AsyncIterator[
         await server.stop(0)
 
 
-async def test_after_a_gap_it_asks_for_everything_within_the_same_session(tmp_path: Path) -> None:
+async def test_after_a_gap_the_worker_requests_the_complete_set_in_the_same_session(tmp_path: Path) -> None:
     manager = Forgetful()  # type: ignore[abstract]
     async with facing(manager, tmp_path) as one:
         await one.taken.until(lambda: one.taken.completes == 2)
@@ -377,7 +377,7 @@ async def test_after_a_gap_it_asks_for_everything_within_the_same_session(tmp_pa
         assert one.membership.connected
 
 
-async def test_a_worker_leaves_an_unreachable_manager_and_waits_longer_for_a_slow_one(tmp_path: Path) -> None:
+async def test_a_heartbeat_timeout_resumes_the_session_with_a_longer_timeout(tmp_path: Path) -> None:
     manager = Slow()  # type: ignore[abstract]
     async with facing(manager, tmp_path) as one:
         before = one.membership._timeout.seconds
@@ -386,7 +386,7 @@ async def test_a_worker_leaves_an_unreachable_manager_and_waits_longer_for_a_slo
         assert one.membership._timeout.seconds > before
 
 
-async def test_behind_a_manager_of_an_older_release_it_reports_by_calls(tmp_path: Path) -> None:
+async def test_reports_fall_back_to_unary_calls_behind_an_older_manager(tmp_path: Path) -> None:
     manager = Older()  # type: ignore[abstract]
     async with facing(manager, tmp_path) as one:
         one.reporter.put("t1", TaskStatus(state=RUNNING))

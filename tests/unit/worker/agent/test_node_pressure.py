@@ -1,4 +1,4 @@
-"""How full a machine is, and when it counts as short of something."""
+"""Measuring a machine's resource usage, and deriving node pressure from it."""
 
 from pathlib import Path
 
@@ -25,10 +25,10 @@ def usage(**values: int) -> NodeUsage:
         ({}, (), ()),
         ({"disk_available": GIB}, (), ()),
         ({"disk_available": GIB - 1}, (), (DISK,)),
-        # It ends only when there is clearly more again.
+        # Hysteresis: pressure ends only well above the threshold.
         ({"disk_available": GIB}, (DISK,), (DISK,)),
         ({"disk_available": 2 * GIB}, (DISK,), ()),
-        # A small disk: a twentieth of it.
+        # On a small disk, the threshold is 5 % of its size.
         ({"disk_total": GIB, "disk_available": GIB // 20 - 1}, (), (DISK,)),
         ({"disk_total": GIB, "disk_available": GIB // 19}, (), ()),
         ({"inodes_available": 49}, (), (DISK,)),
@@ -38,15 +38,17 @@ def usage(**values: int) -> NodeUsage:
         ({"pids": 951}, (), (PIDS,)),
         ({"pids": 930}, (PIDS,), (PIDS,)),
         ({"pids": 920}, (PIDS,), ()),
-        # What could not be measured is no pressure.
+        # A value that could not be measured causes no pressure.
         ({"memory_total": 0, "memory_available": 0, "pids_limit": 0, "disk_total": 0, "disk_available": 0}, (), ()),
     ],
 )
-def test_what_is_short(values: dict[str, int], before: tuple[int, ...], expected: tuple[int, ...]) -> None:
+def test_pressure_thresholds_and_hysteresis(
+    values: dict[str, int], before: tuple[int, ...], expected: tuple[int, ...]
+) -> None:
     assert pressures_of(usage(**values), before) == expected  # type: ignore[arg-type]
 
 
-def test_it_is_measured(tmp_path: Path) -> None:
+def test_the_gauge_reads_usage_from_proc_and_the_disk(tmp_path: Path) -> None:
     files = {
         "stat": "cpu  10 0 10 80 0 0 0 0 0 0\n",
         "loadavg": "1.50 1.0 0.5 3/456 999\n",
@@ -67,7 +69,9 @@ def test_it_is_measured(tmp_path: Path) -> None:
     assert gauge.poll().cpu == pytest.approx(0.3)
 
 
-async def test_news_of_the_machine_when_it_gets_short(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+async def test_the_description_is_updated_when_the_pressures_change(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     gauge = Gauge(tmp_path)
     gauge.poll()
     description = Description(lambda: NodeDescription(hostname="one", pressures=gauge.pressures), gauge)

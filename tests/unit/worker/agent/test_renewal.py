@@ -1,4 +1,4 @@
-"""A node is called and its logs are read while its certificate is replaced, or its session ends and another begins."""
+"""Calls to a node and its log streams survive a certificate renewal and a session change."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -29,7 +29,7 @@ from tests.unit.worker.logs.conmon import Conmon
 
 
 class Echo:
-    """The Tasks service of a node whose commands say what they are told."""
+    """A Tasks service whose Exec echoes stdin to stdout."""
 
     async def Exec(self, requests: AsyncIterator[ExecRequest], context: Any) -> AsyncIterator[ExecResponse]:
         async for request in requests:
@@ -48,7 +48,7 @@ class Call:
             yield ExecRequest(stdin=said).SerializeToString()
 
     async def says(self, words: bytes) -> bytes:
-        """Its answer to `words`."""
+        """Send `words` and return the response."""
         self._asked.put_nowait(words)
         async with asyncio.timeout(TIMEOUT):
             return ExecResponse.FromString(await anext(self._answers)).stdout
@@ -60,7 +60,7 @@ class Call:
 
 
 class Node:
-    """w1, whose description says which certificate it has."""
+    """The worker w1. Its hostname is a hash of its certificate, so tests can see which one it uses."""
 
     def __init__(self, swarm: Swarm, directory: Path) -> None:
         self.identity = swarm.identity("w1")
@@ -82,13 +82,13 @@ class Node:
 
 @pytest.fixture
 async def swarm(tmp_path: Path) -> AsyncIterator[Swarm]:
-    # Heartbeats are rare: what is seen here is not what a refused one leads to.
+    # Heartbeats are rare, so that a refused heartbeat cannot cause the reconnections that the tests observe.
     async with Swarm(tmp_path, period=30.0).serving() as swarm:
         yield swarm
 
 
 async def until_described(swarm: Swarm, node: Node, former: str = "") -> None:
-    """Until managers know the certificate that the node has now, and it is not the former one."""
+    """Wait until the stored description shows the node's current certificate, which must differ from `former`."""
 
     def is_so() -> bool:
         stored = swarm.store.nodes.get("w1")
@@ -99,7 +99,7 @@ async def until_described(swarm: Swarm, node: Node, former: str = "") -> None:
 
 @asynccontextmanager
 async def member(swarm: Swarm, directory: Path) -> AsyncIterator[Node]:
-    """w1 with a session, and a task of service web."""
+    """Yield w1 with an open session and a task of the service web."""
     await swarm.node("w1")
     web = Service(id="web")
     web.spec.annotations.name = "web"
@@ -130,9 +130,7 @@ async def test_a_commands_data_does_not_share_the_connection_of_heartbeats(swarm
         await call.ends()
 
 
-async def test_a_call_goes_on_when_a_session_fails_over_a_connection_that_does_not(
-    swarm: Swarm, tmp_path: Path
-) -> None:
+async def test_a_call_survives_the_end_of_a_session_on_a_healthy_connection(swarm: Swarm, tmp_path: Path) -> None:
     async with member(swarm, tmp_path) as node:
         call = Call(swarm)
         assert await call.says(b"before") == b"before"
@@ -153,7 +151,7 @@ async def test_a_call_goes_on_when_a_session_fails_over_a_connection_that_does_n
             await asyncio.gather(*node.membership._retired)
 
 
-async def test_nobody_who_calls_a_node_or_reads_its_logs_notices(swarm: Swarm, tmp_path: Path) -> None:
+async def test_calls_and_log_streams_survive_a_certificate_renewal(swarm: Swarm, tmp_path: Path) -> None:
     person = node_channel(swarm.identity("m9", MANAGER), swarm.address)
     async with person, member(swarm, tmp_path) as node:
         call = Call(swarm)
@@ -177,25 +175,25 @@ async def test_nobody_who_calls_a_node_or_reads_its_logs_notices(swarm: Swarm, t
             former = node.described
             root = renew(swarm)
             await until_described(swarm, node, former)
-            # From now on what the node showed before is refused.
+            # From now on, the node's previous certificate is refused.
             swarm._trust = Trust(root)
             states = [event.object.status.state for event in changes.drain()]
         assert await call.says(b"after") == b"after"
         node.conmon.write("after")
         assert await line() == "after"
-        # And who calls it now.
+        # New calls work too.
         another = Call(swarm)
         assert await another.says(b"another") == b"another"
         await another.ends()
         await call.ends()
         assert (set(states), warnings) == ({READY}, [])
         async with asyncio.timeout(TIMEOUT):
-            # Nothing is left of the connection of before.
+            # The previous connection must close.
             await asyncio.gather(*node.membership._retired)
 
 
 def renew(swarm: Swarm) -> bytes:
-    """Another root is trusted, too, and w1 gets a certificate of it; gives that root."""
+    """Trust an additional root, and issue w1 a certificate under it. Return that root."""
     certificate, key = create_root("next")
     swarm._trust = Trust(swarm.root_pem + certificate)
     csr, own = create_request()

@@ -1,4 +1,4 @@
-"""A client stays attached to a one-off task only until that has failed."""
+"""An attached client is disconnected when its one-off task fails."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""A worker runs its reboot command once for each request, and only in the boot that was meant."""
+"""A worker runs its reboot command once per request, and only if the request names its current boot id."""
 
 import asyncio
 import subprocess
@@ -45,7 +45,7 @@ async def test_the_command_runs_once_for_each_request_even_if_its_call_ends(tmp_
 
 
 @pytest.mark.parametrize(("boot_id", "is_shutting_down"), [("earlier", False), ("", False), ("now", True)])
-async def test_a_late_call_runs_nothing(tmp_path, boot_id, is_shutting_down):
+async def test_a_call_for_another_boot_or_during_shutdown_runs_nothing(tmp_path, boot_id, is_shutting_down):
     await ask(RebootServicer(["touch", str(tmp_path / "run")], "now", lambda: is_shutting_down), boot_id=boot_id)
     assert not (tmp_path / "run").exists()
 
@@ -68,5 +68,5 @@ async def test_the_command_does_not_run_while_dpkg_has_its_lock(tmp_path, lock):
     assert (tmp_path / "run").exists()
 
 
-async def test_a_command_that_the_shutdown_kills_has_not_failed():
+async def test_a_command_killed_by_the_shutdown_counts_as_successful():
     await ask(RebootServicer(["sh", "-c", "kill $$"], "now", lambda: False))

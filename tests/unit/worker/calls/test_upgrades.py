@@ -1,4 +1,4 @@
-"""What a node says of its release, and how it installs another one. apt and systemd are small programs of the test."""
+"""How a node reports its release and installs another. Shell scripts stand in for apt and systemd."""
 
 import asyncio
 import fcntl
@@ -45,7 +45,7 @@ exec setsid --fork "$@" >/dev/null 2>&1 """,
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A folder of programs; an installation reads `gate` to its end before it is done."""
+    """A folder with the fake programs. An installation blocks until the FIFO `gate` is written and closed."""
     for name, text in PROGRAMS.items():
         program = tmp_path / "bin" / name
         program.parent.mkdir(exist_ok=True)
@@ -58,7 +58,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     (tmp_path / "updates").mkdir()
     monkeypatch.setenv("DPKG_ADMINDIR", str(tmp_path))
     yield tmp_path
-    # Whoever still reads comes to the end.
+    # Unblock any installation that still reads the FIFO.
     os.close(os.open(tmp_path / "gate", os.O_RDWR | os.O_NONBLOCK))
 
 
@@ -72,15 +72,15 @@ async def asked(one: UpgradeServicer, offers: bool = False) -> NodeRelease:
 
 
 async def goes_on(here: Path, one: UpgradeServicer, text: str) -> Upgrade:
-    """Let apt say `text` and end; gives what became of it. Its lock tells when it has ended."""
-    # Returns when apt reads, and then the lock is held.
+    """Let apt print `text` and exit. Wait for its lock to be released, and return the upgrade's status."""
+    # The write returns once apt reads the FIFO. The installation holds the lock by then.
     await asyncio.to_thread((here / "gate").write_text, text)
     with (here / "upgrade/lock").open() as lock:
         await asyncio.to_thread(fcntl.flock, lock, fcntl.LOCK_EX)
     return (await asked(one)).upgrade
 
 
-async def test_what_runs_and_what_apt_offers(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_running_release_and_apts_offers_are_reported(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     release = await asked(servicer(here), offers=True)
     assert (release.running, release.offered, list(release.available)) == ("1.0", "2.0", ["2.0", "1.0"])
     assert not release.warning
@@ -93,10 +93,10 @@ async def test_what_runs_and_what_apt_offers(here: Path, monkeypatch: pytest.Mon
     assert (release.running, release.offered, list(release.available)) == ("1.0", "", [])
 
 
-async def test_a_release_is_installed_beside_the_worker(here: Path) -> None:
+async def test_an_installation_runs_independently_of_the_worker(here: Path) -> None:
     one, order = servicer(here), BeginUpgradeRequest(version="2.0")
     assert (await one.BeginUpgrade(order, None)).state == Upgrade.STATE_INSTALLING
-    # The answer was lost, and the order is given again.
+    # A retry after a lost response is idempotent.
     assert (await one.BeginUpgrade(order, None)).state == Upgrade.STATE_INSTALLING
     with pytest.raises(FailedPrecondition, match=r"flota 2\.0 is being installed there at the moment"):
         await one.BeginUpgrade(BeginUpgradeRequest(version="1.0"), None)
@@ -105,12 +105,12 @@ async def test_a_release_is_installed_beside_the_worker(here: Path) -> None:
     [line] = (here / "installed").read_text().splitlines()
     assert line.endswith(" flota=2.0")
     assert "--reinstall" not in line
-    # The worker that comes after it knows what became of it.
+    # The upgraded worker reports the same outcome.
     after = await asked(servicer(here, "2.0"))
     assert (after.running, after.upgrade) == ("2.0", upgrade)
 
 
-async def test_an_installation_that_fails_and_one_that_is_interrupted(
+async def test_failed_and_interrupted_installations_are_reported_and_can_be_retried(
     here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("install", "100")
@@ -119,14 +119,14 @@ async def test_an_installation_that_fails_and_one_that_is_interrupted(
     upgrade = await goes_on(here, one, "")
     assert (upgrade.state, upgrade.output) == (Upgrade.STATE_FAILED, "E: broken")
     assert "--reinstall" in (here / "installed").read_text()
-    # The machine went down in the midst of it, and was back at once.
+    # Simulate a crash and quick reboot during the installation.
     (here / "upgrade/outcome").unlink()
     (here / "updates/0001").touch()
     assert (await asked(one)).upgrade.state == Upgrade.STATE_INTERRUPTED
     monkeypatch.delenv("install")
     await one.BeginUpgrade(BeginUpgradeRequest(version="1.0"), None)
     assert (await goes_on(here, one, "")).state == Upgrade.STATE_INSTALLED
-    # It went down before the script had begun.
+    # Simulate a crash before the script started.
     for name in ("outcome", "log"):
         (here / "upgrade" / name).unlink()
     assert (await asked(one)).upgrade.state == Upgrade.STATE_INSTALLING
@@ -163,12 +163,12 @@ async def put(one: UpgradeServicer, file: Path, data: bytes | None = None) -> Pa
     return await one.PutPackage(parts(), None)
 
 
-async def test_a_kept_package_is_handed_out_and_installed_without_a_source(here: Path) -> None:
+async def test_a_stored_package_is_served_and_installed_without_an_apt_source(here: Path) -> None:
     one = servicer(here)
     for number, version in enumerate(("1.0", "3.0", "4.0", "5.0")):
         await put(one, deb(here / "file", version))
         os.utime(here / f"upgrade/packages/flota_{version}_amd64.deb", (number, number))
-    # The running release's, and the two that came last.
+    # The node keeps the running release's package and the two most recently received.
     assert list((await asked(one, offers=True)).available) == ["2.0", "1.0", "5.0", "4.0"]
     first, *rest = [part async for part in one.GetPackage(GetPackageRequest(version="5.0"), None)]
     assert (first.package, b"".join(part.data for part in rest)) == (
@@ -192,13 +192,13 @@ async def test_a_package_replaces_an_installation_that_failed_halfway(
     for state in ("1.0 unpacked", "2.0 installed", "2.0 half-configured"):
         monkeypatch.setenv("dpkg", state)
         assert (await asked(one)).unfinished == f"dpkg has flota {state}"
-    # The running release's package cannot be made any longer.
+    # In this state, the running release can no longer be repackaged.
     await put(one, deb(here / "file", "3.0"))
     await one.BeginUpgrade(BeginUpgradeRequest(version="3.0"), None)
     assert (await goes_on(here, one, "")).state == Upgrade.STATE_INSTALLED
 
 
-async def test_a_package_that_is_not_as_announced_is_not_kept(here: Path) -> None:
+async def test_a_package_that_differs_from_its_announcement_is_discarded(here: Path) -> None:
     one, file = servicer(here), deb(here / "file", "3.0", data=b"payload!")
     whole = file.read_bytes()
     for data, words in (

@@ -1,4 +1,4 @@
-"""Counting what containers wrote, a moment at a time."""
+"""Incremental measurement of the disk space that containers have written."""
 
 import os
 from pathlib import Path
@@ -7,7 +7,7 @@ from flota.worker.disk.sizes import _AGE, DiskUse
 
 
 class Clock:
-    """Each look at it is a hundredth of a second later."""
+    """A clock that advances by 10 ms on every call."""
 
     now = 1000.0
 
@@ -17,7 +17,7 @@ class Clock:
 
 
 def fill(directory: Path, files: int) -> int:
-    """Bytes that it takes."""
+    """Create `files` files and one hard link. Return their disk usage in bytes."""
     directory.mkdir()
     for number in range(files):
         (directory / f"{number}").write_bytes(b"x" * 5000)
@@ -25,7 +25,7 @@ def fill(directory: Path, files: int) -> int:
     return sum((directory / f"{number}").stat().st_blocks * 512 for number in range(files))
 
 
-def test_it_goes_on_where_it_was_and_counts_anew_after_a_while(tmp_path: Path) -> None:
+def test_a_measurement_resumes_across_polls_and_is_repeated_when_it_is_old(tmp_path: Path) -> None:
     clock = Clock()
     sizes = {name: fill(tmp_path / name, 10) for name in ("a", "b")}
     use = DiskUse(lambda name: tmp_path / name, clock)

@@ -1,4 +1,4 @@
-"""Which task a node evicts from a full disk, and what it names if it evicts none."""
+"""Which task a node evicts when its disk is full, and which causes it reports otherwise."""
 
 import itertools
 
@@ -44,7 +44,7 @@ def test_large_volumes_logs_and_layers_are_named() -> None:
     assert list(causes(items, Space("files", 100, 0, 5)).values()) == ["90 of 100 inodes"]
 
 
-def test_an_endless_tree_neither_hides_others_nor_outlasts_the_limit() -> None:
+def test_an_endless_tree_neither_starves_other_walks_nor_exceeds_the_time_limit() -> None:
     turns = itertools.count()
     walks = [(DiskItem(), itertools.repeat(1)), (DiskItem(), iter([7] * 600))]
     endless, small = measure(walks, lambda: next(turns) > 10)

@@ -1,4 +1,4 @@
-"""Short names are Docker Hub's, and tests must not ask that."""
+"""Short image names refer to Docker Hub, which tests must not contact."""
 
 import pytest
 

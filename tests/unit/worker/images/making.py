@@ -1,4 +1,4 @@
-"""Layers and archives of images, made the way Docker, skopeo and others make them."""
+"""Builders of image layers and archives in the formats of Docker, skopeo and other tools."""
 
 import gzip
 import hashlib
@@ -23,7 +23,7 @@ _KINDS = {"": LAYER, "gzip": f"{LAYER}+gzip", "zstd": f"{LAYER}+zstd"}
 
 _COMPRESS: Mapping[str, Callable[[bytes], bytes]] = {
     "": bytes,
-    # The same every time.
+    # A fixed mtime makes the output deterministic.
     "gzip": partial(gzip.compress, compresslevel=6, mtime=0),
     "zstd": zstandard.ZstdCompressor().compress,
 }
@@ -34,7 +34,7 @@ def sha256(data: bytes) -> str:
 
 
 def entry(name: str, kind: bytes = tarfile.REGTYPE, **fields: Any) -> tarfile.TarInfo:
-    """A tar's entry; by itself a file of mode 644, a directory of mode 755."""
+    """Return a tar entry. The default mode is 644 for a file and 755 for a directory."""
     made = tarfile.TarInfo(name)
     made.type = kind
     made.mode = 0o755 if kind == tarfile.DIRTYPE else 0o644
@@ -55,7 +55,7 @@ Entries = Iterable[tarfile.TarInfo | tuple[str | tarfile.TarInfo, bytes]]
 
 
 def tar(entries: Entries, form: int = tarfile.PAX_FORMAT) -> bytes:
-    """A tar of entries; a pair is a file with its content."""
+    """Return a tar archive of `entries`. A pair is a file and its content."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w", format=form) as archive:
         for one in entries:
@@ -70,7 +70,7 @@ def tar(entries: Entries, form: int = tarfile.PAX_FORMAT) -> bytes:
 
 @dataclass
 class MadeImage:
-    """An image of these plain layers."""
+    """An image made of uncompressed layers."""
 
     layers: Sequence[bytes]
     config: Mapping[str, Any] = field(default_factory=dict)
@@ -96,7 +96,7 @@ class MadeImage:
 
     @cached_property
     def stored(self) -> list[bytes]:
-        """The layers as they are in the layout."""
+        """The layers as stored in an OCI layout, after compression."""
         return [_COMPRESS[self.compression](layer) for layer in self.layers]
 
     @property
@@ -115,11 +115,11 @@ class MadeImage:
 
     @property
     def digest(self) -> str:
-        """Of its manifest."""
+        """The digest of the manifest."""
         return sha256(self.manifest)
 
     def descriptor(self, name: str = "", platform: bool = False) -> dict[str, Any]:
-        """An index's entry for it."""
+        """Return the image's entry for an index."""
         made: dict[str, Any] = {"mediaType": MANIFEST, "digest": self.digest, "size": len(self.manifest)}
         if name:
             made["annotations"] = {"org.opencontainers.image.ref.name": name}
@@ -132,7 +132,7 @@ class MadeImage:
 
 
 def docker_save(images: Iterable[tuple[MadeImage, Sequence[str]]]) -> bytes:
-    """What `docker save` wrote before it wrote OCI layouts: images with their names."""
+    """Return an archive of images and their names in the legacy (pre-OCI) format of `docker save`."""
     files: dict[str, bytes] = {}
     manifest = []
     for image, names in images:
@@ -151,6 +151,6 @@ def layout(descriptors: Sequence[Mapping[str, Any]], blobs: Iterable[bytes]) -> 
 
 
 async def parts(data: bytes, size: int = 100_000) -> AsyncIterator[bytes]:
-    """As it comes over the wire."""
+    """Yield `data` in chunks, as a network stream would."""
     for at in range(0, len(data), size):
         yield data[at : at + size]

@@ -27,7 +27,7 @@ from flota.worker.images.store import ImageStore
 
 
 class Cluster:
-    """Nodes with an image store each, and what a leader knows of them."""
+    """Nodes with one image store each, and the leader's index of their images."""
 
     def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
         self.directory, self._stack = directory, stack
@@ -51,7 +51,7 @@ class Cluster:
 
     async def node(self, node_id: str, host: str, pull_limit: float = 0.5) -> ImageStore:
         identity = self.identity(node_id)
-        # The port is fixed, so each process of a parallel run takes addresses of its own.
+        # The port is fixed, so each process of a parallel test run uses different loopback addresses.
         host = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250}.{host.rpartition('.')[2]}"
         store = ImageStore(self.directory / f"{node_id}-images", pull_limit=pull_limit)
         await store.start()

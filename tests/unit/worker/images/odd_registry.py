@@ -1,4 +1,4 @@
-"""A registry on loopback that can behave as real ones and their caches do, and the reference registry does not."""
+"""A loopback registry that imitates quirks of real registries and caches, which the reference registry lacks."""
 
 import base64
 import json
@@ -35,11 +35,11 @@ class Request(BaseHTTPRequestHandler):
         return self.reply(status, json.dumps({"errors": [{"code": code, "message": message}]}).encode(), **headers)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Not on the terminal."""
+        """Suppress the request log."""
 
 
 class OddRegistry:
-    """Every repository has the same tags. `before` may answer a request itself, and then returns true."""
+    """All repositories share the same tags. The hook `before` may answer a request itself by returning true."""
 
     def __init__(self) -> None:
         self.address = ""
@@ -52,7 +52,7 @@ class OddRegistry:
         self._blobs |= {sha256(blob): blob for blob in image.blobs()} | {tag: image.manifest}
 
     def put_index(self, entries: list[dict], tag: str = "") -> dict:
-        """An entry for it."""
+        """Store an index and return its descriptor."""
         data = json.dumps({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries}).encode()
         self._blobs |= {sha256(data): data, tag: data} if tag else {sha256(data): data}
         return {"mediaType": INDEX, "digest": sha256(data), "size": len(data)}
@@ -83,7 +83,7 @@ def odd_registry(tls: ssl.SSLContext | None = None) -> Iterator[OddRegistry]:
         do_HEAD = do_GET
 
         def handle(self) -> None:
-            # A client tries TLS first; its greeting may have no line break to end it.
+            # Clients try TLS first. Drop a ClientHello, because the HTTP parser could wait forever for a line break.
             with suppress(OSError):
                 if tls is not None or self.rfile.peek(1)[:1] != b"\x16":
                     super().handle()

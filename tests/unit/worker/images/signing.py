@@ -1,4 +1,4 @@
-"""Signatures as `cosign sign --key` puts them beside an image."""
+"""Image signatures in the format of `cosign sign --key`."""
 
 import base64
 import json
@@ -19,7 +19,7 @@ class SigningKey:
         self.public = self._key.public_key().public_bytes(serialization.Encoding.PEM, form)
 
     def sign(self, digest: str, name: str = "") -> tuple[bytes, str]:
-        """What is signed, and base64 of the signature."""
+        """Return the signed payload and its base64 signature."""
         critical = {
             "identity": {"docker-reference": name},
             "image": {"docker-manifest-digest": digest},
@@ -30,7 +30,7 @@ class SigningKey:
 
 
 class Signatures:
-    """The image that carries them."""
+    """The OCI artifact that holds an image's signatures."""
 
     def __init__(self, *signed: tuple[bytes, str]) -> None:
         self._payloads = [payload for payload, _ in signed]

@@ -1,4 +1,4 @@
-"""The images' part of the Agent service, over a real socket."""
+"""The image calls of the Agent service, over a real socket."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -67,7 +67,7 @@ async def imports(data: bytes, *options: ImportImageRequest.Options) -> AsyncIte
         yield ImportImageRequest(data=part)
 
 
-async def test_images_come_are_listed_and_go(agent: AgentStub) -> None:
+async def test_images_are_loaded_imported_listed_and_removed(agent: AgentStub) -> None:
     loaded = await agent.LoadImage(loads(docker_save([(ONE, ["web:1"])])))
     assert [one.id for one in loaded.images] == [ONE.id]
     options = ImportImageRequest.Options(reference="base:1", changes=["CMD x"])
@@ -81,7 +81,7 @@ async def test_images_come_are_listed_and_go(agent: AgentStub) -> None:
     assert (list(removed.untagged), removed.deleted[0]) == (["web:1"], ONE.id)
 
 
-async def test_what_happens_to_images_is_told(store: ImageStore, tmp_path: Path) -> None:
+async def test_image_operations_record_events(store: ImageStore, tmp_path: Path) -> None:
     agent = Agent(store)
     await agent.LoadImage(loads(docker_save([(ONE, ["web:1"])])), None)
     await agent.TagImage(TagImageRequest(source="web:1", target="web:2"), None)
@@ -92,7 +92,7 @@ async def test_what_happens_to_images_is_told(store: ImageStore, tmp_path: Path)
     ]  # fmt: skip
 
 
-async def test_every_tag_of_a_name_is_known(store: ImageStore, agent: AgentStub) -> None:
+async def test_names_of_lists_all_tags_of_a_repository(store: ImageStore, agent: AgentStub) -> None:
     await agent.LoadImage(loads(docker_save([(ONE, ["web:1", "web:2", "web2:1", "shop/web:3"])])))
     assert store.names_of("web") == store.names_of("docker.io/library/web") == ["web:1", "web:2"]
     with pytest.raises(ImageNotFound, match="no such image: other"):

@@ -46,7 +46,7 @@ SECOND = 1_000_000_000
         ([], {}),
     ],
 )
-def test_what_instructions_make(instructions: list[str], config: dict[str, Any]) -> None:
+def test_instructions_produce_the_expected_config(instructions: list[str], config: dict[str, Any]) -> None:
     assert apply(instructions) == config
 
 
@@ -73,6 +73,6 @@ def test_what_instructions_make(instructions: list[str], config: dict[str, Any])
         ("HEALTHCHECK --retries=few CMD x", "--retries is a number, not 'few'"),
     ],
 )
-def test_what_is_refused(instruction: str, message: str) -> None:
+def test_invalid_instructions_are_refused(instruction: str, message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
         apply([instruction])

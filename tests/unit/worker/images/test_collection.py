@@ -1,4 +1,4 @@
-"""Which images go by themselves."""
+"""Which images garbage collection removes."""
 
 from dataclasses import replace
 
@@ -30,7 +30,7 @@ IMAGES = {
 INDEX = Index(IMAGES, LAYERS)
 
 
-def test_by_age_unless_a_task_needs_it_or_nobody_could_get_it_again() -> None:
+def test_old_images_are_collected_unless_in_use_or_irreplaceable() -> None:
     assert set(choose(INDEX, (), Rules(max_age=7 * DAY), EMPTY, NOW)) == {"old", "older"}
     assert choose(INDEX, {"older"}, Rules(max_age=7 * DAY), EMPTY, NOW) == ["old"]
     assert choose(INDEX, (), Rules(max_age=0), EMPTY, NOW) == []
@@ -40,16 +40,16 @@ def test_by_age_unless_a_task_needs_it_or_nobody_could_get_it_again() -> None:
     ("used", "gone"),
     [(84, []), (85, ["older"]), (91, ["older", "old"]), (100, ["older", "old"])],
 )
-def test_a_full_disk_takes_the_oldest_until_there_is_room(used: int, gone: list[str]) -> None:
+def test_a_full_disk_collects_the_oldest_images_until_enough_space_is_free(used: int, gone: list[str]) -> None:
     assert choose(INDEX, (), Rules(), Disk(used, 100), NOW) == gone
 
 
-def test_a_full_disk_does_not_take_what_has_just_come() -> None:
+def test_a_full_disk_does_not_collect_an_image_that_was_just_used() -> None:
     images = IMAGES | {"new": replace(IMAGES["new"], used=NOW - 1)}
     assert "new" not in choose(Index(images, LAYERS), (), Rules(), Disk(100, 100), NOW)
 
 
-def test_an_image_that_has_lost_its_name_goes_when_the_disk_is_full() -> None:
+def test_an_image_that_lost_its_tag_is_collected_when_the_disk_is_full() -> None:
     built = Index({"first": replace(IMAGES["loaded"], used=NOW - 30)}, LAYERS)
     assert choose(built, (), Rules(), Disk(100, 100), NOW) == []
     rebuilt = built.with_image("second", IMAGES["loaded"], {})
@@ -57,7 +57,7 @@ def test_an_image_that_has_lost_its_name_goes_when_the_disk_is_full() -> None:
     assert choose(rebuilt, (), Rules(max_age=1), EMPTY, NOW) == []
 
 
-def test_steps_cache_mounts_and_images_go_in_one_order() -> None:
+def test_build_steps_cache_mounts_and_images_are_collected_in_one_order() -> None:
     steps = {
         "stale": StepRecord("d", 0, NOW - 8 * DAY),
         "shared with an image that stays": StepRecord("d", 0, NOW - 5 * DAY),
@@ -71,7 +71,7 @@ def test_steps_cache_mounts_and_images_go_in_one_order() -> None:
     assert garbage(index, (), mounts, Rules(), Disk(96, 100), NOW) == Garbage(["new"], ["stale", "own"], ["packages"])
 
 
-def test_no_rule_for_the_disk() -> None:
+def test_a_high_threshold_of_zero_disables_collection_by_disk_usage() -> None:
     assert choose(INDEX, (), Rules(high=0, low=0), Disk(100, 100), NOW) == []
 
 
@@ -84,7 +84,7 @@ def built(name: str, age: float) -> ImageRecord:
     return ImageRecord(tags=frozenset({f"docker.io/library/{name}"}), built=NOW - age, used=NOW - age)
 
 
-def test_built_images_go_with_their_names_but_the_last_build_has_a_day() -> None:
+def test_tagged_builds_are_collected_but_the_latest_build_is_kept_for_a_day() -> None:
     ages = {"app:1": 900, "app:2": 600, "app:3": 300, "base:1": 3600, "tool:1": 2 * DAY}
     index = Index({name: built(name, age) for name, age in ages.items()})
     assert choose(index, {"app:2"}, Rules(), Disk(100, 100), NOW) == ["tool:1", "app:1"]
@@ -98,19 +98,19 @@ def test_quick_deploys_do_not_fill_the_disk() -> None:
     assert choose(index, (), Rules(), Disk(100, 100), NOW) == ["0", "1"]
 
 
-def test_a_build_gets_the_space_that_it_is_expected_to_take() -> None:
+def test_collection_frees_the_space_that_a_build_is_expected_to_need() -> None:
     assert choose(INDEX, (), Rules(), Disk(70, 100, 30), NOW) == []
     assert choose(INDEX, (), Rules(), Disk(70, 100, 35), NOW) == ["older"]
 
 
-def test_a_push_does_not_replace_an_image_that_a_service_calls_by_its_id() -> None:
+def test_a_pushed_image_is_irreplaceable_if_a_service_refers_to_it_by_id() -> None:
     pushed = replace(built("app:1", DAY), pulled=True, digests=frozenset({"docker.io/library/app@sha256:1"}))
     index = Index({"id": pushed})
     assert irreplaceable(index, Needed({"id"})) == set()
     assert irreplaceable(index, Needed({"id"}, {"id"})) == irreplaceable(index, None) == {"id"}
 
 
-def test_a_full_disk_takes_an_image_that_was_used_while_the_clock_was_ahead() -> None:
+def test_a_full_disk_collects_an_image_that_was_used_while_the_clock_was_ahead() -> None:
     def chosen(ahead: float) -> list[str]:
         index = Index({"new": replace(IMAGES["new"], used=NOW + ahead)}, LAYERS)
         return choose(index, (), Rules(), Disk(100, 100), NOW)

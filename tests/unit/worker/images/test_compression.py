@@ -1,4 +1,4 @@
-"""Whatever a layer is compressed with, it is told by how it begins."""
+"""A layer's compression is detected from its first bytes."""
 
 import io
 import struct
@@ -8,7 +8,7 @@ import zstandard
 from flota.worker.images.compression import is_compressed, plain
 
 
-def test_zstd_that_begins_with_a_frame_to_be_skipped() -> None:
+def test_zstd_with_skippable_frames_is_detected_and_decompressed() -> None:
     skipped = struct.pack("<II", 0x184D2A55, 3) + b"abc"
     data = skipped + zstandard.compress(b"one ") + skipped + zstandard.compress(b"two")
     assert is_compressed(data)

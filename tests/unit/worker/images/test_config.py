@@ -1,4 +1,4 @@
-"""Configurations of images, which anybody may have written."""
+"""Parsing of image configurations, which are untrusted input."""
 
 import json
 from typing import Any
@@ -16,7 +16,7 @@ def parse(**document: Any) -> ImageConfig:
     return ImageConfig.parse(json.dumps(document).encode())
 
 
-def test_all_that_is_used() -> None:
+def test_all_supported_fields_are_parsed() -> None:
     config = parse(
         architecture="arm64",
         os="linux",
@@ -45,7 +45,7 @@ def test_all_that_is_used() -> None:
     assert config.diff_ids == ("sha256:1", "sha256:2")
 
 
-def test_what_is_null_is_as_if_it_were_missing() -> None:
+def test_a_null_field_is_treated_as_missing() -> None:
     nothing = {"Env": None, "Cmd": None, "Labels": None, "Volumes": None, "User": None, "Healthcheck": None}
     assert parse(config=nothing, created=None) == parse(config=None) == parse() == ImageConfig()
 
@@ -64,7 +64,7 @@ def test_what_is_null_is_as_if_it_were_missing() -> None:
         ({"rootfs": {"diff_ids": [None]}}, "diff_ids is no list of texts"),
     ],
 )
-def test_what_makes_no_sense(document: Any, message: str) -> None:
+def test_fields_of_the_wrong_type_are_refused(document: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         ImageConfig.parse(json.dumps(document).encode())
 
@@ -78,7 +78,7 @@ JSON = st.recursive(
 
 
 @given(JSON)
-def test_anything_is_read_or_refused(document: Any) -> None:
+def test_any_json_is_parsed_or_refused_with_a_value_error(document: Any) -> None:
     try:
         config = ImageConfig.parse(json.dumps(document).encode())
     except ValueError:
@@ -86,6 +86,6 @@ def test_anything_is_read_or_refused(document: Any) -> None:
     assert all(isinstance(one, str) for one in (*config.env, *config.diff_ids, *config.labels.values()))
 
 
-def test_a_configuration_without_end_is_none() -> None:
+def test_a_deeply_nested_configuration_is_refused() -> None:
     with pytest.raises(ValueError, match="nested too deeply"):
         ImageConfig.parse(b"[" * 1_000_000)

@@ -1,4 +1,4 @@
-"""Credentials for a registry, as Docker's API carries them."""
+"""Registry credentials in the encoding of Docker's API."""
 
 import base64
 import json
@@ -29,18 +29,20 @@ def basic(text: str) -> str:
 )
 @pytest.mark.parametrize("encode", [base64.b64encode, base64.urlsafe_b64encode])
 @pytest.mark.parametrize("padded", [True, False])
-def test_what_docker_sends(values: dict[str, str], known: Credentials, encode: Any, padded: bool) -> None:
+def test_all_of_dockers_credential_encodings_are_decoded(
+    values: dict[str, str], known: Credentials, encode: Any, padded: bool
+) -> None:
     text = encode(given(**values)).decode()
     assert credentials(text if padded else text.rstrip("=")) == known
 
 
-def test_what_is_sent() -> None:
+def test_basic_is_the_base64_of_username_and_password() -> None:
     assert Credentials("u", "p:q").basic == basic("u:p:q")
 
 
 @pytest.mark.parametrize("text", ["", base64.b64encode(given()).decode(), base64.b64encode(given(email="x")).decode()])
-def test_none(text: str) -> None:
-    # Root's own credentials are not for everybody.
+def test_empty_credentials_yield_none(text: str) -> None:
+    # There is no fallback to root's own credentials, which other users must not get.
     assert credentials(text) is None
 
 
@@ -54,7 +56,7 @@ def test_none(text: str) -> None:
         (base64.b64encode(given(registrytoken="x\n")).decode(), "registrytoken is not printable"),
     ],
 )
-def test_what_is_refused_is_not_repeated(text: str, message: str) -> None:
+def test_invalid_credentials_are_refused_without_being_quoted(text: str, message: str) -> None:
     with pytest.raises(InvalidArgument, match=message) as caught:
         credentials(text)
     assert text not in str(caught.value)

@@ -1,4 +1,4 @@
-"""What Docker pulls is pulled: across redirects, from slow caches and mirrors, with imperfect layers."""
+"""flota pulls whatever Docker can pull: across redirects, from slow caches and mirrors, and with imperfect layers."""
 
 import asyncio
 import base64
@@ -50,7 +50,7 @@ def wants_login(request: Request) -> bool:
 
 
 def wants_token(request: Request, login: str = "") -> bool:
-    """Its token server has moved."""
+    """Require a bearer token, from a token server that is reached through a redirect."""
     if request.path.startswith("/old-token"):
         return request.reply(301, Location=request.path.replace("/old-token", "/token"))
     if request.path.startswith("/token"):
@@ -78,25 +78,25 @@ async def test_a_stalled_transfer_is_a_condition_until_it_ends(store, registry, 
     assert ((await pulling).id, codes()) == (ONE.id, [])
 
 
-async def test_a_token_server_that_redirects(store: ImageStore, registry: OddRegistry) -> None:
+async def test_a_token_servers_redirect_is_followed(store: ImageStore, registry: OddRegistry) -> None:
     registry.before = lambda request: wants_token(request, LOGIN)
     assert (await store.pull(f"{registry.address}/app:1", AUTH)).id == ONE.id
 
 
-async def test_an_access_token_is_sent_as_it_is(store: ImageStore, registry: OddRegistry) -> None:
+async def test_a_registry_token_is_sent_unchanged(store: ImageStore, registry: OddRegistry) -> None:
     registry.before = lambda request: wants_token(request, LOGIN)
     auth = base64.b64encode(b'{"registrytoken": "good"}').decode()
     assert (await store.pull(f"{registry.address}/app:1", auth)).id == ONE.id
 
 
 @pytest.mark.parametrize(("guard", "auth"), [(wants_login, AUTH), (wants_token, "")])
-async def test_a_registry_that_has_moved(store, registry, other, guard, auth) -> None:
+async def test_a_registrys_redirect_to_another_host_is_followed(store, registry, other, guard, auth) -> None:
     registry.before = lambda request: request.reply(308, Location=f"http://{other.address}{request.path}")
     other.before = guard
     assert (await store.pull(f"{registry.address}/app:1", auth)).id == ONE.id
 
 
-async def test_a_server_of_blobs_gets_a_token_but_no_credentials(store, registry, other) -> None:
+async def test_a_blob_server_gets_a_token_but_no_credentials(store, registry, other) -> None:
     def redirect(request: Request) -> bool:
         moved = f"http://{other.address}{request.path}?name=a b"
         return wants_login(request) or ("/blobs/" in request.path and request.reply(307, Location=moved))
@@ -120,11 +120,11 @@ async def test_a_long_rate_limit_is_reported_without_a_retry(store, registry, wh
     with pytest.raises(RateLimited, match=r"try again in 3600 s") as raised:
         await store.pull(f"{registry.address}/app:1")
     assert "limit reached" in str(raised.value)
-    # Tokens are asked for by HEAD and by GET.
+    # A token is requested twice: for the HEAD request and for the GET request.
     assert registry.count("GET", what) == (2 if what == "/token" else 1)
 
 
-async def test_an_unchanged_tag_costs_no_pull(store: ImageStore, registry: OddRegistry) -> None:
+async def test_an_unchanged_tag_needs_only_head_requests(store: ImageStore, registry: OddRegistry) -> None:
     name = f"{registry.address}/app:1"
     await store.pull(name)
     del registry.requests[:]
@@ -137,7 +137,9 @@ async def test_an_unchanged_tag_costs_no_pull(store: ImageStore, registry: OddRe
             await store.resolve(reference)
 
 
-async def test_a_cache_without_head_that_compresses(store: ImageStore, registry: OddRegistry) -> None:
+async def test_a_cache_that_refuses_head_and_compresses_manifests_works(
+    store: ImageStore, registry: OddRegistry
+) -> None:
     def cache(request: Request) -> bool:
         if request.command == "HEAD":
             return request.reply(405)
@@ -150,7 +152,9 @@ async def test_a_cache_without_head_that_compresses(store: ImageStore, registry:
 
 
 @pytest.mark.parametrize("headers_first", [False, True])
-async def test_a_layer_may_be_slow_to_begin(tmp_path: Path, registry: OddRegistry, headers_first: bool) -> None:
+async def test_a_layer_may_take_longer_than_the_pull_limit_to_start(
+    tmp_path: Path, registry: OddRegistry, headers_first: bool
+) -> None:
     def slow(request: Request) -> bool:
         if LAYER not in request.path:
             return False
@@ -169,7 +173,7 @@ async def test_a_layer_may_be_slow_to_begin(tmp_path: Path, registry: OddRegistr
     assert registry.count("GET", LAYER) == 1
 
 
-async def test_a_wait_for_the_last_answer_of_a_connection_is_interrupted(tmp_path, registry) -> None:
+async def test_stop_interrupts_a_stalled_response_with_connection_close(tmp_path, registry) -> None:
     waiting, over = threading.Event(), threading.Event()
 
     def unreachable(request: Request) -> bool:
@@ -222,7 +226,9 @@ async def test_a_mirror_of_the_swarm_gets_the_nodes_credentials(store, registry,
 
 
 @pytest.mark.parametrize("login", ["", "me:p%40ss@"])
-async def test_a_socks_proxy(store: ImageStore, registry: OddRegistry, monkeypatch, login: str) -> None:
+async def test_an_image_is_pulled_through_a_socks_proxy(
+    store: ImageStore, registry: OddRegistry, monkeypatch, login: str
+) -> None:
     asked = set()
 
     async def pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

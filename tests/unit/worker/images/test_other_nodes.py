@@ -1,4 +1,4 @@
-"""Images that are in no registry go from node to node: by their ids, checked when they come."""
+"""Images that are in no registry are copied between nodes by id, and verified on arrival."""
 
 import asyncio
 import io
@@ -96,7 +96,9 @@ async def test_the_image_server_follows_a_rotated_root(cluster: Cluster) -> None
         assert (await other.provide(PINNED)).id == APP.id
 
 
-async def test_what_is_there_is_not_sent_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_existing_layers_and_partial_downloads_are_not_sent_again(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
     await two.load(parts(docker_save([(MadeImage([BASE]), ["base:latest"])])))
@@ -114,7 +116,7 @@ async def test_what_is_there_is_not_sent_again(cluster: Cluster, monkeypatch: py
     assert asked == [(sha256(BIG), 700_000)], "only what is missing"
 
 
-async def test_who_goes_in_the_middle_keeps_nothing_busy(cluster: Cluster) -> None:
+async def test_an_aborted_layer_read_releases_its_thread(cluster: Cluster) -> None:
     one = await cluster.node("n1", "127.0.0.11")
     huge = tar([(f"f{number}", bytes(1 << 20)) for number in range(20)])
     await one.load(parts(docker_save([(MadeImage([huge]), ["huge:1"])])))
@@ -126,7 +128,7 @@ async def test_who_goes_in_the_middle_keeps_nothing_busy(cluster: Cluster) -> No
         await one.shared.stop()
 
 
-async def test_what_comes_is_checked(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_corrupt_layer_from_another_node_is_refused(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
     record = one.shared.held()
@@ -143,7 +145,7 @@ async def test_what_comes_is_checked(cluster: Cluster, monkeypatch: pytest.Monke
         await two.find(APP.id)
 
 
-async def test_a_busy_node_refuses_and_a_stranger_gets_nothing(cluster: Cluster) -> None:
+async def test_a_node_refuses_transfers_when_busy_and_refuses_unauthorized_peers(cluster: Cluster) -> None:
     one = await cluster.node("n1", "127.0.0.11")
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
     full = serving.NodeImages(one.shared, cluster.access, at_once=0)
@@ -167,7 +169,7 @@ async def test_a_busy_node_refuses_and_a_stranger_gets_nothing(cluster: Cluster)
             await NodeImagesStub(channel).GetHeldImage(serving.GetHeldImageRequest(id=APP.id))
 
 
-async def test_without_managers_registries_are_asked(cluster: Cluster) -> None:
+async def test_without_managers_only_the_nodes_own_images_and_registries_are_used(cluster: Cluster) -> None:
     two = await cluster.node("n2", "127.0.0.12")
 
     async def nobody(request: object) -> GetImageHoldersResponse:
@@ -182,7 +184,7 @@ async def test_without_managers_registries_are_asked(cluster: Cluster) -> None:
 
 
 async def pulled(store: ImageStore, image: MadeImage, index: bytes = b"") -> str:
-    """Have an image as a registry gives it; the digest that a service knows it by."""
+    """Add an image as if it had been pulled from a registry. Return the digest that a service would pin."""
     name = ImageReference.parse("localhost:1/shop/web")
     digests = (sha256(index), image.digest) if index else (image.digest,)
     openers = [partial(io.BytesIO, layer) for layer in image.layers]
@@ -192,7 +194,7 @@ async def pulled(store: ImageStore, image: MadeImage, index: bytes = b"") -> str
 
 
 @pytest.mark.parametrize("indexed", [False, True])
-async def test_while_a_registry_is_away_nodes_give_what_it_had(cluster: Cluster, indexed: bool) -> None:
+async def test_nodes_serve_a_pulled_image_while_its_registry_is_down(cluster: Cluster, indexed: bool) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
     described = {"mediaType": MANIFEST, "digest": APP.digest, "size": len(APP.manifest)}
     index = json.dumps({"schemaVersion": 2, "mediaType": INDEX, "manifests": [described]}).encode()
@@ -205,7 +207,7 @@ async def test_while_a_registry_is_away_nodes_give_what_it_had(cluster: Cluster,
     )
 
 
-async def test_a_node_cannot_say_what_a_digest_stands_for(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_nodes_false_claim_to_a_digest_is_detected(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
     await pulled(one, APP)
     lies = serving.report(one.shared, 7946)
@@ -225,7 +227,7 @@ def held(*images: tuple[str, str], platform: str = "amd64", created: int = 0) ->
     return found
 
 
-def test_the_leader_knows_who_has_what() -> None:
+def test_the_leader_tracks_which_nodes_hold_which_images() -> None:
     leader = ImageHolders(Random(1), lambda node_id: "" if node_id == "down" else "fd00::1")
     for number in range(20):
         leader.put(f"n{number}", held(("old", "app:1")))
@@ -246,7 +248,7 @@ def test_the_leader_knows_who_has_what() -> None:
 
 
 @pytest.mark.parametrize("builder", [0, 1])
-async def test_the_last_image_of_a_name_is_the_newest_after_a_step_back(cluster: Cluster, monkeypatch, builder) -> None:
+async def test_the_last_tagged_image_wins_after_the_clock_was_set_back(cluster: Cluster, monkeypatch, builder) -> None:
     nodes = [await cluster.node(f"n{number}", f"127.0.0.1{number}") for number in (1, 2, 3)]
     await nodes[0].load(parts(docker_save([(APP, ["app:latest"])])))
     first, successor = await nodes[2].resolve("app"), MadeImage([BASE], {"Cmd": ["/next"]})

@@ -1,4 +1,4 @@
-"""Which of an index's images suits a machine, and what `--platform` says."""
+"""Choosing the image for a machine from an index, and parsing `--platform`."""
 
 import pytest
 
@@ -28,11 +28,13 @@ def chosen(machine: MachinePlatform, *offered: str) -> str:
         (ARM, ("arm/v7", "arm64"), "arm64"), (MachinePlatform("linux", "arm", "v6"), ("arm/v7", "arm/v5"), "arm/v5"),
     ],
 )  # fmt: skip
-def test_the_best_that_a_machine_runs(machine: MachinePlatform, offered: tuple[str, ...], expected: str) -> None:
+def test_the_best_platform_that_the_machine_can_run_is_chosen(
+    machine: MachinePlatform, offered: tuple[str, ...], expected: str
+) -> None:
     assert chosen(machine, *offered) == expected
 
 
-def test_what_is_asked_for() -> None:
+def test_platform_strings_are_parsed_and_normalized() -> None:
     assert MachinePlatform.parse("linux/arm64") == MachinePlatform("linux", "arm64", "v8")
     assert MachinePlatform.parse("Linux/aarch64") == ARM
     assert MachinePlatform.parse("linux/arm/v6") == MachinePlatform("linux", "arm", "v6")

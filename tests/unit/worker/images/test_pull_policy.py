@@ -1,4 +1,4 @@
-"""A name means the registry's image; a node's own one is used only if the registry fails, or with a warning."""
+"""A tag refers to the registry's image. A node's local image is used only if the registry fails, or with a warning."""
 
 import asyncio
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ async def nodes(cluster: Cluster):  # noqa: F811
     return await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
 
 
-async def test_a_task_gets_what_the_tag_means_now(nodes, registry: OddRegistry) -> None:
+async def test_refresh_follows_the_registrys_tag_and_falls_back_to_the_local_copy(nodes, registry: OddRegistry) -> None:
     store, name = nodes[0], f"{registry.address}/app:1"
     await store.provide(name)
     del registry.requests[:]
@@ -47,7 +47,7 @@ async def test_a_task_gets_what_the_tag_means_now(nodes, registry: OddRegistry) 
     assert (await store.refresh(name), store.here(name)) == ("", TWO.id)
 
 
-async def test_an_image_of_a_node_hides_no_registrys_without_a_word(nodes, registry: OddRegistry) -> None:
+async def test_a_local_image_that_shadows_a_registrys_image_causes_a_warning(nodes, registry: OddRegistry) -> None:
     one, two = nodes
     same, other, only = (f"{registry.address}/app:{tag}" for tag in ("1", "2", "3"))
     registry.put(ONE, "2")
@@ -79,7 +79,7 @@ async def test_a_kept_copy_follows_its_tag(nodes) -> None:
         assert (await two.refresh("app"), two.here("app")) == ("", newer.id)
 
 
-async def test_a_kept_copy_takes_no_tag_that_was_given_here(nodes) -> None:
+async def test_a_kept_copy_does_not_overwrite_a_local_tag(nodes) -> None:
     one, two = nodes
     await one.load(parts(docker_save([(ONE, ["app"])])))
     await two.load(parts(docker_save([(TWO, ["app"])])))
@@ -88,7 +88,7 @@ async def test_a_kept_copy_takes_no_tag_that_was_given_here(nodes) -> None:
 
 
 @pytest.mark.parametrize("says_platform", [False, True])
-async def test_indexes_within_indexes(nodes, registry: OddRegistry, says_platform: bool) -> None:
+async def test_nested_indexes_are_resolved(nodes, registry: OddRegistry, says_platform: bool) -> None:
     one, two = nodes
     images = [MadeImage(TWO.layers, architecture="s390x"), ONE]
     entries = [image.descriptor(platform=True) for image in images]
@@ -111,7 +111,7 @@ async def expired() -> str:
     return AUTH
 
 
-async def test_indexes_without_end_are_refused(nodes, registry: OddRegistry) -> None:
+async def test_too_deep_or_too_many_nested_indexes_are_refused(nodes, registry: OddRegistry) -> None:
     entry = ONE.descriptor(platform=True)
     for _ in range(5):
         entry = registry.put_index([entry], "deep")
@@ -131,8 +131,10 @@ async def test_a_digest_that_the_registry_has_deleted_comes_from_a_node(nodes, r
     assert (await two.provide(f"{name}@{ONE.digest}")).id == ONE.id
 
 
-async def test_a_loaded_image_sends_no_request_where_nothing_listens(nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The HTTP client and the system's authorities are not loaded then."""
+async def test_refreshing_a_loaded_image_sends_no_request_to_an_unreachable_registry(
+    nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This avoids loading the HTTP client and the system's CA certificates."""
     monkeypatch.delattr(Registries, "repository")
     name = "127.0.0.1:1/app"
     await nodes[0].load(parts(docker_save([(ONE, [name])])))

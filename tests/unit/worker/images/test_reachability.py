@@ -1,4 +1,4 @@
-"""A registry behind a firewall that drops packets holds up one start, for a second."""
+"""A registry behind a firewall that drops packets delays only one task start, by one second."""
 
 import asyncio
 
@@ -11,7 +11,7 @@ from tests.simulation import virtual_time
 NAME = ImageReference("registry.test", "app")
 
 
-def test_callers_wait_only_for_the_first_moment_of_an_attempt() -> None:
+def test_callers_wait_only_briefly_for_a_connection_attempt() -> None:
     async def story() -> None:
         takes, now = 3600.0, asyncio.get_running_loop().time
 

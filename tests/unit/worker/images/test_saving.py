@@ -1,4 +1,4 @@
-"""Images that are named, looked at, saved, pruned, and go by themselves."""
+"""Tagging, inspecting, saving, pruning and garbage collection of images."""
 
 import asyncio
 import json
@@ -45,7 +45,7 @@ def everything(record: ImageRecord, config: ImageConfig) -> bool:
     return True
 
 
-async def test_one_more_name(store: ImageStore) -> None:
+async def test_tag_adds_or_moves_a_name(store: ImageStore) -> None:
     await store.tag("web:1", "registry:5000/web")
     assert (await store.find("registry:5000/web:latest")).id == ONE.id
     await store.tag(TWO.id, "web:1")
@@ -57,7 +57,7 @@ async def test_one_more_name(store: ImageStore) -> None:
         await store.tag("none", "web:3")
 
 
-async def test_what_is_saved_can_be_loaded_elsewhere_and_is_the_same(store: ImageStore, tmp_path: Path) -> None:
+async def test_a_saved_archive_loads_elsewhere_and_saves_identically(store: ImageStore, tmp_path: Path) -> None:
     data = await archive(store, "web:1", "web:2", ONE.id)
     other = ImageStore(tmp_path / "other")
     await other.start()
@@ -70,7 +70,7 @@ async def test_what_is_saved_can_be_loaded_elsewhere_and_is_the_same(store: Imag
         await other.stop()
 
 
-async def test_an_archive_is_what_docker_and_skopeo_read(store: ImageStore, tmp_path: Path) -> None:
+async def test_a_saved_archive_is_readable_as_docker_archive_and_oci_archive(store: ImageStore, tmp_path: Path) -> None:
     saved = tmp_path / "saved.tar"
     saved.write_bytes(await archive(store, "web:2"))
     for kind in ("docker-archive", "oci-archive"):
@@ -81,22 +81,22 @@ async def test_an_archive_is_what_docker_and_skopeo_read(store: ImageStore, tmp_
     assert len(listed) == len(set(listed)) == 7
 
 
-async def test_who_stops_reading_ends_it(store: ImageStore) -> None:
+async def test_closing_the_reader_aborts_a_save(store: ImageStore) -> None:
     reading = store.save(["web:2"])
     await anext(aiter(reading))
     await reading.aclose()
-    # Its thread is free again.
+    # The aborted save has released its thread.
     assert await archive(store, "web:1")
 
 
-async def test_what_was_unpacked_before_there_were_recipes_says_what_to_do(store: ImageStore) -> None:
+async def test_saving_a_layer_without_a_recipe_asks_to_pull_it_again(store: ImageStore) -> None:
     for recipe in (store.layers_directory.parent / "recipes").iterdir():
         recipe.unlink()
     with pytest.raises(FailedPrecondition, match="pull or load it again"):
         await archive(store, "web:1")
 
 
-async def test_all_that_is_known_of_an_image(store: ImageStore) -> None:
+async def test_inspect_returns_the_configuration_tasks_layers_and_last_use(store: ImageStore) -> None:
     store.hold("task", TWO.id)
     found = store.inspect("web:2")
     assert json.loads(found.configuration) == json.loads(TWO.configuration)
@@ -106,7 +106,7 @@ async def test_all_that_is_known_of_an_image(store: ImageStore) -> None:
         store.inspect("none")
 
 
-async def test_pruning_leaves_what_tasks_need(store: ImageStore) -> None:
+async def test_prune_keeps_images_that_tasks_use(store: ImageStore) -> None:
     await store.tag(TWO.id, "web:1")
     store.hold("task", TWO.id)
     answer = await store.prune(everything, all=False)
@@ -120,9 +120,7 @@ async def test_pruning_leaves_what_tasks_need(store: ImageStore) -> None:
     assert store.images() == []
 
 
-async def test_when_an_image_was_needed_is_known_after_a_restart(
-    store: ImageStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_images_last_use_survives_a_restart(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
     later = time.time() + 5000
     monkeypatch.setattr(time, "time", lambda: later)
     store.hold("task", ONE.id)
@@ -138,11 +136,11 @@ async def test_when_an_image_was_needed_is_known_after_a_restart(
         await again.stop()
 
 
-async def test_what_is_loaded_stays_however_full_the_disk_is(store: ImageStore) -> None:
+async def test_loaded_images_are_never_garbage_collected(store: ImageStore) -> None:
     assert await store._references.collect(Rules(max_age=0.001, high=1, low=0)) == []
     assert len(store) == 2
 
 
-async def test_one_reader_does_not_hold_up_the_other(store: ImageStore) -> None:
+async def test_two_saves_can_run_concurrently(store: ImageStore) -> None:
     both = await asyncio.gather(archive(store, "web:1"), archive(store, "web:2"))
     assert all(both)

@@ -26,12 +26,12 @@ def taken(*layers: object) -> list[int]:
     return [one["size"] for one in signatures._layers(json.dumps(manifest).encode(), NAME)]
 
 
-def test_the_largest_and_the_most() -> None:
+def test_signatures_are_limited_in_size_and_number() -> None:
     assert taken(layer(64 << 10), layer((64 << 10) + 1)) == [64 << 10]
     assert taken(*map(layer, range(1, 30))) == [*range(1, 21)]
 
 
-def test_others_are_left_out_and_nonsense_is_refused() -> None:
+def test_other_layers_are_ignored_and_malformed_ones_are_refused() -> None:
     assert taken(layer(1, mediaType="application/json"), layer(2, annotations={}), layer(3)) == [3]
     for bad in ([1], [{}], [layer(size="many")]):
         with pytest.raises(BadImage, match=r"the signatures of example\.com/app are damaged"):

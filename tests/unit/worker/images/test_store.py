@@ -1,4 +1,4 @@
-"""ImageStore: what is loaded is found, shared, listed, removed, and there after a restart."""
+"""ImageStore: loading, finding, sharing layers, listing and removing images, and recovery after a restart."""
 
 import asyncio
 import gzip
@@ -41,7 +41,7 @@ async def store(tmp_path: Path) -> AsyncIterator[ImageStore]:
 
 
 async def again(store: ImageStore) -> ImageStore:
-    """The same store after a restart of the worker."""
+    """Restart the store, as a worker restart would, and return the new instance."""
     await store.stop()
     made = ImageStore(store.layers_directory.parent)
     await made.start()
@@ -61,7 +61,7 @@ def directories(store: ImageStore) -> set[str]:
 
 
 async def eventually(condition: Callable[[], object]) -> None:
-    """Ask until yes: for what threads and other processes do in their own time."""
+    """Poll until `condition` is true. For work that other threads or processes do."""
     async with asyncio.timeout(60):
         while True:
             if condition():
@@ -74,7 +74,7 @@ def incoming(store: ImageStore) -> list[str]:
 
 
 async def no_rubbish(store: ImageStore) -> None:
-    """What is deleted is deleted in the background."""
+    """Wait until the background deletion has removed all temporary files and unused layers."""
     await eventually(lambda: not incoming(store) and directories(store) == used(store))
 
 
@@ -86,7 +86,7 @@ def used(store: ImageStore) -> set[str]:
     return {one["directory"] for one in index["layers"].values()}
 
 
-async def test_what_docker_saved_is_found_by_name_and_id(store: ImageStore) -> None:
+async def test_an_image_from_docker_save_is_found_by_name_and_id(store: ImageStore) -> None:
     (image,) = await load(store, saved("busybox:latest", "registry:5000/box:1"))
     assert (image.id, list(image.references), list(image.digests)) == (
         ONE.id,
@@ -108,7 +108,7 @@ async def test_what_docker_saved_is_found_by_name_and_id(store: ImageStore) -> N
             await store.find(reference)
 
 
-async def test_layers_are_what_overlayfs_needs_and_shared(store: ImageStore) -> None:
+async def test_layers_are_shared_and_can_be_mounted_with_overlayfs(store: ImageStore) -> None:
     await load(store, saved("two:1", image=TWO))
     two = await store.find("two:1")
     base, top = (store.layers_directory / one for one in two.layers)
@@ -144,7 +144,7 @@ async def test_an_oci_layout_is_found_by_digest_too(store: ImageStore, compressi
         assert (await store.find(reference)).id == image.id
 
 
-async def test_of_several_platforms_this_machines_is_taken(store: ImageStore) -> None:
+async def test_a_multi_platform_archive_loads_this_machines_platform(store: ImageStore) -> None:
     other = MadeImage([BASE], architecture="s390x")
     both = [other.descriptor("web:1", platform=True), ONE.descriptor("web:1", platform=True)]
     (loaded,) = await load(store, layout(both, ONE.blobs()))
@@ -153,7 +153,7 @@ async def test_of_several_platforms_this_machines_is_taken(store: ImageStore) ->
         await load(store, layout([other.descriptor("web:1", platform=True)], other.blobs()))
 
 
-async def test_several_images_in_one_archive(store: ImageStore) -> None:
+async def test_an_archive_can_contain_several_images(store: ImageStore) -> None:
     assert [one.id for one in await load(store, docker_save([(ONE, ["a:1"]), (TWO, [])]))] == [ONE.id, TWO.id]
     assert [
         one.id
@@ -162,7 +162,7 @@ async def test_several_images_in_one_archive(store: ImageStore) -> None:
     assert {one.id: list(one.references) for one in store.images()} == {ONE.id: ["a:1"], TWO.id: []}
 
 
-async def test_docker_archives_that_are_layouts_too(store: ImageStore) -> None:
+async def test_a_docker_archive_that_is_also_an_oci_layout_yields_tags_and_digests(store: ImageStore) -> None:
     blob = f"blobs/{sha256(ONE.configuration).replace(':', '/')}"
     layer = f"blobs/{sha256(BASE).replace(':', '/')}"
     manifest = json.dumps([{"Config": blob, "RepoTags": ["web:1", "web:2"], "Layers": [layer]}]).encode()
@@ -174,7 +174,7 @@ async def test_docker_archives_that_are_layouts_too(store: ImageStore) -> None:
 
 
 @pytest.mark.parametrize("compress", [gzip.compress, zstandard.ZstdCompressor().compress, lzma.compress])
-async def test_archives_that_are_compressed_as_a_whole(store: ImageStore, compress: object) -> None:
+async def test_a_compressed_archive_is_loaded(store: ImageStore, compress: object) -> None:
     (loaded,) = await load(store, compress(saved("web:1")))  # type: ignore[operator]
     assert loaded.id == ONE.id
 
@@ -186,7 +186,7 @@ async def test_a_tag_moves_to_the_newer_image(store: ImageStore) -> None:
     assert {one.id: list(one.references) for one in store.images()} == {ONE.id: [], TWO.id: ["web:1"]}
 
 
-async def test_loads_at_once_do_the_work_once(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_loads_unpack_a_layer_once(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
     unpacked = []
 
     def counting(tar: Readable, directory: Path, lowers: Sequence[Path], recipe: BinaryIO) -> Unpacked:
@@ -201,7 +201,7 @@ async def test_loads_at_once_do_the_work_once(store: ImageStore, monkeypatch: py
     assert len(unpacked) == len(directories(store)) == 1
 
 
-async def test_everything_is_there_after_a_restart(store: ImageStore) -> None:
+async def test_images_survive_a_restart(store: ImageStore) -> None:
     await load(store, layout([TWO.descriptor("web:1")], TWO.blobs()))
     before, images = await store.find("web:1"), store.images()
     store = await again(store)
@@ -209,7 +209,7 @@ async def test_everything_is_there_after_a_restart(store: ImageStore) -> None:
     await store.stop()
 
 
-async def test_what_a_crash_left_is_deleted(store: ImageStore) -> None:
+async def test_leftovers_of_a_crash_are_deleted(store: ImageStore) -> None:
     await load(store, saved("web:1"))
     directory = store.layers_directory.parent
     for stray in (directory / "layers/stray/in", directory / "incoming/half/in", directory / "blobs/sha256"):
@@ -224,14 +224,14 @@ async def test_what_a_crash_left_is_deleted(store: ImageStore) -> None:
 
 
 @pytest.mark.parametrize("damage", ["layer", "no layer", "configuration"])
-async def test_what_the_machines_crash_damaged_is_not_used(store: ImageStore, damage: str) -> None:
+async def test_an_image_damaged_by_a_machine_crash_is_dropped(store: ImageStore, damage: str) -> None:
     await load(store, saved("one:1"))
     await load(store, saved("two:1", image=TWO))
     await store.stop()
     directory = store.layers_directory.parent
     index = json.loads((directory / "index.json").read_text())
     top = next(one for one in index["layers"].values() if one["diff_id"] == sha256(TOP))
-    # The machine was started anew before the kernel had written what was new.
+    # Simulate a reboot before the kernel had flushed the new files.
     for one in index["layers"].values():
         one["boot"] = "an earlier one"
     (directory / "index.json").write_text(json.dumps(index))
@@ -246,13 +246,13 @@ async def test_what_the_machines_crash_damaged_is_not_used(store: ImageStore, da
     assert [one.id for one in store.images()] == [ONE.id]
     await no_rubbish(store)
     assert len(directories(store)) == 1
-    # What was looked at is not looked at again.
+    # Verified layers are marked, so that they are not verified again.
     assert {one["boot"] for one in json.loads((directory / "index.json").read_text())["layers"].values()} == {""}
     await load(store, saved("two:1", image=TWO))
     await store.stop()
 
 
-async def test_a_full_disk_keeps_no_store_from_starting(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_store_starts_on_a_full_disk(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
     await load(store, saved("web:1"))
     await store.stop()
     file = store.layers_directory.parent / "index.json"
@@ -271,7 +271,7 @@ async def test_a_full_disk_keeps_no_store_from_starting(store: ImageStore, monke
     await store.stop()
 
 
-async def test_an_index_that_cannot_be_read_costs_no_layer(store: ImageStore) -> None:
+async def test_an_unreadable_index_fails_the_start_and_deletes_no_layer(store: ImageStore) -> None:
     await load(store, saved("web:1"))
     await store.stop()
     before = directories(store)
@@ -303,17 +303,19 @@ async def test_an_index_that_cannot_be_read_costs_no_layer(store: ImageStore) ->
         (docker_save([(MadeImage([b"no tar"]), ["a"])]), "not a tar archive"),
         (docker_save([(MadeImage([tar([("../x", b"")])]), ["a"])]), "layer sha256:.*: entry '../x': it leads out"),
     ],
-    # Not the bytes: workers must find the same names.
+    # The ids omit the bytes, because all xdist workers must collect the same test ids.
     ids=lambda value: f"{len(value)} bytes" if isinstance(value, bytes) else value,
 )
-async def test_what_is_no_image(store: ImageStore, data: bytes, message: str) -> None:
+async def test_invalid_archives_are_refused_and_leave_nothing_behind(
+    store: ImageStore, data: bytes, message: str
+) -> None:
     with pytest.raises(BadImage, match=message):
         await load(store, data)
     assert store.images() == []
     await no_rubbish(store)
 
 
-async def test_content_that_is_not_what_its_digest_says(store: ImageStore) -> None:
+async def test_content_that_does_not_match_its_digest_is_refused(store: ImageStore) -> None:
     good = saved("web:1")
     assert good.count(b"root:x:0:0") == 1
     with pytest.raises(BadImage, match=r"layer sha256:\w+: it is damaged: its digest is sha256"):
@@ -330,7 +332,7 @@ class BrokenOff(Exception):
     pass
 
 
-async def test_a_load_that_breaks_off_leaves_nothing(store: ImageStore) -> None:
+async def test_an_interrupted_load_leaves_nothing_behind(store: ImageStore) -> None:
     async def broken() -> AsyncIterator[bytes]:
         yield saved("web:1")[:3000]
         raise BrokenOff
@@ -340,7 +342,7 @@ async def test_a_load_that_breaks_off_leaves_nothing(store: ImageStore) -> None:
     assert os.listdir(store.layers_directory.parent / "incoming") == []
 
 
-async def test_who_goes_away_holds_up_nobody(store: ImageStore) -> None:
+async def test_cancelling_one_load_does_not_affect_another_of_the_same_image(store: ImageStore) -> None:
     big = MadeImage([tar([(f"file{n}", b"x" * 1000) for n in range(2000)])])
     first = asyncio.create_task(load(store, saved("web:1", image=big)))
     await eventually(lambda: incoming(store))
@@ -352,7 +354,7 @@ async def test_who_goes_away_holds_up_nobody(store: ImageStore) -> None:
     assert (await second)[0].id == big.id
 
 
-async def test_stopping_ends_what_is_under_way(store: ImageStore) -> None:
+async def test_stop_aborts_a_running_load(store: ImageStore) -> None:
     big = MadeImage([tar([(f"file{n}", b"x" * (1 << 20)) for n in range(40)])])
     loading = asyncio.create_task(load(store, saved("web:1", image=big)))
     await eventually(lambda: incoming(store))
@@ -364,7 +366,7 @@ async def test_stopping_ends_what_is_under_way(store: ImageStore) -> None:
     assert store.images() == []
 
 
-async def test_import_makes_an_image(store: ImageStore) -> None:
+async def test_import_creates_an_image(store: ImageStore) -> None:
     options = ImportImageRequest.Options(reference="shop/base", changes=["CMD /app", "ENV A=b", "LABEL x=y"])
     image = await store.import_image(options, parts(gzip.compress(BASE)))
     assert (list(image.references), image.labels) == (["shop/base:latest"], {"x": "y"})
@@ -379,7 +381,7 @@ async def test_import_makes_an_image(store: ImageStore) -> None:
             await store.import_image(ImportImageRequest.Options(reference=wrong), parts(BASE))
 
 
-async def test_removing_names_and_images(store: ImageStore) -> None:
+async def test_remove_untags_and_deletes_an_image_with_its_last_tag(store: ImageStore) -> None:
     await load(store, saved("web:1", "web:2"))
     await load(store, saved("two:1", image=TWO))
     removed = await store.remove("web:1")
@@ -396,7 +398,7 @@ async def test_removing_names_and_images(store: ImageStore) -> None:
         await store.remove("web:2")
 
 
-async def test_digests_go_with_the_last_tag_of_their_repository(store: ImageStore) -> None:
+async def test_digests_are_removed_with_the_last_tag_of_their_repository(store: ImageStore) -> None:
     await load(store, layout([ONE.descriptor("web:1")], ONE.blobs()))
     await load(store, saved("other:1"))
     removed = await store.remove("web:1")
@@ -410,7 +412,7 @@ async def test_digests_go_with_the_last_tag_of_their_repository(store: ImageStor
     assert (list(removed.untagged), removed.deleted[0]) == (["other:1", "web:1"], ONE.id)
 
 
-async def test_what_a_service_uses_and_no_registry_has_is_removed_only_by_force(store: ImageStore) -> None:
+async def test_an_irreplaceable_image_of_a_service_is_removed_only_by_force(store: ImageStore) -> None:
     async def services_of(references: list[str]) -> str:
         return "service web" if ONE.id in references else ""
 
@@ -424,7 +426,7 @@ async def test_what_a_service_uses_and_no_registry_has_is_removed_only_by_force(
     assert ONE.id in (await store.remove("web:1", force=True)).deleted
 
 
-async def test_what_a_task_uses_stays_until_it_has_ended(store: ImageStore) -> None:
+async def test_an_image_in_use_is_deleted_only_after_its_last_task_has_ended(store: ImageStore) -> None:
     await load(store, saved("web:1"))
     store.hold("task1", ONE.id)
     store.hold("task2", ONE.id)
@@ -445,7 +447,7 @@ async def test_what_a_task_uses_stays_until_it_has_ended(store: ImageStore) -> N
     assert directories(store) == set()
 
 
-async def test_an_image_that_was_to_go_and_is_loaded_again_stays(store: ImageStore) -> None:
+async def test_loading_an_image_again_cancels_its_pending_removal(store: ImageStore) -> None:
     await load(store, saved("web:1"))
     store.hold("task1", ONE.id)
     await store.remove("web:1", force=True)

@@ -1,4 +1,4 @@
-"""A layer's tar, made again from the directory it was unpacked into: byte for byte, or not at all."""
+"""A layer's tar archive is rebuilt from its unpacked directory byte for byte, or else the rebuild fails."""
 
 import io
 import os
@@ -38,7 +38,7 @@ KINDS = [
 
 
 def there_and_back(data: bytes, place: Path) -> bytes:
-    """Unpack and make again."""
+    """Unpack a tar archive and return the rebuilt archive."""
     layer, file = place / "layer", place / "recipe"
     layer.mkdir()
     with file.open("w+b") as target:
@@ -50,18 +50,18 @@ def there_and_back(data: bytes, place: Path) -> bytes:
 
 
 @pytest.mark.parametrize("form", [tarfile.PAX_FORMAT, tarfile.GNU_FORMAT])
-def test_every_kind_of_entry(tmp_path: Path, form: int) -> None:
+def test_every_kind_of_entry_round_trips(tmp_path: Path, form: int) -> None:
     data = tar(KINDS, form)
     assert there_and_back(data, tmp_path) == data
 
 
 @pytest.mark.parametrize("end", [b"", b"\0" * 512, b"\0" * 20480, b"\0" * 1024 + b"whatever"])
-def test_whatever_is_behind_the_last_entry(tmp_path: Path, end: bytes) -> None:
+def test_trailing_data_round_trips(tmp_path: Path, end: bytes) -> None:
     data = tar([("a", b"a" * 700)])[:1536] + b"\0" * 1024 + end
     assert there_and_back(data, tmp_path) == data
 
 
-def test_sparse_files(tmp_path: Path) -> None:
+def test_sparse_files_round_trip(tmp_path: Path) -> None:
     with (tmp_path / "holes").open("wb") as file:
         file.write(b"begin")
         file.seek(1 << 20)
@@ -124,12 +124,12 @@ def test_a_resumed_replay_does_not_read_earlier_files(tmp_path: Path, start: int
     assert rest == data[start:]
 
 
-def test_links_lead_nowhere_else(tmp_path: Path) -> None:
+def test_replay_does_not_follow_symlinks_out_of_the_layer(tmp_path: Path) -> None:
     secret = tmp_path / "outside"
     secret.mkdir()
     (secret / "file").write_bytes(b"outside")
     data = tar([directory(f"{secret}"[1:]), link("way", str(secret)), ("way/file", b"in here")])
-    # In the layer `way` leads to a directory of the layer; on this machine to another one.
+    # `way` must resolve inside the layer, although the same absolute path exists on the host.
     assert there_and_back(data, tmp_path) == data
 
 

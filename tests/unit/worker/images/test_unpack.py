@@ -1,4 +1,4 @@
-"""One layer becomes a directory for overlayfs: whatever a tar has, and nothing beyond the directory."""
+"""Unpacking a layer into a directory for overlayfs: every kind of tar entry works, and none escapes the directory."""
 
 import io
 import os
@@ -48,7 +48,7 @@ def is_opaque(path: Path) -> bool:
     return "trusted.overlay.opaque" in os.listxattr(path)
 
 
-def test_all_kinds_of_entries_with_their_attributes(target: Path) -> None:
+def test_all_kinds_of_entries_are_unpacked_with_their_attributes(target: Path) -> None:
     setuid = entry("usr/bin/su", mode=0o4755, uid=7, gid=8)
     timed = entry("usr/timed", pax_headers={"mtime": "1234567890.123456789"})
     data = tar(
@@ -82,8 +82,8 @@ def test_all_kinds_of_entries_with_their_attributes(target: Path) -> None:
     assert (target / ("usr/" + "long" * 60 + "é")).exists()
 
 
-def test_extended_attributes_but_those_of_overlayfs(target: Path) -> None:
-    # As setcap cap_net_raw+ep writes it, and something that is no UTF-8.
+def test_extended_attributes_are_kept_except_trusted_and_unsupported_ones(target: Path) -> None:
+    # The value that `setcap cap_net_raw+ep` writes, and a value that is not UTF-8.
     capability, odd = bytes.fromhex("0100000200200000000000000000000000000000"), b"\xff\xfe\x00"
     headers = {
         "SCHILY.xattr.security.capability": capability.decode(),
@@ -117,7 +117,7 @@ def test_whiteouts_and_opaque_directories(target: Path) -> None:
 
 
 @pytest.mark.parametrize("first", ["whiteout", "directory"])
-def test_what_a_layer_both_hides_and_has_shows_only_its_own(target: Path, first: str) -> None:
+def test_a_path_with_both_a_whiteout_and_an_entry_shows_only_this_layers_content(target: Path, first: str) -> None:
     hiding: Entries = [(".wh.data", b""), (".wh.file", b"")]
     having: Entries = [directory("data"), ("data/own", b""), ("file", b"own")]
     put(target, [*hiding, *having] if first == "whiteout" else [*having, *hiding])
@@ -131,7 +131,7 @@ def test_a_directory_without_an_entry_after_its_whiteout_is_opaque(target: Path)
     assert is_opaque(target / "data")
 
 
-def test_later_entries_take_the_place_of_earlier_ones(target: Path) -> None:
+def test_later_entries_replace_earlier_ones(target: Path) -> None:
     made = put(
         target,
         [
@@ -161,7 +161,7 @@ def test_later_entries_take_the_place_of_earlier_ones(target: Path) -> None:
     assert made.size == len(b"now a file" + b"no link") == total_size(target)
 
 
-def test_directories_that_have_no_entry_are_as_in_the_layers_below(target: Path, tmp_path: Path) -> None:
+def test_implicit_directories_inherit_their_attributes_from_lower_layers(target: Path, tmp_path: Path) -> None:
     base = lower(tmp_path, "base", [directory("tmp", mode=0o1777, mtime=77), directory("srv/a", uid=9, mode=0o700)])
     middle = lower(tmp_path, "middle", [("srv/a/x", b"")], (base,))
     put(target, [("tmp/x", b""), ("srv/a/y", b""), ("new/x", b"")], (base, middle))
@@ -171,7 +171,7 @@ def test_directories_that_have_no_entry_are_as_in_the_layers_below(target: Path,
     assert stat.S_IMODE((target / "new").stat().st_mode) == 0o755
 
 
-def test_nothing_is_taken_from_what_is_hidden_below(target: Path, tmp_path: Path) -> None:
+def test_implicit_directories_inherit_nothing_from_hidden_lower_directories(target: Path, tmp_path: Path) -> None:
     base = lower(tmp_path, "base", [directory("gone", uid=9), directory("opaque/in", uid=9), directory("file", uid=9)])
     middle = lower(tmp_path, "middle", [(".wh.gone", b""), ("opaque/.wh..wh..opq", b""), ("file", b"")], (base,))
     put(target, [("gone/x", b""), ("opaque/in/x", b""), ("file/x", b"")], (base, middle))
@@ -272,14 +272,14 @@ OUTSIDE = "/etc/flota-unpack-test"
         ([entry("x", uid=1 << 32)], "invalid owner 4294967296:0"),
     ],
 )
-def test_what_is_refused(target: Path, entries: Entries, message: str) -> None:
+def test_invalid_entries_are_refused(target: Path, entries: Entries, message: str) -> None:
     with pytest.raises(BadLayer, match=message):
         put(target, entries)
 
 
 @pytest.mark.parametrize("where", ["/etc", "/", "../../../../../../../../etc", "."])
-def test_links_lead_nowhere_but_inside(target: Path, where: str) -> None:
-    """A link may come before what is put behind it; for the unpacking thread the layer is all there is."""
+def test_symlinks_cannot_escape_the_layer(target: Path, where: str) -> None:
+    """An entry may be written through an earlier symlink. The unpacking thread's root directory is the layer."""
     name = Path(OUTSIDE).name
     put(target, [directory("etc"), link("way", where), (f"way/{name}", b"inside")])
     found = [path for path in target.rglob(name) if not path.is_symlink()]
@@ -288,7 +288,7 @@ def test_links_lead_nowhere_but_inside(target: Path, where: str) -> None:
     assert not Path(f"/{name}").exists()
 
 
-def test_a_link_as_the_last_part_is_replaced_not_followed(target: Path, tmp_path: Path) -> None:
+def test_a_symlink_as_the_last_path_component_is_replaced_and_not_followed(target: Path, tmp_path: Path) -> None:
     victim = tmp_path / "victim"
     victim.write_text("untouched")
     put(target, [link("x", str(victim)), (entry("x", mode=0o777, uid=5), b"overwritten"), (".wh.x", b"")])
@@ -297,7 +297,7 @@ def test_a_link_as_the_last_part_is_replaced_not_followed(target: Path, tmp_path
     assert not (target / "x").is_symlink()
 
 
-def test_the_unpacking_thread_alone_is_confined(target: Path) -> None:
+def test_only_the_unpacking_thread_is_confined(target: Path) -> None:
     here, umask = os.getcwd(), os.umask(0o022)
     os.umask(umask)
     put(target, [("x", b"")])
@@ -306,7 +306,7 @@ def test_the_unpacking_thread_alone_is_confined(target: Path) -> None:
     assert os.umask(umask) == umask
 
 
-def test_damaged_archives(target: Path) -> None:
+def test_damaged_archives_are_refused(target: Path) -> None:
     good = tar([("a", b"x" * 1000), ("b", b"y" * 1000)])
     for data, message in (
         (b"x" * 2000, "not a tar archive"),
@@ -323,7 +323,7 @@ def test_an_empty_layer(target: Path) -> None:
     assert os.listdir(target) == []
 
 
-def test_what_reading_raises_is_raised_and_nobody_waits(target: Path) -> None:
+def test_a_read_error_propagates_without_hanging(target: Path) -> None:
     class Breaks(io.BytesIO):
         def read(self, size: int | None = -1, /) -> bytes:
             if self.tell() > 3 << 20:
@@ -368,20 +368,20 @@ def test_headers_have_limits(target: Path) -> None:
 
 
 def _huge(kind: bytes) -> bytes:
-    """Only the head of a header that says it has 4 GiB."""
+    """Return only the first block of a header that claims a size of 4 GiB."""
     made = tarfile.TarInfo("x")
     made.type, made.size = kind, 4 << 30
     return made.tobuf(tarfile.GNU_FORMAT)
 
 
-def test_headers_of_the_whole_archive_have_a_limit_together(target: Path) -> None:
+def test_global_headers_have_a_combined_size_limit(target: Path) -> None:
     parts = []
     for number in range(4):
         buffer = io.BytesIO()
         headers = {f"comment.{number}": "x" * (300 << 10)}
         with tarfile.open(fileobj=buffer, mode="w", format=tarfile.PAX_FORMAT, pax_headers=headers) as archive:
             archive.addfile(entry(f"file{number}"))
-            # Without the end.
+            # Omit the end-of-archive marker.
             size = archive.offset  # type: ignore[attr-defined]
         parts.append(buffer.getvalue()[:size])
     data = b"".join(parts)

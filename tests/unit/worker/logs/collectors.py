@@ -1,6 +1,6 @@
-"""Collectors of logs on loopback: each reads its protocol as the specification has it, and nothing of flota's code.
+"""Log collectors on loopback. Each parses its protocol according to the specification, without flota's code.
 
-They can go away and come back at the same address.
+A collector can be stopped and restarted at the same address.
 """
 
 import gzip
@@ -20,9 +20,9 @@ from tests.addresses import free_address
 
 
 class Collector:
-    """What came, in order, as the protocol's own data."""
+    """The base class of collectors. `got` has the received messages in order, as the protocol represents them."""
 
-    # Where it listens.
+    # The listen address.
     host = "127.0.0.1"
 
     def __init__(self) -> None:
@@ -33,11 +33,11 @@ class Collector:
         self._end: Callable[[], None] = lambda: None
 
     def open(self) -> None:
-        """Be there."""
+        """Start listening."""
         self._end = self.serve()
 
     def close(self) -> None:
-        """Be away."""
+        """Stop listening."""
         self._end()
         self._end = lambda: None
 
@@ -50,7 +50,7 @@ class Collector:
             self._news.notify_all()
 
     def until(self, count: int) -> list[Any]:
-        """What there is, once it is so much."""
+        """Wait for `count` messages and return all received messages."""
         with self._news:
             assert self._news.wait_for(lambda: len(self.got) >= count, 60), (len(self.got), self.problems)
         assert self.problems == []
@@ -58,7 +58,7 @@ class Collector:
 
 
 class Streams(Collector):
-    """Over TCP: `cut` takes whole messages from the beginning of what came."""
+    """A TCP collector. `cut` consumes the complete messages at the start of the buffer and returns the rest."""
 
     def __init__(self, context: "ssl.SSLContext | None" = None) -> None:
         super().__init__()
@@ -76,7 +76,8 @@ class Streams(Collector):
         def end() -> None:
             listener.shutdown(socket.SHUT_RDWR)
             for connection in connections:
-                # All that had come is read to the end, as by a server that is stopped. Some ended by themselves.
+                # Finish reading the received data, like a server that stops gracefully. Some connections are already
+                # closed.
                 with suppress(OSError):
                     connection.shutdown(socket.SHUT_RD if self._context is None else socket.SHUT_RDWR)
             for thread in threads:
@@ -113,7 +114,7 @@ class Streams(Collector):
 
 
 class Datagrams(Collector):
-    """Over UDP."""
+    """A UDP collector."""
 
     def serve(self) -> Callable[[], None]:
         receiver = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -144,21 +145,21 @@ class Datagrams(Collector):
         raise NotImplementedError
 
 
-# RFC 3164 4.1 (host and tag), and what local daemons say without the host.
+# RFC 3164 4.1 (host and tag). Messages to a local daemon omit the host.
 _OLD = re.compile(rb"<(\d+)>([A-Z][a-z]{2} [ \d]\d \d\d:\d\d:\d\d) (?:(\S+) )?([^\[\s]+)\[\d+\]: (.*)", re.DOTALL)
 # RFC 5424 6: PRI VERSION TIMESTAMP HOSTNAME APP-NAME PROCID MSGID STRUCTURED-DATA MSG
 _NEW = re.compile(rb"<(\d+)>1 (\S+) (\S+) (\S+) \d+ \S+ - (.*)", re.DOTALL)
 
 
 def syslog_message(data: bytes) -> tuple[int, str, str, str, str]:
-    """Priority, time, host, program, text."""
+    """Parse a syslog message into priority, time, host, program and text."""
     found = _NEW.fullmatch(data) or _OLD.fullmatch(data)
     assert found is not None, data
     return int(found[1]), *((part or b"").decode() for part in found.groups()[1:])  # type: ignore[return-value]
 
 
 class SyslogStream(Streams):
-    """RFC 6587: octet counting, or a newline behind each message."""
+    """Syslog over TCP (RFC 6587): messages are framed by octet counting or by a trailing newline."""
 
     def cut(self, data: bytes, answer: Callable[[bytes], None]) -> bytes:
         while data:
@@ -182,7 +183,7 @@ class SyslogDatagrams(Datagrams):
 
 
 class GelfStream(Streams):
-    """A zero behind each message; no compression."""
+    """GELF over TCP: uncompressed messages, each terminated by a zero byte."""
 
     def cut(self, data: bytes, answer: Callable[[bytes], None]) -> bytes:
         *whole, rest = data.split(b"\0")
@@ -191,7 +192,7 @@ class GelfStream(Streams):
 
 
 class GelfDatagrams(Datagrams):
-    """Compressed or not, whole or in chunks."""
+    """GELF over UDP, with optional compression and chunking."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -214,7 +215,7 @@ class GelfDatagrams(Datagrams):
 
 
 class Fluentd(Streams):
-    """The forward protocol, modes Message and Forward; answers `chunk`."""
+    """Fluentd's Forward protocol. It acknowledges messages that have the `chunk` option."""
 
     def cut(self, data: bytes, answer: Callable[[bytes], None]) -> bytes:
         while data:
@@ -232,7 +233,10 @@ class Fluentd(Streams):
 
 
 def unpacked(data: bytes) -> tuple[Any, bytes]:
-    """MessagePack: a value, and what follows it. Raises IndexError, struct.error when it is not all there."""
+    """Decode one MessagePack value. Return it and the remaining bytes.
+
+    Raise IndexError or struct.error if the value is incomplete.
+    """
     kind, rest = data[0], data[1:]
     if kind == 0xDB:
         (length,) = struct.unpack(">I", rest[:4])
@@ -255,7 +259,7 @@ def unpacked(data: bytes) -> tuple[Any, bytes]:
 
 
 class Loki(Collector):
-    """POST /loki/api/v1/push, JSON; a line that it has is not kept twice."""
+    """Loki's JSON push API. It deduplicates identical lines, as Loki does."""
 
     def serve(self) -> Callable[[], None]:
         collector = self

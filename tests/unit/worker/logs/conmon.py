@@ -32,7 +32,7 @@ class Conmon:
         self._file.write(data)
 
     def rotate(self) -> None:
-        """A new file takes the place of the old one."""
+        """Replace the log file with a new one."""
         new = self.path.with_suffix(".tmp")
         file = new.open("wb", buffering=0)
         os.rename(new, self.path)
@@ -44,5 +44,5 @@ class Conmon:
 
 
 def line(number: int, text: str, stream: "LogStream.ValueType" = OUT) -> LogEntry:
-    """The entry of the line that was written as `number`."""
+    """Return the expected entry for the line with index `number`."""
     return LogEntry(BEGIN + number * 1_000_000, stream, f"{text}\n".encode())

@@ -18,7 +18,7 @@ from tests.unit.worker.logs.conmon import Conmon
 
 
 class Subscriber:
-    """`service logs`."""
+    """A client of SubscribeLogs, like `service logs`."""
 
     def __init__(self, channel: grpc.aio.Channel, request: SubscribeLogsRequest, reads: bool) -> None:
         self.messages: list[SubscribeLogsMessage] = []
@@ -40,7 +40,7 @@ class Subscriber:
         return [warning for message in self.messages for warning in message.warnings]
 
     async def until(self, *lines: str) -> None:
-        """Wait for exactly these, tasks' lines in any order."""
+        """Wait for exactly these lines, in any order."""
         async with asyncio.timeout(TIMEOUT):
             while len(self.lines) < len(lines):
                 self._news.clear()
@@ -58,7 +58,7 @@ class Subscriber:
 
 
 class Scene:
-    """A swarm with node w1, whose worker publishes the logs of the tasks a test makes, and a service `web`."""
+    """A swarm with the service `web` and the node w1, whose worker publishes the logs of the test's tasks."""
 
     def __init__(self, swarm: Swarm, directory: Path) -> None:
         self.swarm = swarm
@@ -79,7 +79,7 @@ class Scene:
         await self.publisher.start()
 
     async def listen(self) -> None:
-        """Until the managers know the worker."""
+        """Start the worker's publisher, which listens for subscriptions."""
         self.running = asyncio.create_task(self.publisher.run(self.worker, asyncio.Event()))
 
     async def unlisten(self) -> None:
@@ -88,7 +88,7 @@ class Scene:
         await asyncio.wait([self.running])
 
     async def task(self, task_id: str) -> Conmon:
-        """A task with a container."""
+        """Create a running task and return the writer of its log."""
         conmon = Conmon(self.directory / task_id / "log")
         self.logs[task_id] = TaskLog(task_id, "web", conmon.path, ended=False)
         await self.swarm.create(task(task_id, "w1", state=RUNNING))
@@ -96,7 +96,7 @@ class Scene:
         return conmon
 
     async def end(self, task_id: str) -> None:
-        """Its container has ended."""
+        """Mark a task's container as exited."""
         self.logs[task_id] = TaskLog(task_id, "web", self.logs[task_id].path, ended=True)
         self.publisher.changed()
         await self.swarm.change(task_id, set_state(TaskState.TASK_STATE_COMPLETE))

@@ -1,4 +1,4 @@
-"""The archive of logs on real files: what it keeps, and how subscribers get it through the real broker."""
+"""The log archive on real files: retention, and delivery to subscribers through the real broker."""
 
 import asyncio
 import errno
@@ -37,7 +37,7 @@ def task_of(task_id: str, service: str = "web", stack: str = "shop", short_runs:
 
 
 async def remove(archive: Archive, task: Task, *lines: str, status: TaskStatus = STOPPED, at: int = 0) -> None:
-    """A task writes lines, from the millisecond `at` on, and is removed."""
+    """Write a task's log, with timestamps starting at millisecond `at`. Then archive and delete it."""
     log = Conmon(archive.directory.parent / task.id / "log")
     log.lines = at
     log.write(*lines)
@@ -59,7 +59,7 @@ def archive(tmp_path: Path) -> Archive:
     return Archive(tmp_path / "archive")
 
 
-async def test_a_noisy_service_displaces_only_itself(archive: Archive) -> None:
+async def test_a_noisy_service_evicts_only_its_own_logs(archive: Archive) -> None:
     await remove(archive, task_of("quiet", "db"), "oldest of all")
     for number in range(6):
         await remove(archive, task_of(f"n{number}"), "x" * 400_000)
@@ -79,7 +79,9 @@ async def test_files_are_bounded_and_a_crash_loop_keeps_its_first_run(archive: A
 
 
 @pytest.mark.parametrize("slot", [RELEASE_SLOT, RUN_SLOTS + 1])
-async def test_commands_that_complete_do_not_displace_a_first_run(archive: Archive, monkeypatch, slot: int) -> None:
+async def test_completed_one_off_tasks_do_not_evict_the_first_run_of_a_crash_loop(
+    archive: Archive, monkeypatch, slot: int
+) -> None:
     monkeypatch.setattr(archive_module, "MAX_FILES", 6)
     await remove(archive, task_of("crash"), "line", status=FAILED)
     for number in range(12):
@@ -89,7 +91,7 @@ async def test_commands_that_complete_do_not_displace_a_first_run(archive: Archi
     assert await kept(archive) == {"crash", "command11"}
 
 
-async def test_logs_expire_only_by_the_swarms_own_limit(archive: Archive, monkeypatch) -> None:
+async def test_logs_expire_only_after_the_swarms_retention_setting_is_known(archive: Archive, monkeypatch) -> None:
     await remove(archive, task_of("t1"), "line")
     monkeypatch.setattr(archive_module, "wall_time_ns", lambda: time.time_ns() + 8 * 86400 * 10**9)
     restarted = Archive(archive.directory)
@@ -109,14 +111,14 @@ async def test_a_clock_step_neither_expires_logs_nor_keeps_them(archive: Archive
 
 
 @pytest.mark.parametrize("limits", [{"log_space": 0}, {"log_retention": {}}])
-async def test_a_limit_of_zero_turns_it_off(archive: Archive, limits) -> None:
+async def test_a_limit_of_zero_disables_the_archive(archive: Archive, limits) -> None:
     await remove(archive, task_of("t1"), "line")
     assert await kept(archive, **limits) == set()
     await remove(archive, task_of("t2"), "line")
     assert await archive.logs() == []
 
 
-async def test_a_killed_worker_or_a_full_disk_leaves_no_part_of_a_log(archive: Archive, monkeypatch) -> None:
+async def test_a_killed_worker_or_a_full_disk_leaves_no_partial_log(archive: Archive, monkeypatch) -> None:
     await remove(archive, task_of("t1"), "line")
     (archive.directory / "t2.partial").mkdir()
     restarted = Archive(archive.directory)
@@ -216,7 +218,7 @@ async def test_a_follower_gets_each_line_once_while_a_task_is_archived(scene: Sc
     follower.go()
 
 
-async def test_nodes_that_cannot_search_are_named(scene: Scene) -> None:
+async def test_nodes_that_cannot_search_cause_a_warning(scene: Scene) -> None:
     (await scene.task("t1")).write("a", "b")
     await scene.swarm.create(Node(id="w2", description={"hostname": "host2"}))
     await scene.swarm.change("w1", lambda node: setattr(node.description.engine, "version", "0.2.0"), "nodes")
@@ -235,7 +237,7 @@ async def test_nodes_that_cannot_search_are_named(scene: Scene) -> None:
     assert await follower.end() == []
 
 
-async def test_a_long_search_is_not_given_up_and_leaves_the_loop_free(scene: Scene, monkeypatch) -> None:
+async def test_a_long_search_neither_times_out_nor_blocks_the_event_loop(scene: Scene, monkeypatch) -> None:
     (await scene.task("t1")).write(*["x" * 65_000] * 25, "found")
 
     class SlowDisk(LogFile):
@@ -251,7 +253,7 @@ async def test_a_long_search_is_not_given_up_and_leaves_the_loop_free(scene: Sce
     assert (await search.end(), search.warnings) == (["found\n"], [])
 
 
-async def test_a_damaged_log_is_named_and_the_others_are_read(scene: Scene) -> None:
+async def test_a_damaged_log_causes_a_warning_and_the_others_are_read(scene: Scene) -> None:
     await remove(scene.archive, task_of("t1"), "lost")
     await remove(scene.archive, task_of("t2"), "whole")
     scene.archive.path_of("t1").with_name("log.1.gz").write_bytes(b"no gzip")

@@ -1,4 +1,4 @@
-"""One log as several files: nothing is lost as long as somebody looks once in two files, whatever comes in between."""
+"""A log as a chain of rotated files. No line is lost if `arrange` runs at least once per two rotations."""
 
 import os
 from collections.abc import Iterator
@@ -44,7 +44,7 @@ def compress(paths: list[Path]) -> None:
         chain.compress(path, lambda: False)
 
 
-def test_full_files_are_kept_and_the_oldest_go(conmon: Conmon) -> None:
+def test_rotated_files_are_kept_up_to_a_limit(conmon: Conmon) -> None:
     chain.arrange(conmon.path, 2)
     for number in range(6):
         conmon.write(f"line {number}")
@@ -52,20 +52,20 @@ def test_full_files_are_kept_and_the_oldest_go(conmon: Conmon) -> None:
         chain.arrange(conmon.path, 2)
     conmon.write("line 6")
     assert lines(conmon.path) == ["line 4", "line 5", "line 6"]
-    assert len(names(conmon.path)) == 6  # two full ones, two names each for the one that is written and for the next
+    assert len(names(conmon.path)) == 6  # Two rotated files, plus two names each for the current file and the next one.
     chain.finish(conmon.path)
     assert lines(conmon.path) == ["line 4", "line 5", "line 6"]
     assert len(names(conmon.path)) == 4
 
 
-def test_two_rotations_happen_between_two_reads(conmon: Conmon) -> None:
+def test_no_line_is_lost_with_two_rotations_between_two_arranges(conmon: Conmon) -> None:
     chain.arrange(conmon.path, 5)
     conmon.write("a")
     conmon.rotate()
     conmon.write("b")
     conmon.rotate()
     conmon.write("c")
-    # Already before anybody has looked.
+    # All lines are readable even before `arrange` runs.
     assert lines(conmon.path) == ["a", "b", "c"]
     chain.arrange(conmon.path, 5)
     conmon.rotate()
@@ -75,9 +75,7 @@ def test_two_rotations_happen_between_two_reads(conmon: Conmon) -> None:
     assert lines(conmon.path, tail=3) == ["b", "c", "d"]
 
 
-def test_a_file_that_comes_before_the_prepared_one_has_a_number_before_it(
-    conmon: Conmon, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_rotation_during_arrange_keeps_the_order_of_files(conmon: Conmon, monkeypatch: pytest.MonkeyPatch) -> None:
     chain.arrange(conmon.path, 5)
     conmon.write("a")
     conmon.rotate()
@@ -98,7 +96,7 @@ def test_a_file_that_comes_before_the_prepared_one_has_a_number_before_it(
     assert lines(conmon.path) == ["a", "b", "c", "d"]
 
 
-def test_compressed_ones_are_read_like_others(conmon: Conmon) -> None:
+def test_compressed_files_are_read_like_plain_ones(conmon: Conmon) -> None:
     for number in range(4):
         compress(chain.arrange(conmon.path, 3))
         conmon.write(*(f"{number}.{one}" for one in range(50)))
@@ -111,7 +109,7 @@ def test_compressed_ones_are_read_like_others(conmon: Conmon) -> None:
     assert lines(conmon.path, since=BEGIN + 125 * 1_000_000) == written[125:]
 
 
-def test_a_damaged_file_is_told_by_its_name(conmon: Conmon) -> None:
+def test_a_damaged_file_is_named_in_the_error(conmon: Conmon) -> None:
     chain.arrange(conmon.path, 3)
     conmon.write("a")
     conmon.rotate()
@@ -122,7 +120,7 @@ def test_a_damaged_file_is_told_by_its_name(conmon: Conmon) -> None:
         lines(conmon.path)
 
 
-def test_a_follower_who_is_slow_reads_all_that_is_there(conmon: Conmon) -> None:
+def test_a_slow_follower_reads_all_files_that_still_exist(conmon: Conmon) -> None:
     chain.arrange(conmon.path, 3)
     conmon.write("0")
     file = LogFile(conmon.path)
@@ -136,12 +134,12 @@ def test_a_follower_who_is_slow_reads_all_that_is_there(conmon: Conmon) -> None:
         conmon.rotate()
         conmon.write(str(number))
         chain.arrange(conmon.path, 3)
-    # What it had open, and those there are: the others are gone.
+    # The follower gets the files that still exist. The file with "4" has been deleted.
     assert rest(file) == ["5", "6", "7", "8"]
     file.close()
 
 
-def test_a_log_that_goes_on_after_a_run_is_bounded(conmon: Conmon) -> None:
+def test_a_log_stays_bounded_across_container_restarts(conmon: Conmon) -> None:
     conmon.write("little")
     chain.begin(conmon.path, 1000, 1)
     assert lines(conmon.path) == ["little"]
@@ -165,7 +163,7 @@ def test_a_log_that_goes_on_after_a_run_is_bounded(conmon: Conmon) -> None:
     tail=st.integers(0, 30),
     since=st.integers(-1, 30),
 )
-def test_nothing_is_lost_and_nothing_comes_twice(
+def test_no_line_is_lost_or_duplicated(
     tmp_path_factory: pytest.TempPathFactory, steps: list[str], chunk: int, tail: int, since: int
 ) -> None:
     conmon = Conmon(tmp_path_factory.mktemp("log") / "log")

@@ -1,4 +1,4 @@
-"""Log files: what is read of them, from where on, and what happens when they are replaced."""
+"""Reading log files: parsing, start positions, and rotation."""
 
 import time
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ def conmon(tmp_path: Path) -> Iterator[Conmon]:
 
 
 def rest(file: LogFile) -> list[LogEntry]:
-    """All there is now."""
+    """Read all entries that are currently available."""
     found: list[LogEntry] = []
     while (entries := file.read()) is not None:
         found += entries
@@ -43,7 +43,7 @@ def lines(conmon: Conmon, **options: object) -> list[str]:
         file.close()
 
 
-def test_whole_lines_and_parts(conmon: Conmon) -> None:
+def test_full_and_partial_lines_are_read(conmon: Conmon) -> None:
     conmon.write("a", "")
     conmon.write("par", mark="P")
     conmon.write("oops", stream="stderr")
@@ -62,7 +62,7 @@ def test_whole_lines_and_parts(conmon: Conmon) -> None:
     file.close()
 
 
-def test_times_of_any_zone() -> None:
+def test_timestamps_of_any_time_zone_are_parsed() -> None:
     parser = Parser()
     for text, nanoseconds in (
         (b"2026-01-01T00:00:00.000000001+00:00", BEGIN + 1),
@@ -87,14 +87,14 @@ def test_times_of_any_zone() -> None:
         b"2026-13-01T00:00:00.000000000+00:00 stdout F x",
     ],
 )
-def test_what_is_no_line_is_passed_over(conmon: Conmon, text: bytes) -> None:
+def test_malformed_lines_are_skipped(conmon: Conmon, text: bytes) -> None:
     conmon.write("before")
     conmon.raw(text + b"\n")
     conmon.write("after")
     assert lines(conmon) == ["before", "after"]
 
 
-def test_a_line_that_is_not_there_wholly_waits(conmon: Conmon) -> None:
+def test_an_incomplete_line_is_held_back_until_it_ends(conmon: Conmon) -> None:
     conmon.raw(b"2026-01-01T00:00:00.000000000+00:00 stdout F to")
     file = LogFile(conmon.path)
     assert texts(file) == []
@@ -103,7 +103,7 @@ def test_a_line_that_is_not_there_wholly_waits(conmon: Conmon) -> None:
     file.close()
 
 
-def test_streams(conmon: Conmon) -> None:
+def test_lines_are_filtered_by_stream(conmon: Conmon) -> None:
     conmon.write("out")
     conmon.write("err", stream="stderr")
     assert lines(conmon, streams=[ERR]) == ["err"]
@@ -111,7 +111,7 @@ def test_streams(conmon: Conmon) -> None:
     assert lines(conmon, streams=[OUT], tail=1) == ["out"]
 
 
-def test_tail(conmon: Conmon) -> None:
+def test_tail_counts_whole_lines(conmon: Conmon) -> None:
     conmon.write("a", "b", "c")
     conmon.write("part", mark="P")
     conmon.write("s", "d")
@@ -122,7 +122,7 @@ def test_tail(conmon: Conmon) -> None:
     assert lines(conmon, tail=9) == ["a", "b", "c", "part", "s", "d"]
 
 
-def test_nothing_but_what_comes_after_a_tail_of_none(conmon: Conmon) -> None:
+def test_a_tail_of_zero_yields_only_new_lines(conmon: Conmon) -> None:
     conmon.write("a")
     file = LogFile(conmon.path, tail=0)
     assert texts(file) == []
@@ -163,7 +163,7 @@ def test_since_reads_little_of_a_large_file(conmon: Conmon) -> None:
     assert first is not None
     assert len(first) + len(rest(file)) == 10
     file.close()
-    # The whole file is of 50 parts.
+    # Reading the whole file would take about 50 reads.
     reads = 0
     file = LogFile(conmon.path, since=BEGIN + 2990 * 1_000_000)
     while file.read() is not None:
@@ -187,7 +187,7 @@ def test_a_new_file_is_read_after_the_rest_of_the_old_one(conmon: Conmon) -> Non
     file.close()
 
 
-def test_a_file_that_was_cut_is_read_from_its_beginning(conmon: Conmon) -> None:
+def test_a_truncated_file_is_read_from_its_beginning(conmon: Conmon) -> None:
     conmon.write("a", "b")
     file = LogFile(conmon.path)
     assert texts(file) == ["a", "b"]
@@ -198,7 +198,7 @@ def test_a_file_that_was_cut_is_read_from_its_beginning(conmon: Conmon) -> None:
     file.close()
 
 
-def test_a_file_that_is_not_there_may_come(tmp_path: Path) -> None:
+def test_a_file_that_is_created_later_is_read_from_its_beginning(tmp_path: Path) -> None:
     file = LogFile(tmp_path / "log", tail=1)
     assert file.read() is None
     conmon = Conmon(tmp_path / "log")
@@ -211,7 +211,7 @@ def test_a_file_that_is_not_there_may_come(tmp_path: Path) -> None:
     conmon.close()
 
 
-def test_a_line_without_end_is_not_kept_for_ever(conmon: Conmon) -> None:
+def test_an_oversized_unterminated_line_is_discarded(conmon: Conmon) -> None:
     conmon.raw(b"x" * (3 << 20))
     file = LogFile(conmon.path)
     assert texts(file) == []

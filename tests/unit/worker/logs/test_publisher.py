@@ -1,4 +1,4 @@
-"""This node's side of the log broker against the real one, with log files that grow."""
+"""The worker's log publisher, against the real log broker and with growing log files."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -28,7 +28,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
         await scene.close()
 
 
-async def test_everything_there_is_and_then_an_end(scene: Scene) -> None:
+async def test_a_subscription_without_follow_gets_all_lines_and_ends(scene: Scene) -> None:
     one, two = await scene.task("t1"), await scene.task("t2")
     one.write("a", "b")
     two.write("c", stream="stderr")
@@ -51,9 +51,9 @@ async def test_tail_since_and_streams(scene: Scene) -> None:
     assert await scene.subscribe("t1", streams=[LogStream.LOG_STREAM_STDOUT], tail=1).end() == ["b\n"]
 
 
-async def test_lines_of_several_tasks_come_in_order_of_time(scene: Scene) -> None:
+async def test_lines_of_several_tasks_are_merged_by_timestamp(scene: Scene) -> None:
     logs = [await scene.task(f"t{number}") for number in range(3)]
-    # Conmon's lines are a millisecond apart: each log is longer than a part that is read at once.
+    # Lines are a millisecond apart, so the logs overlap in time. Each log is longer than one read chunk.
     for number, log in enumerate(logs):
         log.lines = number * 500
         log.write(*(f"{number} {'x' * 100}" for _ in range(2000)))
@@ -64,7 +64,7 @@ async def test_lines_of_several_tasks_come_in_order_of_time(scene: Scene) -> Non
     assert times == sorted(times)
 
 
-async def test_nothing_after_until(scene: Scene) -> None:
+async def test_until_excludes_later_lines(scene: Scene) -> None:
     one = await scene.task("t1")
     one.write("a", "b", "c")
     assert await scene.subscribe(until=BEGIN + 1_000_000).end() == ["a\n", "b\n"]
@@ -77,7 +77,7 @@ async def test_tasks_without_a_container_have_no_lines(scene: Scene) -> None:
     assert await scene.subscribe().end() == []
 
 
-async def test_following_lines_as_they_come_also_of_later_tasks(scene: Scene) -> None:
+async def test_follow_streams_new_lines_including_those_of_later_tasks(scene: Scene) -> None:
     one = await scene.task("t1")
     one.write("old", "a")
     follower = scene.subscribe(follow=True, tail=1)
@@ -87,7 +87,7 @@ async def test_following_lines_as_they_come_also_of_later_tasks(scene: Scene) ->
     one.rotate()
     one.write("c")
     await follower.until("a\n", "b\n", "c\n")
-    # The newcomer's lines are all wanted, and more of both.
+    # `tail` does not apply to a task that starts later.
     two = await scene.task("t2")
     two.write("d", "e")
     scene.publisher.changed()
@@ -96,7 +96,7 @@ async def test_following_lines_as_they_come_also_of_later_tasks(scene: Scene) ->
     follower.go()
 
 
-async def test_a_task_that_was_there_before_its_container_is_followed(scene: Scene) -> None:
+async def test_follow_picks_up_a_log_file_that_is_created_after_its_task(scene: Scene) -> None:
     await scene.task("t1")
     follower = scene.subscribe(follow=True)
     scene.logs["t2"] = TaskLog("t2", "web", scene.directory / "t2/log", ended=False)
@@ -108,7 +108,7 @@ async def test_a_task_that_was_there_before_its_container_is_followed(scene: Sce
     follower.go()
 
 
-async def test_following_a_task_ends_with_it_and_with_all_its_lines(scene: Scene) -> None:
+async def test_following_a_task_delivers_all_its_lines_and_ends_with_the_task(scene: Scene) -> None:
     one = await scene.task("t1")
     one.write("a")
     follower = scene.subscribe("t1", follow=True)
@@ -121,7 +121,7 @@ async def test_following_a_task_ends_with_it_and_with_all_its_lines(scene: Scene
     assert follower.warnings == []
 
 
-async def test_a_task_that_is_forgotten_ends(scene: Scene) -> None:
+async def test_the_last_lines_of_a_deleted_task_are_delivered(scene: Scene) -> None:
     one = await scene.task("t1")
     one.write("a")
     follower = scene.subscribe("t1", follow=True)
@@ -134,7 +134,9 @@ async def test_a_task_that_is_forgotten_ends(scene: Scene) -> None:
     follower.go()
 
 
-async def test_who_does_not_read_holds_up_only_itself(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_subscriber_that_does_not_read_blocks_only_itself(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     one = await scene.task("t1")
     one.write(*("x" * 1000 for _ in range(20_000)))
     reads = 0
@@ -148,7 +150,7 @@ async def test_who_does_not_read_holds_up_only_itself(scene: Scene, monkeypatch:
     monkeypatch.setattr(merging, "LogFile", Counting)
     lazy = scene.subscribe("t1", reads=False)
     before = -1
-    # Until no more is read for it; others are served meanwhile.
+    # Loop until the publisher stops reading for the blocked subscriber. Others must still be served.
     while reads != before or not reads:
         before = reads
         number = len(scene.logs)
@@ -161,7 +163,7 @@ async def test_who_does_not_read_holds_up_only_itself(scene: Scene, monkeypatch:
     assert lines == 20_000
 
 
-async def test_a_follower_that_goes_is_read_for_no_longer(scene: Scene) -> None:
+async def test_reading_stops_when_a_follower_disconnects(scene: Scene) -> None:
     one = await scene.task("t1")
     one.write("a")
     follower = scene.subscribe(follow=True)
@@ -173,7 +175,7 @@ async def test_a_follower_that_goes_is_read_for_no_longer(scene: Scene) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_after_a_broken_connection_it_goes_on(scene: Scene) -> None:
+async def test_follow_resumes_after_a_broken_connection(scene: Scene) -> None:
     one = await scene.task("t1")
     one.write("a")
     follower = scene.subscribe(follow=True)
@@ -185,7 +187,7 @@ async def test_after_a_broken_connection_it_goes_on(scene: Scene) -> None:
     follower.go()
 
 
-async def test_a_leader_that_comes_back_is_listened_to_again(scene: Scene) -> None:
+async def test_the_publisher_reconnects_after_a_leader_change(scene: Scene) -> None:
     one = await scene.task("t1")
     one.write("a")
     assert await scene.subscribe().end() == ["a\n"]
@@ -194,7 +196,7 @@ async def test_a_leader_that_comes_back_is_listened_to_again(scene: Scene) -> No
     assert await scene.subscribe().end() == ["a\n"]
 
 
-async def test_without_inotify_it_is_only_slower(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follow_falls_back_to_polling_without_inotify(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     def none_left(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
@@ -228,7 +230,7 @@ async def test_a_worker_continues_after_its_clock_was_set_back(scene: Scene, opt
 
 
 @pytest.mark.parametrize("position_is_gone", [False, True])
-async def test_a_subscriber_continues_where_each_task_was(scene: Scene, position_is_gone: bool) -> None:
+async def test_a_subscriber_resumes_at_each_tasks_position(scene: Scene, position_is_gone: bool) -> None:
     ahead, behind = await scene.task("t1"), await scene.task("t2")
     cursor = LogCursor(LogOptions(), 0)
 
@@ -251,7 +253,7 @@ async def test_a_subscriber_continues_where_each_task_was(scene: Scene, position
 
 
 @pytest.mark.parametrize("options", [{}, {"tail": 4}, {"text": "x"}, {"text": "x", "tail": 4}])
-async def test_a_subscriber_continues_among_lines_with_one_timestamp(scene: Scene, options) -> None:
+async def test_a_subscriber_resumes_among_lines_with_the_same_timestamp(scene: Scene, options) -> None:
     one = await scene.task("t1")
     one.write("x", mark="P")
     for number in range(6):
@@ -276,7 +278,7 @@ async def test_a_tail_of_zero_gets_the_lines_written_during_a_reconnect(scene: S
     one = await scene.task("t1")
     one.write("old")
     subscriber = scene.subscribe(follow=True, tail=0)
-    # The worker is asked in order, so the first subscription has reached it when this one is answered.
+    # Subscriptions reach the worker in order, so the first has arrived once this one is answered.
     await scene.subscribe(follow=True).until("old\n")
     await scene.unlisten()
     one.write("away")
@@ -286,7 +288,7 @@ async def test_a_tail_of_zero_gets_the_lines_written_during_a_reconnect(scene: S
 
 @pytest.mark.parametrize("options", [{"tail": 0}, {"tail": 3, "text": "away"}, {"since": {"seconds": 2**32}}])
 @pytest.mark.parametrize("began", [0, BEGIN + 10**15])
-async def test_quiet_tasks_continue_where_they_were_whatever_the_clocks_say(scene: Scene, options, began) -> None:
+async def test_quiet_tasks_resume_at_their_position_regardless_of_clocks(scene: Scene, options, began) -> None:
     quiet, empty = await scene.task("t1"), await scene.task("t2")
     quiet.lines = 600_000
     quiet.write("old")

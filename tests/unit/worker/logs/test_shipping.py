@@ -1,4 +1,4 @@
-"""Lines on their way to collectors, which are real servers on loopback (collectors.py), away and back."""
+"""Shipping of log lines to real collectors on loopback (collectors.py), including collector outages."""
 
 import asyncio
 import socket
@@ -25,7 +25,7 @@ from tests.unit.worker.logs.collectors import Collector
 from tests.unit.worker.logs.conmon import BEGIN, Conmon
 
 Text = Callable[[Any], str]
-# Each protocol over each of its ways: the collector, the driver's options for its port, where a line's text is.
+# For each protocol and transport: the collector, the driver, its options, and how to get a message's text.
 WAYS: dict[str, tuple[Callable[[], Collector], str, dict[str, str], Text]] = {
     "syslog-tcp": (collectors.SyslogStream, "syslog", {"syslog-address": "tcp://127.0.0.1:PORT"}, lambda m: m[4]),
     "syslog-udp": (
@@ -70,7 +70,7 @@ def order(driver: str, **options: str) -> Order:
 
 
 class Node:
-    """A shipper, and containers that speak as conmon writes it."""
+    """A shipper, and fake containers whose logs are written in conmon's format."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -91,7 +91,7 @@ class Node:
         self.shipper.follow(name, self.log(name), self.exits[name])
 
     async def again(self) -> None:
-        """Another worker takes over; containers run on."""
+        """Restart the shipper, as a worker restart would. The containers keep running."""
         await self.shipper.stop()
         self.shipper = Shipper(self.directory / "shipping", self.directory / "tasks")
         await self.shipper.start()
@@ -100,7 +100,7 @@ class Node:
 
     async def until_nothing_waits(self) -> None:
         async with asyncio.timeout(60):
-            # Another thread removes them; unlike Path.glob, this bears a directory that goes meanwhile.
+            # Another thread removes these files. Unlike Path.glob, glob tolerates a directory that vanishes meanwhile.
             while glob("*/log*", root_dir=self.directory / "shipping"):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
@@ -120,12 +120,12 @@ async def until(collector: Collector, count: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_away_and_back(way: str, node: Node) -> None:
+async def test_every_line_arrives_once_across_collector_outages_and_worker_restarts(way: str, node: Node) -> None:
     make, driver, options, text = WAYS[way]
     collector = make()
     given = {name: value.replace("PORT", str(collector.port)) for name, value in options.items()}
     texts = [f"line {number} ü" for number in range(1200)]
-    # It is away from the start.
+    # The collector is down at first.
     conmon = await node.container("one", order(driver, **given))
     conmon.write(*texts[:300])
     await asyncio.to_thread(collector.open)
@@ -136,7 +136,7 @@ async def test_away_and_back(way: str, node: Node) -> None:
     conmon.write(*texts[600:900])
     await asyncio.to_thread(collector.open)
     await until(collector, 900)
-    # A worker that comes later knows what has arrived.
+    # The restarted worker must not resend lines that were delivered.
     await node.again()
     conmon.write(*texts[900:])
     await until(collector, 1200)
@@ -147,7 +147,7 @@ async def test_away_and_back(way: str, node: Node) -> None:
     await asyncio.to_thread(collector.close)
 
 
-async def test_what_a_container_said_last_arrives_after_it_has_gone(node: Node) -> None:
+async def test_a_removed_containers_last_lines_are_still_delivered(node: Node) -> None:
     collector = collectors.Fluentd()
     conmon = await node.container("one", order("fluentd", **{"fluentd-address": f"127.0.0.1:{collector.port}"}))
     conmon.write("a")
@@ -168,7 +168,7 @@ async def test_what_a_container_said_last_arrives_after_it_has_gone(node: Node) 
     await asyncio.to_thread(collector.close)
 
 
-async def test_a_defect_loses_nothing(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unexpected_exception_loses_no_line(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     collector = collectors.GelfStream()
     await asyncio.to_thread(collector.open)
     take, calls = destination.Gelf.take, []
@@ -186,7 +186,9 @@ async def test_a_defect_loses_nothing(node: Node, monkeypatch: pytest.MonkeyPatc
     await asyncio.to_thread(collector.close)
 
 
-async def test_too_much_that_nobody_takes_goes(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_oldest_undelivered_logs_are_dropped_beyond_a_size_limit(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(shipper, "MAX_LEFT", 3000)
     for name in ("one", "two"):
         conmon = await node.container(name, order("gelf", **{"gelf-address": "tcp://127.0.0.1:1"}))
@@ -195,7 +197,7 @@ async def test_too_much_that_nobody_takes_goes(node: Node, monkeypatch: pytest.M
     assert [path.name for path in (node.directory / "shipping").iterdir()] == ["two"]
 
 
-async def test_two_containers_share_a_connection(node: Node) -> None:
+async def test_two_containers_ship_to_one_collector_with_their_own_tags(node: Node) -> None:
     collector = collectors.SyslogStream()
     await asyncio.to_thread(collector.open)
     address = {"syslog-address": f"tcp://127.0.0.1:{collector.port}"}
@@ -241,7 +243,7 @@ async def test_syslog_over_tls_counts_octets(node: Node, tmp_path: Path) -> None
         ("rfc5424", "2026-01-01T00:00:00Z", "node1"),
     ],
 )
-async def test_the_syslog_of_this_machine(
+async def test_syslog_to_a_local_socket_uses_the_configured_format(
     form: str, moment: str, host: str, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TZ", "UTC")
@@ -256,7 +258,7 @@ async def test_the_syslog_of_this_machine(
     assert collectors.syslog_message(message.rstrip(b"\n")) == (3 * 8 + 6, moment, host, "web", "well")
 
 
-async def test_gelf_says_what_dockers_driver_says(node: Node) -> None:
+async def test_gelf_messages_have_the_fields_of_dockers_driver(node: Node) -> None:
     collector = collectors.GelfDatagrams()
     await asyncio.to_thread(collector.open)
     options = {

@@ -1,4 +1,4 @@
-"""Blobs on their way: what stays, and what goes."""
+"""Partially downloaded blobs: resuming, reference counting and garbage collection."""
 
 import os
 import time
@@ -22,7 +22,7 @@ def arrivals(tmp_path: Path) -> Iterator[PartialBlobs]:
         yield made
 
 
-async def test_what_came_earlier_counts(arrivals: PartialBlobs) -> None:
+async def test_a_partial_blob_is_resumed(arrivals: PartialBlobs) -> None:
     digest = sha256(ONE)
     arrivals.hold([digest])
     async with arrivals.writing(digest) as part:
@@ -39,7 +39,7 @@ async def test_what_came_earlier_counts(arrivals: PartialBlobs) -> None:
     assert not arrivals.path(digest).exists()
 
 
-async def test_it_stays_as_long_as_somebody_needs_it(arrivals: PartialBlobs) -> None:
+async def test_a_blob_is_kept_while_it_is_held(arrivals: PartialBlobs) -> None:
     digest = sha256(ONE)
     arrivals.path(digest).write_bytes(ONE)
     arrivals.hold([digest])
@@ -50,12 +50,12 @@ async def test_it_stays_as_long_as_somebody_needs_it(arrivals: PartialBlobs) -> 
     assert arrivals.path(digest).exists()
     assert await arrivals.collect(0) == 0
     await arrivals.release([digest], keep=True)
-    # What another one makes of it later is not known.
+    # The verification does not outlast the last hold, because the file may change afterwards.
     arrivals.hold([digest])
     assert not arrivals.proved(digest)
 
 
-async def test_what_nobody_came_back_for_goes_by_age(arrivals: PartialBlobs) -> None:
+async def test_abandoned_blobs_are_collected_by_age(arrivals: PartialBlobs) -> None:
     old, new = arrivals.path(sha256(ONE)), arrivals.path(sha256(TWO))
     old.write_bytes(ONE)
     new.write_bytes(TWO)

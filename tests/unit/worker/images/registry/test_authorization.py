@@ -1,4 +1,4 @@
-"""What a registry is shown: tokens are got once, renewed in time, and by one for all."""
+"""Registry authorization: a token is fetched once, shared by all requests, and renewed before it expires."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ BASIC = Challenge("basic", {"realm": "r"})
 
 
 class Server:
-    """Gives tokens 1, 2, ..., each for so many seconds."""
+    """A token server that issues the tokens 1, 2, …, each valid for `seconds`."""
 
     def __init__(self, seconds: float = 300) -> None:
         self.asked: list[tuple[str, dict[str, str], dict[str, str], bool]] = []
@@ -36,7 +36,7 @@ def authorization(server: Server, credentials: Credentials | None = None) -> Aut
     return Authorization("shop/web", credentials, Failures("r.io/shop/web:1", "r.io", 1), server)
 
 
-async def test_a_token_for_a_name_and_password() -> None:
+async def test_a_token_is_fetched_with_username_and_password() -> None:
     server = Server()
     shown = authorization(server, Credentials("me", "secret"))
     assert await shown.value() == ""
@@ -46,7 +46,7 @@ async def test_a_token_for_a_name_and_password() -> None:
     assert server.asked == [("https://auth/token", expected, {"Authorization": "Basic bWU6c2VjcmV0"}, False)]
 
 
-async def test_a_token_for_a_token_is_posted() -> None:
+async def test_a_refresh_token_is_exchanged_by_post() -> None:
     server = Server()
     shown = authorization(server, Credentials("me", "", "long"))
     assert await shown.answer([BASIC, BEARER], "")
@@ -59,7 +59,7 @@ async def test_a_token_for_a_token_is_posted() -> None:
     )
 
 
-async def test_what_is_to_be_done_is_said_from_the_first_token_on() -> None:
+async def test_the_first_token_request_has_all_scopes() -> None:
     server = Server()
     scopes = ["repository:shop/web:pull,push", "repository:shop/base:pull"]
     failures = Failures("r.io/shop/web:1", "r.io", 1)
@@ -69,14 +69,14 @@ async def test_what_is_to_be_done_is_said_from_the_first_token_on() -> None:
     assert server.asked[0][1]["scope"] == " ".join(scopes)
 
 
-async def test_who_only_shows_credentials_asks_for_nothing() -> None:
+async def test_a_login_check_requests_no_scope() -> None:
     server = Server()
     shown = Authorization("", Credentials("me", "secret"), Failures("", "r.io", 1), server)
     assert await shown.answer([BEARER], "")
     assert "scope" not in server.asked[0][1]
 
 
-async def test_one_renews_it_for_all() -> None:
+async def test_concurrent_requests_share_one_token_renewal() -> None:
     server = Server()
     shown = authorization(server)
     await shown.answer([BEARER], "")
@@ -86,7 +86,7 @@ async def test_one_renews_it_for_all() -> None:
     assert len(server.asked) == 2
 
 
-async def test_it_is_renewed_before_it_runs_out() -> None:
+async def test_a_token_is_renewed_before_it_expires() -> None:
     server = Server(0.001)
     shown = authorization(server)
     await shown.answer([BEARER], "")
@@ -95,14 +95,14 @@ async def test_it_is_renewed_before_it_runs_out() -> None:
         assert await shown.value() == f"Bearer {number}"
 
 
-async def test_what_was_refused_is_not_shown_again() -> None:
+async def test_refused_credentials_are_not_sent_again() -> None:
     shown = authorization(Server(), Credentials("me", "wrong"))
     assert await shown.answer([BASIC], "")
     assert not await shown.answer([BASIC], await shown.value())
     assert not await authorization(Server()).answer([BASIC], "")
 
 
-async def test_a_server_of_tokens_that_gives_none() -> None:
+async def test_a_refusal_by_the_token_server_is_reported() -> None:
     server = Server()
     server.status = 401
     with pytest.raises(PullRefused, match=r"registry r.io refuses r.io/shop/web:1: status 401 \(unauthorized\)"):

@@ -1,4 +1,4 @@
-"""WWW-Authenticate, as registries write it."""
+"""Parsing of the WWW-Authenticate headers that registries send."""
 
 import pytest
 
@@ -26,5 +26,5 @@ from flota.worker.images.registry.challenges import Challenge, parse
         ("Bearer realm=", [Challenge("bearer")]),
     ],
 )
-def test_what_is_read(header: str, found: list[Challenge]) -> None:
+def test_challenges_are_parsed(header: str, found: list[Challenge]) -> None:
     assert parse([header]) == found

@@ -1,4 +1,4 @@
-"""Where images of a name are asked for, by what registries.conf(5) says."""
+"""The endpoints from which an image is pulled, according to registries.conf(5)."""
 
 from pathlib import Path
 
@@ -16,12 +16,12 @@ def read(tmp_path: Path, text: str) -> Configuration:
 
 
 def asked(configuration: Configuration, name: str) -> list[str]:
-    """HOST/PATH of each, with a mark where it may be plain."""
+    """Return HOST/PATH of each endpoint for `name`. A trailing ! marks an insecure endpoint."""
     found = configuration.endpoints(ImageReference.parse(name), ())
     return [f"{one.host}/{one.path}{'!' if one.insecure else ''}" for one in found]
 
 
-def test_without_a_word_it_is_the_registry_itself() -> None:
+def test_the_default_endpoint_is_the_registry_itself() -> None:
     assert asked(Configuration(), "r.io/shop/web:1") == ["r.io/shop/web"]
     assert asked(Configuration(), "busybox") == ["docker.io/library/busybox"]
     assert asked(Configuration(), "127.0.0.1:5000/web") == ["127.0.0.1:5000/web!"]
@@ -53,7 +53,7 @@ def test_mirrors_come_first_and_the_longest_prefix_counts(tmp_path: Path) -> Non
     assert asked(configuration, "r.io.example/web:1") == ["r.io.example/web"]
 
 
-def test_all_hosts_of_a_domain(tmp_path: Path) -> None:
+def test_a_wildcard_prefix_matches_subdomains_only(tmp_path: Path) -> None:
     configuration = read(
         tmp_path,
         """
@@ -67,13 +67,13 @@ def test_all_hosts_of_a_domain(tmp_path: Path) -> None:
     assert asked(configuration, "example.com/web:1") == ["example.com/web"]
 
 
-def test_a_registry_that_is_blocked(tmp_path: Path) -> None:
+def test_a_blocked_registry_is_refused(tmp_path: Path) -> None:
     configuration = read(tmp_path, '[[registry]]\nlocation = "r.io"\nblocked = true\n')
     with pytest.raises(PullRefused, match=r"r.io/web:1 is not pulled: registries.conf\(5\) on this machine blocks it"):
         configuration.endpoints(ImageReference.parse("r.io/web:1"), ())
 
 
-def test_the_form_of_before_2018(tmp_path: Path) -> None:
+def test_the_version_1_format_is_supported(tmp_path: Path) -> None:
     configuration = read(tmp_path, '[registries.insecure]\nregistries = ["old:5000"]\n')
     assert asked(configuration, "old:5000/web") == ["old:5000/web!"]
 
@@ -89,7 +89,7 @@ def test_the_form_of_before_2018(tmp_path: Path) -> None:
         ("[[", "registries.conf: "),
     ],
 )
-def test_a_file_that_says_nothing_sensible_is_named(tmp_path: Path, text: str, message: str) -> None:
+def test_an_invalid_file_is_reported(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(RegistryUnavailable, match=message):
         read(tmp_path, text)
 
@@ -111,5 +111,5 @@ def test_a_file_that_says_nothing_sensible_is_named(tmp_path: Path, text: str, m
         ("127.0.0.1.example.com", False),
     ],
 )
-def test_who_may_speak_plain_http(host: str, insecure: bool) -> None:
+def test_plain_http_is_allowed_only_for_loopback_and_listed_registries(host: str, insecure: bool) -> None:
     assert is_insecure(host, ["named:5000", "bare"]) == insecure

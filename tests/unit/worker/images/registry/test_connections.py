@@ -1,4 +1,4 @@
-"""Requests over urllib3: whoever waits can be interrupted at any time, and what a server closed is opened anew."""
+"""Requests over urllib3: every wait can be cancelled, and connections that the server closed are reopened."""
 
 import asyncio
 import ssl
@@ -20,7 +20,7 @@ HELLO = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello"
 
 @asynccontextmanager
 async def served(answer: Answer) -> AsyncIterator[str]:
-    """A server that does this with each connection; HOST:PORT."""
+    """Run a server that handles each connection with `answer`. Yield its HOST:PORT."""
     tasks = set()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -48,7 +48,7 @@ async def connections() -> AsyncIterator[Connections]:
     made = Connections(trusted, 600, threads)
     yield made
     made.close()
-    # No thread is left that waits.
+    # This hangs if a thread is still blocked.
     await asyncio.to_thread(threads.shutdown)
 
 
@@ -69,8 +69,8 @@ async def content(connections: Connections, url: SplitResult) -> bytes:
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 @pytest.mark.parametrize("begin", [b"", b"HTTP/1.1 200 OK\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n1"])
-async def test_who_waits_is_interrupted(connections: Connections, scheme: str, begin: bytes) -> None:
-    """In the middle of handshakes, of headers, of what comes."""
+async def test_a_waiting_request_can_be_cancelled(connections: Connections, scheme: str, begin: bytes) -> None:
+    """The server stalls during the TLS handshake, the headers or the body."""
     asked = asyncio.Event()
 
     async def unreachable(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -90,7 +90,7 @@ async def test_who_waits_is_interrupted(connections: Connections, scheme: str, b
                 await waiting
 
 
-async def test_a_connection_serves_for_the_next_request_and_one_that_was_closed_is_made_anew(
+async def test_a_connection_is_reused_and_reopened_after_the_server_closed_it(
     connections: Connections,
 ) -> None:
     served_by: list[int] = []
@@ -101,7 +101,7 @@ async def test_a_connection_serves_for_the_next_request_and_one_that_was_closed_
             await reader.readuntil(b"\r\n\r\n")
             served_by.append(number)
             writer.write(HELLO)
-        # It takes the next request, and goes without a word.
+        # Read the next request, then close the connection without a response.
         await reader.readuntil(b"\r\n\r\n")
 
     async with served(twice) as address:
@@ -118,8 +118,9 @@ async def test_a_connection_serves_for_the_next_request_and_one_that_was_closed_
         ("DELETE", b"HTTP/1.1 204 No Content\r\n\r\n"),
     ],
 )
-async def test_answers_without_content_need_no_reading(connections: Connections, method: str, said: bytes) -> None:
-    """The connection serves for the next request."""
+async def test_a_response_without_a_body_frees_its_connection_without_being_read(
+    connections: Connections, method: str, said: bytes
+) -> None:
     made: list[int] = []
 
     async def always(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -134,7 +135,7 @@ async def test_answers_without_content_need_no_reading(connections: Connections,
     assert made == [1]
 
 
-async def test_an_answer_that_ends_too_early(connections: Connections) -> None:
+async def test_a_truncated_response_raises_an_error(connections: Connections) -> None:
     async def half(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(HELLO[:-2])
@@ -145,13 +146,15 @@ async def test_an_answer_that_ends_too_early(connections: Connections) -> None:
             await content(connections, urlsplit(f"http://{address}/"))
 
 
-def test_a_worker_that_asks_no_registry_has_no_client_in_memory() -> None:
+def test_importing_the_worker_does_not_import_urllib3() -> None:
     code = "import sys, flota.worker.process; sys.exit('urllib3' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-async def test_a_proxy_is_told_all_of_the_address(connections: Connections, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As it is written, with what the proxy wants to be shown."""
+async def test_an_http_proxy_gets_the_absolute_url_and_its_credentials(
+    connections: Connections, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The URL is passed on without normalization."""
     heads: list[list[str]] = []
 
     async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -172,7 +175,7 @@ async def test_a_proxy_is_told_all_of_the_address(connections: Connections, monk
         assert sum(line.startswith("Proxy-Authorization: Basic ") for line in head) == 1
 
 
-async def test_a_proxy_that_refuses_is_named(connections: Connections, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_proxys_refusal_is_reported(connections: Connections, monkeypatch: pytest.MonkeyPatch) -> None:
     async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 407 Proxy Authentication Required\r\nContent-Length: 0\r\n\r\n")

@@ -1,4 +1,4 @@
-"""What registries answer when something is wrong, in one line for people."""
+"""Registry error responses become typed errors with one-line messages."""
 
 import json
 
@@ -33,7 +33,7 @@ def body(code: str, message: str, detail: object = None) -> bytes:
             "unknown: write /data: i/o error",
         ),
         (500, body("UNKNOWN", "unknown error", {"Err": 5}), TemporaryFailure, "failed: unknown: unknown error"),
-        # It will not be better in a second.
+        # A full disk is not a temporary failure, so an immediate retry is pointless.
         (
             500,
             body("UNKNOWN", "unknown error", "write /data: no space left on device"),
@@ -43,12 +43,14 @@ def body(code: str, message: str, detail: object = None) -> bytes:
         (400, body("DIGEST_INVALID", "odd"), RegistryUnavailable, "failed: digest_invalid: odd"),
     ],
 )
-def test_answers(status: int, said: bytes, kind: type[Exception], message: str) -> None:
+def test_a_response_maps_to_an_error_type_and_message(
+    status: int, said: bytes, kind: type[Exception], message: str
+) -> None:
     error = Failures("web:1", "r.io", 5).answer(status, said, manifest=True)
     assert type(error) is kind
     assert message in str(error)
 
 
-def test_what_was_being_done_is_said() -> None:
+def test_the_message_names_the_failed_operation() -> None:
     failures = Failures("web:1", "r.io", 5, "pushing web:1 to")
     assert str(failures.answer(400, b"")) == "pushing web:1 to registry r.io failed: status 400"

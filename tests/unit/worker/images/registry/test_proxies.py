@@ -24,13 +24,13 @@ from flota.worker.images.registry.proxies import proxy_for
         ("10.0.0.0/99,:,[", "127.0.0.2", "10.0.0.1"),
     ],
 )
-def test_entries(entries: str, direct: str, proxied: str) -> None:
+def test_no_proxy_entries_match_ranges_addresses_domains_and_ports(entries: str, direct: str, proxied: str) -> None:
     environment = {"HTTPS_PROXY": "proxy.test:3128", "no_proxy": entries}
     assert proxy_for(urlsplit(f"https://{direct}/v2/"), environment) == ""
     assert proxy_for(urlsplit(f"https://{proxied}/v2/"), environment) == "http://proxy.test:3128"
 
 
-def test_a_star_among_others_covers_all_and_upper_case_goes_first() -> None:
+def test_a_star_matches_all_hosts_and_upper_case_variables_take_precedence() -> None:
     url = urlsplit("https://registry.test/")
     assert proxy_for(url, {"HTTPS_PROXY": "p", "NO_PROXY": "a.test,*"}) == ""
     assert proxy_for(url, {"HTTPS_PROXY": "upper", "https_proxy": "lower"}) == "http://upper"

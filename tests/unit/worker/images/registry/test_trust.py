@@ -31,7 +31,7 @@ def issue(name, issuer=None):
     return made.sign(issuer[1] if issuer else key, hashes.SHA256()), key
 
 
-def test_root_issuer_or_the_servers_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_root_intermediate_or_leaf_certificate_is_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     root = issue("root")
     issuer = issue("issuer", root)
     server = issue(HOST, issuer)
@@ -61,7 +61,9 @@ def test_root_issuer_or_the_servers_own(tmp_path: Path, monkeypatch: pytest.Monk
 
 @pytest.mark.needs("root")
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_any_of_several_client_certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version) -> None:
+async def test_the_accepted_one_of_several_client_certificates_is_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version
+) -> None:
     def write(file: Path, made) -> Path:
         file.write_bytes(made[0].public_bytes(PEM))
         key = made[1].private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
@@ -91,6 +93,6 @@ async def test_any_of_several_client_certificates(tmp_path: Path, monkeypatch: p
         await store.stop()
 
 
-def test_a_range_of_insecure_registries() -> None:
+def test_insecure_registries_can_be_given_as_address_ranges() -> None:
     for host, is_insecure in (("10.1.2.3:5000", True), ("[fd00::1]", True), ("11.0.0.1", False)):
         assert with_ranges(Endpoint(host, "app"), ["a.test", "10.0.0.0/8", "fd00::/8"]).insecure == is_insecure
