@@ -1,4 +1,4 @@
-"""The front door's access log: two files at most, in which each service has its own lines."""
+"""The reverse proxy's access log: at most two files, filtered by service when read."""
 
 import os
 from pathlib import Path
@@ -18,7 +18,7 @@ def said(file: LogFile) -> list[str]:
     return found
 
 
-def test_a_full_log_is_kept_once_and_each_service_reads_its_own_lines(
+def test_a_full_log_is_rotated_and_each_service_reads_only_its_own_lines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(access_log, "LARGEST", 1000)
@@ -47,7 +47,7 @@ def test_a_full_log_is_kept_once_and_each_service_reads_its_own_lines(
         file.close()
 
 
-def test_a_disk_that_takes_nothing_costs_the_log_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_or_unwritable_disk_only_loses_log_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = AccessLog(tmp_path)
     proxy = log.open()
     os.write(proxy, b"1 shop-1 x\n")

@@ -1,4 +1,4 @@
-"""The front door's configuration: what it says, and that HAProxy takes it."""
+"""The reverse proxy's configuration: its content, and that HAProxy accepts it."""
 
 import subprocess
 from dataclasses import replace
@@ -43,7 +43,7 @@ EVERYTHING = (
 
 @pytest.mark.needs("haproxy")
 @pytest.mark.parametrize("with_certificate", [True, False])
-def test_haproxy_takes_it(tmp_path: Path, with_certificate: bool) -> None:
+def test_haproxy_accepts_the_configuration(tmp_path: Path, with_certificate: bool) -> None:
     pem = certificate_for("shop.example.com") if with_certificate else b""
     wanted = made(tmp_path, *EVERYTHING, certificate=pem)
     for name, content in {"haproxy.cfg": wanted.text().encode(), **wanted.files}.items():
@@ -54,7 +54,7 @@ def test_haproxy_takes_it(tmp_path: Path, with_certificate: bool) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_only_additions_are_made_in_the_running_process(tmp_path: Path) -> None:
+def test_only_additions_are_applied_without_a_reload(tmp_path: Path) -> None:
     spares = Spares(tmp_path / "spares")
     one, pem = target("shop.example.com", {"t1": "10.0.0.5"}), certificate_for("shop.example.com")
     last = configuration(spares.assign(State((one,))), tmp_path, OWNER)
@@ -77,7 +77,7 @@ def test_only_additions_are_made_in_the_running_process(tmp_path: Path) -> None:
     assert commands(one, target("a.example.com"), c=certificate_for("shop.example.com")) is None, "one is renewed"
 
 
-def test_a_change_of_tasks_gives_the_same_configuration_without_making_it_anew(tmp_path: Path) -> None:
+def test_an_incremental_task_update_matches_a_full_rebuild(tmp_path: Path) -> None:
     twin = replace(EVERYTHING[0], service="other", tasks={"t9": "10.0.0.9"})
     before = State((*EVERYTHING, twin))
     earlier = configuration(before, tmp_path, OWNER)
@@ -89,7 +89,7 @@ def test_a_change_of_tasks_gives_the_same_configuration_without_making_it_anew(t
     assert with_other_tasks(earlier, before, replace(before, challenges={"/a": "b"})) is None
 
 
-def test_a_spare_backend_is_kept_by_its_route_and_never_given_twice(tmp_path: Path) -> None:
+def test_a_spare_backend_stays_with_its_route_and_is_never_reused(tmp_path: Path) -> None:
     def names(spares: Spares, *targets: Target) -> list[str]:
         state = spares.assign(State(targets))
         spares.save()
@@ -112,7 +112,7 @@ def test_a_spare_backend_is_kept_by_its_route_and_never_given_twice(tmp_path: Pa
     assert len(set(given) - {""}) == len(given)
 
 
-def test_visitors_are_led_to_https_where_there_is_a_certificate_for_the_host(tmp_path: Path) -> None:
+def test_clients_are_redirected_to_https_if_the_host_has_a_certificate(tmp_path: Path) -> None:
     pem = certificate_for("shop.example.com", "*.a.example.com")
     targets = {
         "shop.example.com": True,
@@ -129,6 +129,6 @@ def test_visitors_are_led_to_https_where_there_is_a_certificate_for_the_host(tmp
     assert [name.encode() in simple.files["secure.map"] for name in simple.backends] == [*targets.values(), False]
 
 
-def test_a_certificate_that_cannot_be_read_keeps_nobody_else_from_being_served(tmp_path: Path) -> None:
+def test_an_unreadable_certificate_is_skipped(tmp_path: Path) -> None:
     wanted = made(tmp_path, target("shop.example.com"), certificate=b"no certificate")
     assert wanted.files["certificates"] == b""

@@ -1,4 +1,4 @@
-"""The front door's course on a node: with HAProxy's place taken by a record of what it was told."""
+"""The reverse proxy's controller on a node, with a fake HAProxy that records its configurations."""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -21,7 +21,7 @@ class IngressNamespace(NamedTuple):
 
 
 class Overlay:
-    """`taken` are ports of programs of the node."""
+    """A fake overlay. `taken` has the ports that other programs on the node use."""
 
     def __init__(self) -> None:
         self.taken: set[int] = set()
@@ -44,7 +44,7 @@ class Overlay:
 
 
 class Proxy:
-    """Records what it shall be."""
+    """A fake HAProxy that records each applied configuration."""
 
     alive = True
 
@@ -80,7 +80,7 @@ def task(id: str, *, ready: bool = True, network: str = "in") -> AssignmentChang
     return AssignmentChange(peer=peer)
 
 
-async def test_the_door_is_open_while_there_is_a_route(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_proxy_runs_while_there_is_a_route(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "Proxy", Proxy)
     monkeypatch.setattr(module, "installed", lambda: "haproxy")
     monkeypatch.setattr(module, "_CHECK_SECONDS", 0.01)
@@ -100,12 +100,12 @@ async def test_the_door_is_open_while_there_is_a_route(tmp_path: Path, monkeypat
     assert overlay.led == {80, 443}
     [servers] = filter(None, proxy.was[-1].servers.values())
     assert servers == {"t1": "10.0.0.5:8080"}
-    # What is withdrawn is out once `applied` returns.
+    # A withdrawn task is out of the configuration once `applied` returns.
     await told(task("t1", ready=False), task("t2"))
     assert [list(one) for one in proxy.was[-1].servers.values() if one] == [["t2"]]
     await told(AssignmentChange(action=AssignmentChange.ACTION_REMOVE, peer=NetworkPeer(network_id="in", task_id="t2")))
     assert not any(proxy.was[-1].servers.values())
-    # The next worker goes on with it.
+    # A restarted worker restores the forwarded ports.
     again = Overlay()
     ReverseProxy(tmp_path, again).restore()
     assert again.led == {80, 443}
@@ -113,7 +113,7 @@ async def test_the_door_is_open_while_there_is_a_route(tmp_path: Path, monkeypat
     assert proxy.was == []
     assert overlay.led == set()
 
-    # A port that a program of the node has stays its own, until it ends.
+    # A port that another program uses is not forwarded until that program releases it.
     overlay.taken = {80}
     await told(service("a.example.com"))
     assert overlay.led == {443}
@@ -127,7 +127,7 @@ async def test_the_door_is_open_while_there_is_a_route(tmp_path: Path, monkeypat
     running.cancel()
 
 
-async def test_a_node_without_haproxy_says_so_to_managers_and_complains_only_of_routes(
+async def test_missing_haproxy_is_always_reported_but_logged_only_if_there_are_routes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: list[str] = []

@@ -1,4 +1,4 @@
-"""What nodes before level 4 make of the routes that managers send: they know `allowed`, but no resolution."""
+"""Routes on nodes below feature level 4, which understand `allowed` but not `resolution`."""
 
 import pytest
 
@@ -17,7 +17,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 
 
 @pytest.mark.parametrize("option", ["auth=http://login", "rewrite=/public", "redirect=b.test", "protocol=tcp", "plain"])
-def test_they_refuse_all_clients_of_a_route_that_they_would_misread(option: str) -> None:
+def test_older_nodes_refuse_all_clients_of_a_route_that_they_would_misread(option: str) -> None:
     doors, told = ReverseProxies(print, print), NetworkService()
     for name, route in (("login", "@auth"), ("app", f"a.test,allow=10.0.0.0/8,{option}")):
         service = Service(id=name)
@@ -34,7 +34,7 @@ def test_they_refuse_all_clients_of_a_route_that_they_would_misread(option: str)
 
 
 class EarlierLeader:
-    """It would store any route, so clients have to go by its level."""
+    """A leader at feature level 3. It would store any route, so clients must check its level."""
 
     async def GetCluster(self, request: object) -> GetClusterResponse:
         return GetClusterResponse(cluster=Cluster(feature_level=3))

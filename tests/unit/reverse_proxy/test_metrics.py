@@ -20,7 +20,7 @@ def values(said: str) -> dict[str, float]:
     }
 
 
-def test_each_route_has_its_figures() -> None:
+def test_statistics_become_per_route_metrics() -> None:
     found = values(SHOWN)
     assert found["flota_route_requests_total2xx"] == 40
     assert found["flota_route_requests_total5xx"] == 2
@@ -30,5 +30,5 @@ def test_each_route_has_its_figures() -> None:
     assert found["flota_route_tasks"] == 3
 
 
-def test_without_an_answer_there_are_none() -> None:
+def test_empty_statistics_give_no_metrics() -> None:
     assert values("") == {}

@@ -1,4 +1,4 @@
-"""What a node makes of what it is told: routes that name lists of users and pages."""
+"""A node's model of routes that refer to user lists and error pages."""
 
 from typing import Any
 
@@ -23,7 +23,7 @@ def named(thing: Any, name: str, purpose: str, data: bytes) -> Any:
     return thing
 
 
-def test_users_of_a_secret_come_in_and_nobody_does_without_it() -> None:
+def test_users_come_from_a_secret_and_a_missing_secret_admits_nobody() -> None:
     model = Model()
     route = HttpRoute(host="a.example.com", users_secret="staff", error_page="oops")
     service = NetworkService(network_id="n", service_id="s", routes=[route])

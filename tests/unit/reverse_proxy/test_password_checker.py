@@ -1,4 +1,4 @@
-"""The order in which the password checker computes hashes, and what it remembers."""
+"""The order in which the password checker computes hashes, and its cache."""
 
 import asyncio
 

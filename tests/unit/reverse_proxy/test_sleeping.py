@@ -1,4 +1,4 @@
-"""Services that sleep: when requests for them came last, and which requests wait."""
+"""Sleeping services: the time of their last request, and which requests are held."""
 
 import asyncio
 from pathlib import Path
@@ -10,7 +10,7 @@ from flota.rpc.channels import local_channel
 from flota.v1.routes_pb2 import HttpRoute
 
 
-def test_the_last_request_counts_whichever_route_and_process_of_haproxy_it_came_through() -> None:
+def test_the_last_request_is_tracked_across_routes_and_haproxy_processes() -> None:
     statistics = (
         "# pxname,svname,scur,lastsess,\n"
         "a-1,BACKEND,0,70,\na-2,BACKEND,0,40,\nb-1,BACKEND,2,90,\nc-1,BACKEND,0,-1,\nz-1,BACKEND,1,0,\na-1,t1,1,0,\n"
@@ -20,7 +20,7 @@ def test_the_last_request_counts_whichever_route_and_process_of_haproxy_it_came_
     last = LastRequests()
     last.take(7, now, 1000, alive=lambda process: True)
     assert last.since({}) == {"a": 960, "b": 1000}
-    # Another process takes over, which has seen nothing yet; the one before it still has a websocket.
+    # A new process without requests takes over, while the old one still serves a websocket.
     fresh = dict.fromkeys("abc", Sample(0, None))
     last.take(8, fresh, 1100, alive=lambda process: process == 7)
     assert last.since({"a": 960}) == {"b": 1100}
@@ -28,7 +28,7 @@ def test_the_last_request_counts_whichever_route_and_process_of_haproxy_it_came_
     assert last.since({"a": 960, "b": 1100}) == {}
 
 
-def test_only_requests_for_services_that_sleep_wait(tmp_path: Path) -> None:
+def test_only_requests_for_sleeping_services_are_held(tmp_path: Path) -> None:
     sleeper = Target("a", HttpRoute(host="a.example.com"), {}, "a", 60.0)
     other = Target("b", HttpRoute(host="b.example.com"), {})
     text = configuration(State((sleeper, other)), tmp_path, "user nobody").text()

@@ -1,4 +1,4 @@
-"""Whether programs listen where routes lead."""
+"""Probes that detect when a route's backend starts listening."""
 
 import asyncio
 import socket

@@ -28,7 +28,7 @@ class Cluster:
         self.root_pem, root_key = create_root()
         self.signer = Signer(self.root_pem, root_key)
         self.worker_token, self.manager_token = JoinToken.make(self.root_pem), JoinToken.make(self.root_pem)
-        # The cluster's records of nodes, which override their certificates.
+        # Node roles as stored in the cluster. They override the roles in the certificates.
         self.roles: dict[str, NodeRole.ValueType] = {}
         self.trust = self.make_trust()
 

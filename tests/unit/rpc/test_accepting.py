@@ -25,7 +25,7 @@ class Echo(grpc.aio.ServerInterceptor):
 
 
 async def rounds_for_calls() -> int:
-    """How many rounds of the event loop go by until the server has answered them all."""
+    """Count the event loop iterations until the server has answered all calls."""
 
     async def answer(request: bytes, context: object) -> bytes:
         return request
@@ -39,7 +39,7 @@ async def rounds_for_calls() -> int:
         calls = asyncio.gather(*(channel.unary_unary("/a.B/C")(b"x") for _ in range(CALLS)))
         rounds = 0
         while not calls.done():
-            # A busy process: gRPC's own threads go on meanwhile.
+            # Simulate a busy event loop. gRPC's own threads keep running meanwhile.
             time.sleep(0.001)  # noqa: ASYNC251
             await asyncio.sleep(0)
             rounds += 1
@@ -48,16 +48,16 @@ async def rounds_for_calls() -> int:
     return rounds
 
 
-def test_more_than_one_call_is_accepted_in_a_round(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_calls_are_accepted_per_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accepting, "_STREAMS", frozenset({"/a.B/C"}))
     Echo.passed = 0
     with asyncio.Runner(loop_factory=DrainingLoop) as runner:
-        # gRPC by itself needs four for each.
+        # Unmodified gRPC needs four iterations per call.
         assert runner.run(asyncio.wait_for(rounds_for_calls(), 60)) < CALLS
     assert Echo.passed == CALLS
 
 
-async def test_calls_that_have_failed_are_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_calls_are_garbage_collected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accepting, "_STREAMS", frozenset({"/a.B/C"}))
     held: WeakSet[asyncio.Event] = WeakSet()
 

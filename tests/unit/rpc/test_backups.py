@@ -1,4 +1,4 @@
-"""Backup files: every damaged byte is found, keys are needed where they should be."""
+"""Backup files: corruption is detected, and an encrypted backup needs its key."""
 
 import io
 
@@ -15,7 +15,7 @@ SNAPSHOT = bytes(range(256)) * 9000
 
 
 def made(snapshot: bytes = SNAPSHOT, key: bytes = b"") -> bytes:
-    # In pieces that fit no part.
+    # The piece size is deliberately not aligned with the file's part size.
     pieces = (snapshot[at : at + 70_001] for at in range(0, len(snapshot), 70_001))
     return b"".join(write_backup(BackupHeader(cluster_id="c", index=7, objects={"service": 2}), pieces, key))
 
@@ -25,7 +25,7 @@ def read(data: bytes) -> Backup:
 
 
 @pytest.mark.parametrize("snapshot", [b"", b"x", SNAPSHOT])
-def test_what_was_written_is_read(snapshot: bytes) -> None:
+def test_a_backup_round_trips(snapshot: bytes) -> None:
     backup = read(made(snapshot))
     assert (backup.header.cluster_id, backup.header.index, backup.header.objects["service"]) == ("c", 7, 2)
     assert not backup.encrypted
@@ -33,7 +33,7 @@ def test_what_was_written_is_read(snapshot: bytes) -> None:
     assert backup.size == len(made(snapshot))
 
 
-def test_an_encrypted_one_needs_its_key() -> None:
+def test_an_encrypted_backup_needs_its_key() -> None:
     data = made(key=KEY)
     assert SNAPSHOT[:64] not in data
     backup = read(data)
@@ -46,7 +46,7 @@ def test_an_encrypted_one_needs_its_key() -> None:
         backup.snapshot(b"w" * 32)
 
 
-def test_what_is_no_backup_is_told() -> None:
+def test_a_foreign_or_truncated_file_is_refused() -> None:
     with pytest.raises(InvalidArgument, match=r"^file is not a flota backup"):
         read(b"PK\x03\x04")
     with pytest.raises(InvalidArgument, match=r"^file, offset 15: the backup is cut short"):
@@ -55,7 +55,7 @@ def test_what_is_no_backup_is_told() -> None:
 
 @pytest.mark.parametrize("key", [b"", KEY])
 @given(data=st.data())
-def test_no_damaged_bit_and_no_cut_goes_unnoticed(key: bytes, data: st.DataObject) -> None:
+def test_every_bit_flip_and_truncation_is_detected(key: bytes, data: st.DataObject) -> None:
     whole = made(b"some state" * 20, key)
     at = data.draw(st.integers(0, len(whole) - 1))
     spoilt = bytearray(whole)

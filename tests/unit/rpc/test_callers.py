@@ -1,4 +1,4 @@
-"""Who calls, in words that one manager hands to another."""
+"""The caller's identity, as one manager forwards it to another."""
 
 import pytest
 
@@ -18,18 +18,18 @@ from flota.v1.types_pb2 import NodeRole
         ("unix:/run/flota.sock", ""),
     ],
 )
-def test_the_other_ends_address(peer: str, host: str) -> None:
+def test_the_host_is_parsed_from_a_grpc_peer(peer: str, host: str) -> None:
     assert host_of_peer(peer) == host
 
 
 @pytest.mark.parametrize(
     "caller", [LOCAL, Caller(Kind.CALLER_WORKER, "w1", NodeRole.NODE_ROLE_WORKER, "10.0.0.1"), Caller(1, "m1")]
 )
-def test_a_caller_is_passed_on_whole(caller: Caller) -> None:
+def test_a_caller_round_trips_through_metadata(caller: Caller) -> None:
     assert Caller.from_metadata(caller.to_metadata()) == caller
 
 
-def test_a_caller_without_an_address_is_understood_and_nonsense_is_not() -> None:
+def test_the_address_is_optional_and_malformed_metadata_is_refused() -> None:
     assert Caller.from_metadata("2 0 w1") == Caller(Kind.CALLER_WORKER, "w1")
     with pytest.raises(Unauthenticated, match="malformed forwarded caller 'w1'"):
         Caller.from_metadata("w1")

@@ -8,7 +8,7 @@ from flota.rpc.servers import local_server
 from flota.v1.local_pb2 import InfoRequest, InfoResponse
 from flota.v1.local_pb2_grpc import LocalServicer, LocalStub, add_LocalServicer_to_server
 
-# Seconds; more than a connection to another machine is given.
+# Seconds. This exceeds the connect timeout for other machines.
 BUSY = 3.5
 
 
@@ -17,8 +17,8 @@ class Local(LocalServicer):
         return InfoResponse(node_id="here")
 
 
-async def test_a_process_that_has_to_wait_for_a_processor_is_waited_for(tmp_path: Path) -> None:
-    """It listens, so it is there; that it has not said a word yet is no reason to call it unreachable."""
+async def test_a_local_channel_waits_for_a_busy_process(tmp_path: Path) -> None:
+    """A local process that is listening is alive, even if it has not responded yet."""
     server = local_server(tmp_path / "server")
     add_LocalServicer_to_server(Local(), server)  # type: ignore[no-untyped-call]
     await server.start()

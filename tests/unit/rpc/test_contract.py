@@ -1,4 +1,4 @@
-"""The contract in proto/: generated modules are fresh, every call says who may make it, every field says what it is."""
+"""The contract in proto/: generated modules are current, calls declare their callers, and files have a comment."""
 
 import importlib
 import re
@@ -25,7 +25,7 @@ def methods() -> list[MethodDescriptor]:
     ]
 
 
-def test_generated_modules_are_fresh(tmp_path: Path) -> None:
+def test_generated_modules_are_current(tmp_path: Path) -> None:
     scripts = Path(sys.executable).parent
     subprocess.run(
         [
@@ -45,7 +45,7 @@ def test_generated_modules_are_fresh(tmp_path: Path) -> None:
     assert stale == [], "run `make proto`"
 
 
-def test_generated_modules_of_the_gateway_are_fresh(tmp_path: Path) -> None:
+def test_generated_buildkit_modules_are_current(tmp_path: Path) -> None:
     root, name = PROTO.parent, "flota/docker_api/buildkit/messages"
     subprocess.run(
         [sys.executable, "-m", "grpc_tools.protoc", "-I", root, f"--python_out={tmp_path}", f"{root}/{name}.proto"],
@@ -55,7 +55,7 @@ def test_generated_modules_of_the_gateway_are_fresh(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("method", methods(), ids=lambda method: method.full_name)
-def test_every_call_says_who_may_make_it(method: MethodDescriptor) -> None:
+def test_every_call_declares_its_allowed_callers(method: MethodDescriptor) -> None:
     options = method.GetOptions()
     assert options.HasExtension(auth_pb2.authorization)
     callers = options.Extensions[auth_pb2.authorization].callers
@@ -65,6 +65,6 @@ def test_every_call_says_who_may_make_it(method: MethodDescriptor) -> None:
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
-def test_a_proto_file_says_what_it_is_for(file: Path) -> None:
+def test_every_proto_file_has_a_header_comment(file: Path) -> None:
     head = re.match(r'syntax = "proto3";\n\n((?://.*\n)+)package flota\.v1;', file.read_text())
     assert head, "a comment between syntax and package says what the file is for"

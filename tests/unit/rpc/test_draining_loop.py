@@ -1,4 +1,4 @@
-"""How gRPC's reader is called by an event loop that has much to do."""
+"""The event loop drains gRPC's completion queue in one iteration."""
 
 import asyncio
 import socket
@@ -14,7 +14,7 @@ from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
 
 
 class Queue:
-    """As much of gRPC's completion queue as the loop sees: each byte is one thing that is done."""
+    """A model of gRPC's completion queue: each byte on the socket is one completion."""
 
     def __init__(self) -> None:
         self.mine, self.its = socket.socketpair()
@@ -27,7 +27,7 @@ class Queue:
 
 
 async def _rounds() -> list[int]:
-    """How many of 100 things are handled in each of some rounds."""
+    """Queue 100 completions and return how many are handled in each of three loop iterations."""
     queue = Queue()
     loop = asyncio.get_running_loop()
     loop.add_reader(queue.mine, partial(queue._handle_events, loop))
@@ -41,7 +41,7 @@ async def _rounds() -> list[int]:
     return queue.rounds
 
 
-def test_all_that_is_done_is_handled_in_a_round() -> None:
+def test_all_completions_are_handled_in_one_iteration() -> None:
     with asyncio.Runner(loop_factory=DrainingLoop) as runner:
         assert 100 in runner.run(_rounds())
 

@@ -1,4 +1,4 @@
-"""Who is refused while still sending learns why."""
+"""A client that is refused while it is still sending receives the reason."""
 
 import grpc
 import grpc.aio

@@ -1,4 +1,4 @@
-"""Which errors of a call are logged as defects."""
+"""Which errors of a call are logged as bugs."""
 
 import grpc.aio
 import pytest
@@ -10,9 +10,9 @@ from flota.rpc.handler_runner import guarded
 from flota.v1.auth_pb2 import Caller as Kind
 
 
-async def test_a_caller_that_has_gone_before_the_answer_is_no_defect():
+async def test_a_caller_that_disconnects_before_the_response_is_not_logged():
     async def answer(request, context):
-        # What `context.abort` raises once the caller's deadline has passed.
+        # `context.abort` raises this error once the caller's deadline has passed.
         raise grpc.aio.InternalError("execute_batch failed")
 
     method, handler = methods()["/flota.v1.Control/ListServices"], grpc.unary_unary_rpc_method_handler(answer)

@@ -1,4 +1,4 @@
-"""A node's files on disk: replaced as a whole, whenever the power goes."""
+"""A node's identity files are replaced atomically, even if the power fails."""
 
 import os
 from pathlib import Path
@@ -25,7 +25,7 @@ def fits(identity: Identity) -> bool:
     return key.public_key().public_bytes(*shown) == identity.certificate.public_key().public_bytes(*shown)
 
 
-def test_what_is_stored_is_read_and_a_replacement_changes_the_version(tmp_path: Path) -> None:
+def test_a_stored_identity_is_read_and_a_replacement_changes_the_version(tmp_path: Path) -> None:
     Identity.store(tmp_path / "identity", *issue("n1"))
     identity = Identity(tmp_path / "identity")
     assert (identity.node_id, identity.cluster_id, identity.is_manager) == ("n1", "c1", False)
@@ -49,7 +49,7 @@ class PowerLoss(BaseException):
 
 
 @pytest.mark.parametrize("steps", range(8))
-def test_a_replacement_that_is_cut_short_leaves_the_old_or_the_new_identity(
+def test_an_interrupted_replacement_leaves_the_old_or_the_new_identity(
     tmp_path: Path, steps: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = tmp_path / "identity"
@@ -78,12 +78,12 @@ def test_a_replacement_that_is_cut_short_leaves_the_old_or_the_new_identity(
     monkeypatch.undo()
     Identity.finish(directory)
     identity = Identity(directory)
-    # Three files synced and the mark renamed: from there on it is the new one.
+    # The new identity is committed after four steps: three file syncs and the rename of the marker.
     assert identity.node_id == ("old" if steps < 4 else "new")
     assert fits(identity)
     assert len(list(directory.iterdir())) == 3
 
 
-def test_there_is_nothing_to_finish_where_nothing_is(tmp_path: Path) -> None:
+def test_finish_ignores_a_missing_directory(tmp_path: Path) -> None:
     Identity.finish(tmp_path / "nowhere")
     assert not (tmp_path / "nowhere").exists()

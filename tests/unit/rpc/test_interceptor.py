@@ -1,4 +1,4 @@
-"""The gate before every call: who may come in, over real TLS on loopback."""
+"""The interceptor that authorizes every call, over real TLS on loopback."""
 
 import asyncio
 import dataclasses
@@ -53,13 +53,13 @@ async def to_its_end(stream: Any) -> None:
         pass
 
 
-async def test_a_manager_may_call_control_and_is_known(cluster: Cluster, address: str) -> None:
+async def test_a_manager_may_call_control_and_is_identified(cluster: Cluster, address: str) -> None:
     async with node_channel(cluster.identity("m2", MANAGER), address) as channel:
         answer = await control_pb2_grpc.ControlStub(channel).GetCluster(control_pb2.GetClusterRequest())
         assert answer.cluster.id == "1 m2"
 
 
-async def test_a_worker_may_not_call_control_but_the_dispatcher(cluster: Cluster, address: str) -> None:
+async def test_a_worker_may_call_the_dispatcher_but_not_control(cluster: Cluster, address: str) -> None:
     async with node_channel(cluster.identity("w1", WORKER), address) as channel:
         call = control_pb2_grpc.ControlStub(channel).GetCluster(control_pb2.GetClusterRequest())
         assert await status_of(call) == (
@@ -82,7 +82,7 @@ async def test_a_joiner_has_its_tokens_role_and_may_only_join(
         assert (await status_of(call))[0] == grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_what_a_joiners_certificate_claims_is_not_believed(cluster: Cluster, address: str) -> None:
+async def test_the_role_claimed_in_a_joiners_certificate_is_ignored(cluster: Cluster, address: str) -> None:
     key = key_pem(_join_key(cluster.worker_token))
     forger = Signer(join_authority(cluster.worker_token), key)
     csr, forged_key = create_request()
@@ -137,15 +137,15 @@ async def test_a_demoted_manager_is_a_worker_at_once_on_open_connections_and_str
         assert await status_of(call) == (grpc.StatusCode.PERMISSION_DENIED, f"{refused}GetCluster")
         async with asyncio.timeout(TIMEOUT):
             assert await status_of(watch.read()) == (grpc.StatusCode.PERMISSION_DENIED, f"{refused}Watch")
-        # Its worker goes on.
+        # Calls that a worker may make still work.
         call = dispatcher.Heartbeat(dispatcher_pb2.HeartbeatRequest())
         assert await status_of(call) == (grpc.StatusCode.NOT_FOUND, "m2")
 
 
-async def test_a_client_that_reads_slowly_is_told_too_that_it_was_removed(
+async def test_a_removed_client_that_reads_slowly_still_gets_the_refusal(
     cluster: Cluster, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """gRPC is sending something then; cancelled at that, it left the client without an answer for ever."""
+    """gRPC is blocked in a send. Cancelling the handler at that point would leave the client without a status."""
     sent = 0
 
     async def watch(self: Control, request: Any, context: Any) -> AsyncIterator[control_pb2.WatchMessage]:
@@ -172,7 +172,7 @@ async def test_a_client_that_reads_slowly_is_told_too_that_it_was_removed(
         call = control_pb2_grpc.ControlStub(channel).Watch(control_pb2.WatchRequest())
         before = -1
         while before < sent:
-            # Until nothing more fits into the connection.
+            # Wait until the connection's buffers are full.
             before = sent
             await asyncio.sleep(0.3)
         cluster.trust = removed = cluster.make_trust(removed=frozenset({"m2"}))
@@ -203,10 +203,10 @@ async def test_a_removed_nodes_streams_end_behind_a_follower_too(cluster: Cluste
 
 
 @pytest.mark.parametrize("removed", [True, False])
-async def test_who_asks_through_a_former_manager_is_to_ask_another_one(
+async def test_a_call_forwarded_by_a_former_manager_is_unavailable_not_denied(
     cluster: Cluster, address: str, removed: bool
 ) -> None:
-    """A worker that was refused would take itself for removed, and end its tasks."""
+    """A worker that got PERMISSION_DENIED would assume that it was removed, and stop its tasks."""
     cluster.roles["m2"] = WORKER
     cluster.trust = cluster.make_trust(removed=frozenset({"m2"} if removed else ()))
     async with node_channel(cluster.identity("m2", MANAGER), address) as channel:
@@ -226,7 +226,7 @@ async def test_who_asks_through_a_former_manager_is_to_ask_another_one(
         (Caller(Kind.CALLER_MANAGER, "gone", MANAGER), "node gone was removed from this cluster"),
     ],
 )
-async def test_whom_a_manager_names_is_what_the_cluster_says(
+async def test_a_forwarded_caller_is_checked_against_the_clusters_records(
     cluster: Cluster, address: str, caller: Caller, answer: str
 ) -> None:
     cluster.roles["m3"] = WORKER
@@ -238,8 +238,8 @@ async def test_whom_a_manager_names_is_what_the_cluster_says(
         assert await status_of(call) == (grpc.StatusCode.PERMISSION_DENIED, answer)
 
 
-async def test_no_manager_passes_on_what_only_root_on_the_machine_may(cluster: Cluster, address: str) -> None:
-    """A backup holds the root's key."""
+async def test_a_call_reserved_for_local_root_cannot_be_forwarded(cluster: Cluster, address: str) -> None:
+    """A backup contains the root CA's key."""
     async with node_channel(cluster.identity("m2", MANAGER), address) as channel:
         call = control_pb2_grpc.ControlStub(channel).CreateBackup(
             control_pb2.CreateBackupRequest(), metadata=[(CALLER_KEY, LOCAL.to_metadata())]
@@ -265,7 +265,7 @@ class ToLeader:
         self.channel = channel
 
     def check_ready(self) -> None:
-        """Always."""
+        """Do nothing: this router is always ready."""
 
     def trouble(self) -> FlotaError | None:
         return None
@@ -276,7 +276,7 @@ class ToLeader:
         return self.channel
 
 
-async def test_a_follower_passes_calls_on_in_the_callers_name(cluster: Cluster, address: str) -> None:
+async def test_a_follower_forwards_calls_with_the_callers_identity(cluster: Cluster, address: str) -> None:
     follower = free_address()
     identity = cluster.identity("m2", MANAGER)
     async with node_channel(identity, address) as upstream:
@@ -302,7 +302,7 @@ async def test_a_follower_passes_calls_on_in_the_callers_name(cluster: Cluster, 
         await server.stop(0)
 
 
-async def test_a_forwarded_name_is_not_believed_from_a_worker(cluster: Cluster, address: str) -> None:
+async def test_a_worker_may_not_forward_a_caller_identity(cluster: Cluster, address: str) -> None:
     async with node_channel(cluster.identity("w1", WORKER), address) as channel:
         call = control_pb2_grpc.ControlStub(channel).GetCluster(
             control_pb2.GetClusterRequest(), metadata=[("flota-caller", "4 0 ")]
@@ -323,8 +323,8 @@ async def test_without_a_leader_the_error_says_so(cluster: Cluster, tmp_path: Pa
     await server.stop(0)
 
 
-async def test_who_is_content_with_an_old_answer_gets_it_without_a_leader(cluster: Cluster, tmp_path: Path) -> None:
-    """Through a socket that passes calls on, as the daemon's; writes need a leader all the same."""
+async def test_a_stale_read_works_without_a_leader(cluster: Cluster, tmp_path: Path) -> None:
+    """The read goes through a forwarding socket like the daemon's. Writes still need a leader."""
     inner = local_server(tmp_path / "inner.sock", ToLeader(None))
     add_all(inner)
     await inner.start()
@@ -344,7 +344,7 @@ async def test_who_is_content_with_an_old_answer_gets_it_without_a_leader(cluste
     await inner.stop(0)
 
 
-async def test_a_socket_passes_calls_on_and_a_defect_is_one_line(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_socket_forwards_calls_and_an_internal_error_is_one_line(cluster: Cluster, tmp_path: Path) -> None:
     inner = local_server(tmp_path / "inner.sock")
     add_all(inner)
     await inner.start()
@@ -367,10 +367,10 @@ async def test_a_socket_passes_calls_on_and_a_defect_is_one_line(cluster: Cluste
     await inner.stop(0)
 
 
-async def test_who_passed_a_change_on_and_got_no_answer_says_that_it_may_have_been_made(tmp_path: Path) -> None:
+async def test_a_forwarded_write_without_a_response_is_reported_as_possibly_applied(tmp_path: Path) -> None:
     class Breaking(control_pb2_grpc.ControlServicer):
         async def _break(self, request: Any, context: Any) -> None:
-            # Nothing says that a handler has answered.
+            # Like a broken connection, this status has no marker that a handler produced it.
             await context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
 
         RemoveService = GetService = _break
@@ -412,7 +412,7 @@ async def test_a_stream_whose_channel_is_closed_while_its_status_is_awaited_is_u
     await inner.stop(0)
 
 
-async def test_one_node_that_asks_without_end_is_held_and_no_other(
+async def test_the_rate_limit_applies_only_to_the_flooding_node(
     cluster: Cluster, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rate_limits, "CERTIFICATES", rate_limits.Rate(0.001, 3))
@@ -428,7 +428,7 @@ async def test_one_node_that_asks_without_end_is_held_and_no_other(
 
 
 @pytest.mark.parametrize("mask", [0o022, 0])
-async def test_a_socket_is_roots_alone_whatever_the_umask(tmp_path: Path, mask: int) -> None:
+async def test_a_socket_has_mode_0600_regardless_of_the_umask(tmp_path: Path, mask: int) -> None:
     before = os.umask(mask)
     try:
         server = local_server(tmp_path / "flota.sock")
@@ -439,8 +439,10 @@ async def test_a_socket_is_roots_alone_whatever_the_umask(tmp_path: Path, mask: 
         os.umask(before)
 
 
-async def test_a_person_may_what_the_cluster_says_now(cluster: Cluster, address: str, tmp_path: Path) -> None:
-    """With a certificate that is no node's; one that was replaced is worth nothing."""
+async def test_a_user_has_the_permissions_currently_stored_in_the_cluster(
+    cluster: Cluster, address: str, tmp_path: Path
+) -> None:
+    """A user certificate grants no node permissions, and a replaced certificate grants nothing."""
     csr, key = create_request()
     now = datetime.datetime.now(datetime.UTC)
     chain, serial, _ = cluster.signer.sign_user(csr, "ann", "c1", datetime.timedelta(days=1), now)
@@ -473,7 +475,7 @@ async def test_a_person_may_what_the_cluster_says_now(cluster: Cluster, address:
             await asyncio.wait_for(to_its_end(watch), TIMEOUT)
 
 
-def test_a_person_is_passed_on_by_name() -> None:
+def test_a_user_caller_round_trips_through_metadata() -> None:
     person = Caller(Kind.CALLER_USER, address="fd00::7", user="ann", serial="ab12")
     assert Caller.from_metadata(person.to_metadata()) == person
     for text in ("5 0  10.0.0.1", "1 1 m1 10.0.0.1 ann ab12"):
@@ -481,9 +483,7 @@ def test_a_person_is_passed_on_by_name() -> None:
             Caller.from_metadata(text)
 
 
-async def test_calls_that_change_something_are_noted_with_their_end_refused_ones_too(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_mutating_calls_are_audited_with_their_result_even_if_refused(cluster: Cluster, tmp_path: Path) -> None:
     noted = []
 
     def audit(method: Any, caller: Caller, request: Any) -> Any:

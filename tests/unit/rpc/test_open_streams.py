@@ -17,7 +17,7 @@ MANAGER = Caller(Kind.CALLER_MANAGER, "n1", NodeRole.NODE_ROLE_MANAGER)
 
 
 class Context:
-    """A call's."""
+    """A fake gRPC call context."""
 
     def peer(self) -> str:
         return "ipv4:10.0.0.1:1"
@@ -26,7 +26,7 @@ class Context:
         raise PermissionError(code, details)
 
 
-async def test_a_stream_that_began_while_its_caller_was_more_ends_although_the_caller_is_what_it_was() -> None:
+async def test_a_stream_opened_during_a_brief_promotion_is_closed_after_the_demotion() -> None:
     now, polls = WORKER, asyncio.Semaphore(0)
 
     def who(_: Calling) -> Caller:

@@ -1,9 +1,9 @@
-"""Programs that a process with busy gRPC streams starts."""
+"""Starting child processes while gRPC streams are busy."""
 
 import subprocess
 import sys
 
-# In a process of its own: gRPC looks at its settings when it is imported.
+# The script runs in a separate process, because gRPC reads its settings on import.
 SCRIPT = """
 import asyncio
 
@@ -49,6 +49,6 @@ with asyncio.Runner(loop_factory=DrainingLoop) as runner:
 """
 
 
-def test_no_program_is_aborted_while_others_use_grpc() -> None:
+def test_no_child_process_aborts_while_grpc_is_busy() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=100, check=False)
     assert (done.stdout, done.returncode) == ("[0]\n", 0), done.stderr[-2000:]

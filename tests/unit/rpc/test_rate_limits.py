@@ -1,4 +1,4 @@
-"""Calls of other machines are counted, each caller's by itself."""
+"""Per-caller rate limits for calls from other machines."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from flota.v1.types_pb2 import NodeRole
 ISSUE, BEAT = "/flota.v1.NodeCa/IssueNodeCertificate", "/flota.v1.Dispatcher/Heartbeat"
 
 
-def test_each_caller_has_its_own_limit_and_time_gives_more() -> None:
+def test_each_caller_has_its_own_limit_that_refills_over_time() -> None:
     now = 0.0
     rates = Rates(lambda: now)
     one, other = (Caller(Kind.CALLER_WORKER, name) for name in ("w1", "w2"))

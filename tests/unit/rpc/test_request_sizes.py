@@ -1,4 +1,4 @@
-"""How large a request from another machine may be, over real TLS on loopback. Client and server are under one cap."""
+"""Size limits for remote requests, over real TLS on loopback. Client and server share one memory limit."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -46,14 +46,14 @@ async def serving(cluster: Cluster) -> AsyncIterator[str]:
 
 
 def of_size(size: int) -> bytes:
-    """One field of bytes that no release knows (number 15), and so many bytes with its head."""
+    """Return a message of exactly `size` bytes: one bytes field with the unused number 15."""
     head = b"\x7a" + bytes(((size - 5) >> shift & 0x7F) | (0x80 if shift < 21 else 0) for shift in (0, 7, 14, 21))
     return head + bytes(size - len(head))
 
 
 @bounded(mebibytes=300)
-async def test_4_mib_and_nothing_is_decoded_of_who_may_not_call(tmp_path: Path) -> None:
-    """16 MiB became 464 in memory, whoever had sent them."""
+async def test_requests_are_limited_to_4_mib_and_not_decoded_before_authorization(tmp_path: Path) -> None:
+    """Decoding such a 16 MiB request takes 464 MiB of memory."""
     cluster = Cluster(tmp_path)
     many = EMPTY * (8 << 20)
     get, update = "/flota.v1.Control/GetNode", "/flota.v1.Dispatcher/UpdateTaskStatus"
@@ -74,14 +74,14 @@ async def test_4_mib_and_nothing_is_decoded_of_who_may_not_call(tmp_path: Path) 
 
 
 @bounded(mebibytes=400)
-async def test_16_mib_for_raft_and_for_answers_of_nodes(tmp_path: Path) -> None:
+async def test_raft_messages_and_node_answers_are_limited_to_16_mib(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     async with serving(cluster) as address, node_channel(cluster.identity("m2", MANAGER), address) as channel:
         check = channel.unary_unary("/flota.v1.RaftTransport/Check")
         answer = channel.stream_stream("/flota.v1.NodeCalls/Answer")
         assert await check(of_size(16 << 20)) == b""
         assert [one async for one in answer(iter([of_size(16 << 20)]))] == [b""]
-        # gRPC itself takes no more of it in: nobody has been asked yet who sends it.
+        # gRPC itself refuses a larger message, before the caller is authorized.
         for call in (check(of_size((16 << 20) + 1)), answer(iter([of_size((16 << 20) + 1)])).read()):
             code, said = await status_of(call)
             assert (code, "larger than max" in said) == (TOO_LARGE, True), said

@@ -1,4 +1,4 @@
-"""What people may ask from other machines: every call has its role."""
+"""Authorization of remote users: every call has a required role."""
 
 import pytest
 
@@ -16,8 +16,8 @@ def user(role: "UserRole.ValueType") -> Caller:
     return Caller(Kind.CALLER_USER, user="ann", serial="1", user_role=role)
 
 
-def test_every_call_that_people_make_here_is_in_the_table() -> None:
-    """Or it is of one machine only: a new call needs a decision."""
+def test_every_leader_call_has_a_required_role() -> None:
+    """A new call fails this test until it gets a role or is listed as local to the dashboard."""
     leaders = {path for path, method in methods().items() if Kind.CALLER_LOCAL in method.callers and method.to_leader}
     of_the_dashboard = {
         f"/flota.v1.Sessions/{name}"
@@ -26,7 +26,7 @@ def test_every_call_that_people_make_here_is_in_the_table() -> None:
     assert set(NEEDED) == leaders - of_the_dashboard
 
 
-def test_every_call_to_the_machine_itself_has_its_role_or_is_closed_to_people() -> None:
+def test_every_node_local_call_has_a_required_role_or_is_closed_to_users() -> None:
     closed = {
         *("Local/Init", "Local/Join", "Local/Leave", "Local/Unlock", "Local/Restore"),
         *("Agent/WatchSession", "Agent/RemoveAllTasks", "Agent/HandOver", "Agent/GetSignatures"),
@@ -42,7 +42,7 @@ def test_every_call_to_the_machine_itself_has_its_role_or_is_closed_to_people() 
     assert set(NEEDED_HERE) | {f"/flota.v1.{name}" for name in closed} == there
 
 
-def test_a_role_has_what_smaller_ones_have() -> None:
+def test_a_role_includes_the_permissions_of_lower_roles() -> None:
     for path, needed in NEEDED.items():
         with pytest.raises(PermissionDenied, match=r"^user ann was removed"):
             check_call(methods()[path], user(UserRole.USER_ROLE_UNSPECIFIED))

@@ -69,7 +69,7 @@ async def test_a_reset_arrives_after_the_data_before_it():
             await read_all(client)
 
 
-async def test_a_broken_stream_is_not_taken_for_the_end_of_the_data():
+async def test_a_broken_stream_causes_a_reset_not_an_eof():
     async with forwarded() as (client, server, streams):
         server.send(b"half")
         await asyncio.get_running_loop().sock_recv(client, 100)

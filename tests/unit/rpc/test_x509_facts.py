@@ -45,7 +45,7 @@ def test_subject_and_public_key_are_read(node: str, cluster: str, unit: str) -> 
     assert facts.public_key_der == made.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 
-def test_of_a_chain_the_first_certificate_is_read() -> None:
+def test_the_first_certificate_of_a_chain_is_read() -> None:
     root_pem, root_key = create_root()
     csr, _ = create_request()
     chain = Signer(root_pem, root_key).sign(csr, "n1", NodeRole.NODE_ROLE_MANAGER, "c1")
@@ -54,12 +54,12 @@ def test_of_a_chain_the_first_certificate_is_read() -> None:
 
 
 @pytest.mark.parametrize("pem", [b"", b"-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----", b"\xff\xfe"])
-def test_what_is_no_certificate_is_a_value_error(pem: bytes) -> None:
+def test_an_invalid_certificate_is_a_value_error(pem: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
         x509_facts.read(pem)
 
 
-def test_a_certificate_that_is_cut_off_is_a_value_error() -> None:
+def test_a_truncated_certificate_is_a_value_error() -> None:
     whole = certificate([x509.NameAttribute(NameOID.COMMON_NAME, "n1")]).public_bytes(Encoding.PEM).decode().split("\n")
     for count in range(1, len(whole) - 2):
         with pytest.raises(ValueError, match=r"."):

@@ -1,4 +1,4 @@
-"""Checks that a spec survives the way through a Compose file and through Docker's API."""
+"""Checks that a spec survives a round trip through a Compose file and through Docker's API."""
 
 import json
 

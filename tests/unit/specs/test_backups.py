@@ -11,7 +11,7 @@ from tests.unit.stacks.helpers import refusal, spec
 TOP = "volumes: {a: {}, b: {}}"
 
 
-def test_a_flag_and_a_file_say_the_same() -> None:
+def test_a_flag_and_a_compose_file_give_the_same_plan() -> None:
     keys = {"path": "/b", "to": "nas", "schedule": "0 3,15 * * *", "keep_daily": 7, "pause": "2s", "before": "a=b c"}
     made = spec(f"volumes: ['a:/a', 'b:/b'], x-flota: {{backups: [{keys}]}}", TOP)
     flag = parse_backup('to=nas,path=/b,"schedule=0 3,15 * * *",keep-daily=7,pause=2s,before=a=b c')
@@ -33,7 +33,7 @@ def test_a_flag_and_a_file_say_the_same() -> None:
         ("{to: nas, path: /a}, {to: nas, path: /a/}", "backed up there already"),
     ],
 )
-def test_a_bad_plan_is_refused_with_its_place(plans: str, why: str) -> None:
+def test_an_invalid_plan_is_refused_with_its_key_path(plans: str, why: str) -> None:
     said = refusal(f"services: {{db: {{image: x, volumes: ['a:/a', 'b:/b'], x-flota: {{backups: [{plans}]}}}}}}\n{TOP}")
     assert why in said
     assert "x-flota.backups" in said

@@ -20,7 +20,7 @@ def scheduled_times(cron, start, count):
 
 
 @pytest.mark.parametrize("expression", ["30 2 * * *", "0 30 2 * * *"])
-def test_a_skipped_time_is_planned_after_the_jump_and_a_repeated_one_once(expression):
+def test_a_time_skipped_by_dst_runs_after_the_jump_and_a_repeated_time_runs_once(expression):
     cron = parse_cron(expression, "Europe/Madrid")
     assert scheduled_times(cron, "2027-03-28T00:00+01:00", 2) == [
         at("2027-03-28T03:00+02:00"),
@@ -54,7 +54,7 @@ def test_steps_follow_real_time(start):
         ("0 0 29 2 *", "2028-02-29T00:00Z"),
     ],
 )
-def test_forms(expression, first):
+def test_seconds_time_zones_and_macros_are_supported(expression, first):
     assert parse_cron(expression).next_after(at("2027-01-01T10:00:00Z") + 0.5) == at(first)
 
 
@@ -106,7 +106,7 @@ def test_searching_back_finds_the_scheduled_time_that_stepping_finds(expression,
     assert cron.newest_between(after, after + span) == newest
 
 
-def test_searching_back_over_years_does_not_count_the_misses(monkeypatch):
+def test_searching_back_over_years_does_not_iterate_over_every_missed_run(monkeypatch):
     calls, next_after = [], Cron.next_after
     monkeypatch.setattr(Cron, "next_after", lambda self, time: calls.append(time) or next_after(self, time))
     now = at("2030-01-01T00:00:30Z")

@@ -1,4 +1,4 @@
-"""`allow_from` and the `allow` of ports: their syntax, and the ways in which a limit could get lost unnoticed."""
+"""`allow_from` and the `allow` list of ports: their syntax, and that a restriction is never lost silently."""
 
 import pytest
 
@@ -42,7 +42,7 @@ def test_senders_are_matched_by_name_or_by_the_label_of_their_stack(entry, name,
     assert parse_entry(entry).matches(name, of_stack) == matches
 
 
-def test_a_service_of_the_file_is_that_of_the_stack_and_an_empty_list_admits_no_other():
+def test_names_from_the_file_get_the_stack_prefix_and_an_empty_list_admits_no_other_service():
     file = "services: {api: {image: x}, db: {image: x, x-flota: {allow_from: ['api:1-9/tcp', proxy, 'a_*']}}}"
     assert stack(file).services[1].allow_from == ["s_api:1-9/tcp", "proxy", "a_*"]
     assert spec("x-flota: {allow_from: []}").allow_from == ["s_web"]
@@ -67,7 +67,7 @@ def test_a_service_of_the_file_is_that_of_the_stack_and_an_empty_list_admits_no_
         (f"ports: [{LONG}, '127.0.0.1:5432:5432']", "published twice"),
     ],
 )
-def test_a_limit_that_would_not_hold_is_refused(keys, said):
+def test_an_invalid_or_ineffective_restriction_is_refused(keys, said):
     assert said in refusal(web(keys))
 
 
@@ -98,7 +98,7 @@ def test_an_override_file_that_repeats_a_port_keeps_its_list(ports, allow):
         ("--publish-add 80:80", [LAN, []]),
     ],
 )
-def test_a_replaced_port_keeps_its_list_and_says_so(flags, lists):
+def test_a_replaced_port_keeps_its_allow_list_with_a_warning(flags, lists):
     warnings = []
     after = updated(created("--publish", PORT), *flags.split(), warn=warnings.append)
     assert [port.allow for port in after.endpoint.ports] == lists
@@ -112,7 +112,7 @@ def test_a_docker_client_that_changes_a_port_keeps_its_list(asked):
     assert [port.allow for port in ports] == [LAN, []]
 
 
-def test_removing_a_sender_is_never_silently_wrong():
+def test_removing_a_sender_needs_an_exact_match_and_warns_if_it_is_the_last():
     before, warnings = created("--allow-from", "api:80"), []
     with pytest.raises(BadFlag, match="does not have it"):
         updated(before, "--allow-from-rm", "api")

@@ -1,6 +1,6 @@
-"""A service that is said in a Compose file and on the command line: both are taken, or both are refused.
+"""Equivalent Compose keys and command-line flags are either both accepted or both refused.
 
-What the command line makes of its flags goes through the managers' check, as it does in a swarm.
+The spec built from the flags also goes through the managers' validation, as it does in a swarm.
 """
 
 import shlex
@@ -19,7 +19,7 @@ TAKEN = ""
 LONG = "x" * 40_000
 ON_NETWORK = "--network name=n,"
 
-# Keys of the file's service; flags; the key that the refusal of the file names.
+# The service's Compose keys, the equivalent flags, and the key that the file's error names.
 SERVICES = [
     # Capabilities, signals, limits, kernel parameters.
     ("cap_add: [NET_]", "--cap-add NET_", "cap_add[0]"),
@@ -119,7 +119,7 @@ SERVICES = [
     ("memswap_limit: 9m", "--memory-swap 9m", "memswap_limit"),
     ("mem_limit: 9m, memswap_limit: 8m", "--limit-memory 9m --memory-swap 8m", "memswap_limit"),
     ("mem_swappiness: 101", "--memory-swappiness 101", "mem_swappiness"),
-    # Where and how many.
+    # Placement and replicas.
     (
         "deploy: {placement: {constraints: ['a==b']}}",
         "--constraint a==b",
@@ -158,7 +158,7 @@ SERVICES = [
 
 
 def said_in_a_file(keys: str) -> str:
-    """The refusal; empty when it is taken."""
+    """Return the error for these Compose keys, or "" if they are accepted."""
     text = f"services:\n  web:\n    {{image: busybox, {keys}}}\nnetworks: {{n: }}\nvolumes: {{data: }}"
     try:
         check_service(stack(text).services[0])
@@ -168,7 +168,7 @@ def said_in_a_file(keys: str) -> str:
 
 
 def said_in_flags(words: str) -> str:
-    """The refusal of the command line or of the managers; empty when it is taken."""
+    """Return the CLI's or the managers' error for these flags, or "" if they are accepted."""
     flags = create.make_context("create", ["--name", "web", *shlex.split(words), "busybox"]).params
     image, arguments = flags.pop("image"), flags.pop("arguments")
     try:

@@ -1,4 +1,4 @@
-"""Flags of release commands, canaries and autoscaling: what they set, and what is refused."""
+"""Flags for release commands, canaries and autoscaling: their effect and validation."""
 
 import pytest
 
@@ -16,7 +16,7 @@ ALL = {
 WEB = {"name": "web", "route": ["web.test"]}
 
 
-def test_values_are_written_as_they_are_read_and_an_empty_one_ends_the_feature():
+def test_values_round_trip_and_an_empty_value_disables_the_feature():
     spec = spec_of_flags("app", (), WEB | ALL | {"reserve_cpu": "1"})
     check_service(spec)
     assert ALL.items() <= extension_tree(spec).items()
@@ -50,6 +50,6 @@ def test_values_are_written_as_they_are_read_and_an_empty_one_ends_the_feature()
         ({"replicas_max": "5", "target_requests": "9", "mount": ["source=db,target=/db"]}, "write to volume db"),
     ],
 )
-def test_what_cannot_work_is_refused(flags, words):
+def test_invalid_values_and_combinations_are_refused(flags, words):
     with pytest.raises((BadFlag, SpecError), match=words):
         check_service(spec_of_flags("app", (), WEB | flags))

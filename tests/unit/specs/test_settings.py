@@ -1,4 +1,4 @@
-"""Takes every row of the settings tables through its flag, a Compose file, an export and Docker's API, and back.
+"""Round-trip tests for every row of the settings tables: flag, Compose file, export and Docker's API.
 
 The fields are listed from the messages' descriptors, so a field without a row fails here too. A new row needs no change
 in this file, unless it takes a new kind of value (EXAMPLES) or is valid only together with other flags (PREREQUISITES).
@@ -84,7 +84,7 @@ EXAMPLES = {
     "source": ["other"], "volume-driver": ["local"],
     "volume-opt": ["type=nfs"], "volume-subpath": ["a/b"], "image-subpath": ["a/b"], "type": ["volume"],
 }  # fmt: skip
-# By the beginning of a row's field: the flags without which its value is not valid.
+# The other flags that a setting needs to be valid, by prefix of its field.
 PREREQUISITES = {
     "autoscale": f"{ROUTE} --reserve-cpu 1 --replicas-max 9 --target-cpu 50%",
     "backups": "--mount source=data,target=/data",
@@ -97,7 +97,7 @@ PREREQUISITES = {
     "task.resources.memory_swap": "--limit-memory 32m",
     "dashboard.sign_on": "--route admin.example.com",
 }
-# By the beginning of a mount's field: the rest of a valid --mount.
+# The rest of a valid --mount, by prefix of the mount's field.
 MOUNT_PREREQUISITES = {
     "bind": "type=bind,source=/etc,target=/t,readonly",
     "image": "type=image,source=busybox,target=/t",
@@ -158,7 +158,7 @@ def updated(spec, *argv):
 
 
 def service_specs(setting):
-    """The specs that the setting's examples give, after a check that both commands agree and the flag has an effect."""
+    """Return the specs for the setting's examples. Assert that create and update agree and the flag has an effect."""
     before = shlex.split(prerequisites(setting))
     is_list = setting.repeated and setting not in ACCUMULATING
     specs = []
@@ -256,7 +256,7 @@ def paths_without_flag(root):
     return [path for path in all_paths(root.DESCRIPTOR) if any(is_within(path, f) for f, one in rows if not one.flag)]
 
 
-def test_every_field_is_set_by_a_flag_or_has_a_row_that_says_who_sets_it():
+def test_every_field_has_a_flag_or_a_row_that_documents_its_source():
     services = [spec for one in SERVICE_SETTINGS if one.flag for spec in service_specs(one)]
     services += [spec for one in MOUNT_SETTINGS if one.flag for spec in mount_specs(one)]
     swarms = [spec for one in SWARM_SETTINGS if one.flag for spec in swarm_specs(one)]

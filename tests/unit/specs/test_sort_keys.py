@@ -1,4 +1,4 @@
-"""What happened later counts as newer, also if its date is earlier."""
+"""Objects are ordered by when they were created, even if the clock was set back in between."""
 
 import pytest
 
@@ -17,7 +17,7 @@ LATER = {"created_index": 2, "created_at": {"seconds": 1000}}
 
 
 @pytest.mark.parametrize("times", [[100, 200, 300, 400, 500], [90_100, 90_200, 300, 400, 500]])
-def test_runs_and_skipped_times(times):
+def test_job_runs_keep_their_order_when_the_clock_is_set_back(times):
     service = Service()
     status = service.schedule_status
     runs.begin_run(service, times[0], times[0])
@@ -45,7 +45,7 @@ def test_the_earlier_node_keeps_its_mac():
     assert macs.suffix_of("old") == 0 != macs.suffix_of("new")
 
 
-def test_a_node_does_not_stay_new_until_the_clock_has_caught_up():
+def test_a_node_created_in_the_future_does_not_count_as_new():
     node = Node(meta=EARLIER)
     assert (is_new(node, 90_001), unjoined([node], 90_001)) == (True, [])
     assert (is_new(node, 1000), unjoined([node], 1000)) == (False, [node])

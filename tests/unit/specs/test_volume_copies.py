@@ -1,4 +1,4 @@
-"""How users ask for copies and leases: flags, Compose files and Docker's API."""
+"""Settings for volume copies and leases in flags, Compose files and Docker's API."""
 
 import pytest
 
@@ -16,7 +16,7 @@ from tests.unit.stacks.exports import exported
 from tests.unit.stacks.helpers import stack
 
 
-def test_defaults_and_the_api() -> None:
+def test_copy_settings_have_defaults_and_appear_in_the_api() -> None:
     mount = parse_mount("source=db,target=/data,copies=2,on-loss=copy")
     assert (every(mount), pause(mount), lease_of([mount])) == (30, 1, 20)
     assert lease_of([parse_mount("source=db,target=/data,copies=2")]) == 0
@@ -40,7 +40,7 @@ def test_defaults_and_the_api() -> None:
         ("source=db,copies=2,volume-opt=type=nfs,volume-opt=device=:/x", "on shared storage use lease"),
     ],
 )
-def test_a_mount_is_refused(text: str, said: str) -> None:
+def test_invalid_copy_and_lease_options_are_refused(text: str, said: str) -> None:
     with pytest.raises(BadValue, match=said):
         parse_mount(f"target=/data,{text}")
 
@@ -55,7 +55,7 @@ def test_a_mount_is_refused(text: str, said: str) -> None:
         (3, ["source=db-{{.Task.Slot}},copies=2"], ""),
     ],
 )
-def test_the_mounts_of_a_service_together(replicas: int, mounts: list[str], said: str) -> None:
+def test_the_mounts_of_a_service_are_validated_together(replicas: int, mounts: list[str], said: str) -> None:
     spec = ServiceSpec()
     spec.annotations.name, spec.replicated.replicas, spec.task.container.image = "db", replicas, "postgres"
     spec.task.container.mounts.extend(parse_mount(f"target=/{at},{text}") for at, text in enumerate(mounts))
@@ -66,7 +66,7 @@ def test_the_mounts_of_a_service_together(replicas: int, mounts: list[str], said
         check_service(spec)
 
 
-def test_a_swarm_cannot_ask_for_copies() -> None:
+def test_on_loss_copy_is_refused_as_a_swarm_default() -> None:
     with pytest.raises(SpecError, match="for a mount that has copies"):
         check_cluster_spec(ClusterSpec(volume_on_loss=OnLoss.ON_LOSS_COPY))
 
@@ -76,7 +76,7 @@ def compose(keys: str) -> str:
 
 
 @pytest.mark.parametrize("place", ["{}", "volume: {{{}}}"])
-def test_a_compose_file_and_its_export(place: str) -> None:
+def test_copy_settings_round_trip_through_a_compose_file(place: str) -> None:
     wanted = stack(compose(place.format("x-flota: {copies: 2, every: 1m30s, lease: 9s, on_loss: copy}")))
     [mount] = wanted.services[0].task.container.mounts
     assert (mount.volume_copies, every(mount), lease_of([mount])) == (2, 90, 9)
@@ -85,6 +85,6 @@ def test_a_compose_file_and_its_export(place: str) -> None:
 
 
 @pytest.mark.parametrize("keys", ["copys: 2", "copies: many", "copies: 2, on_loss: kopy", "every: 5s"])
-def test_a_compose_file_is_refused(keys: str) -> None:
+def test_invalid_copy_settings_in_a_compose_file_are_refused(keys: str) -> None:
     with pytest.raises(ComposeError):
         stack(compose(f"volume: {{x-flota: {{{keys}}}}}"))

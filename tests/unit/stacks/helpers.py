@@ -1,4 +1,4 @@
-"""Small things the tests of Compose files share."""
+"""Helpers for the tests of Compose files."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -30,13 +30,13 @@ def read(text: str) -> Any:
 
 
 def project(*texts: str, environment: Mapping[str, str] | None = None, folder: str = "/p", **options: Any) -> Project:
-    """Texts of files, loaded as c.yml, c2.yml, …"""
+    """Load the texts as the files c.yml, c2.yml, …"""
     sources = [Source(f"c{index + 1 if index else ''}.yml", text) for index, text in enumerate(texts)]
     return load(sources, folder, environment or {}, **options)
 
 
 def service(text: str, **options: Any) -> Any:
-    """What the keys of one service come to, without its image and its default network."""
+    """Return the canonical form of a service with these keys, without its image and default network."""
     loaded = project(f"services: {{web: {{image: x, {text}}}}}\n{options.pop('top', '')}", **options)
     made = plain(loaded.tree["services"]["web"])
     del made["image"]
@@ -46,7 +46,7 @@ def service(text: str, **options: Any) -> Any:
 
 
 def stack(text: str, **options: Any) -> Stack:
-    """A file as the stack `s`."""
+    """Translate a Compose file into the stack `s`."""
     return translate(project(text, **options), "s")
 
 
@@ -56,7 +56,7 @@ def spec(text: str, top: str = "", **options: Any) -> ServiceSpec:
 
 
 def refusal(*texts: str, **options: Any) -> str:
-    """The one line that files are refused with."""
+    """Assert that the files are refused with a one-line error, and return it."""
     with pytest.raises(ComposeError) as caught:
         translate(project(*texts, **options), "s")
     said = str(caught.value)
@@ -65,7 +65,7 @@ def refusal(*texts: str, **options: Any) -> str:
 
 
 def write(folder: Path, **files: str) -> None:
-    """Files in a folder; __ in a name is a dot, _ELSE a slash."""
+    """Write files into `folder`. In a name, `__` stands for a dot and `_ELSE` for a slash."""
     for name, text in files.items():
         path = folder / name.replace("__", ".").replace("_ELSE", "/")
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -45,7 +45,7 @@ def web(keys: str) -> str:
 
 
 def changes(old: str, new: str) -> tuple[list[tuple[str, str | None, str | None]], bool]:
-    """What changes in service web between two sets of keys, and whether its tasks are replaced."""
+    """Return the changes to service web between two sets of keys, and whether its tasks are replaced."""
     (step,) = [step for step in between(web(old), web(new)).changes if step.kind == "service"]
     assert step.action == "change"
     return [(change.key, change.old, change.new) for change in step.changes], step.restarts

@@ -1,4 +1,4 @@
-"""The Compose files of these tests, as projects: which files, with which variables and profiles."""
+"""The test projects: Compose files with their variables and profiles."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,7 +19,7 @@ class Case:
     profiles: tuple[str, ...] = ()
 
     def load(self, with_variables: bool = True) -> Project:
-        """Load it, as the command line would."""
+        """Load the project as the CLI does."""
         paths = [str(FILES / file) for file in self.files]
         return load(
             [read_source(path) for path in paths],

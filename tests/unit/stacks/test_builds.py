@@ -15,7 +15,7 @@ def built(text: str, **options: object) -> Stack:
     return translate(project(text, name="shop", **options), "shop", building=True)
 
 
-def test_a_service_is_built_and_runs_what_was_built() -> None:
+def test_a_service_with_build_uses_the_built_image() -> None:
     stack = built(
         "services: {web: {build: ./web}, db: {image: 'db:1', build: {context: ., dockerfile: D}}, x: {image: y}}"
     )
@@ -28,7 +28,7 @@ def test_a_service_is_built_and_runs_what_was_built() -> None:
     assert stack.warnings == []
 
 
-def test_all_that_can_be_said(tmp_path: Path) -> None:
+def test_every_build_key_is_translated(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("t0k")
     (build,) = built(
         """
@@ -97,12 +97,12 @@ def test_all_that_can_be_said(tmp_path: Path) -> None:
         ("{args: 5}", "build.args: "),
     ],
 )
-def test_what_cannot_be_done_is_refused_by_name(build: str, said: str) -> None:
+def test_unsupported_and_invalid_build_keys_are_refused_by_name(build: str, said: str) -> None:
     with pytest.raises(ComposeError, match=said):
         built(f"services: {{web: {{build: {build}}}}}")
 
 
-def test_without_building_it_is_told_of() -> None:
+def test_build_is_ignored_with_a_warning_unless_building() -> None:
     stack = translate(project("services: {web: {image: x, build: .}}"), "s")
     assert stack.builds == []
     assert stack.warnings == ["build (web) is ignored: image: is run as it is; flota stack deploy --build builds it"]
@@ -114,7 +114,7 @@ def test_load_names_built_images_on_request() -> None:
 
 
 @pytest.mark.parametrize("keys", ["platforms: []", "dockerfile: ''", "provenance: '', sbom: ''"])
-def test_keys_that_ask_for_no_more_than_the_default(keys: str) -> None:
+def test_empty_build_keys_mean_the_default(keys: str) -> None:
     text = "services: {{web: {{build: {{dockerfile_inline: FROM x, {}}}}}}}"
     assert built(text.format(keys)).builds == built(text.format("")).builds
 

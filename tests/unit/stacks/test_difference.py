@@ -69,7 +69,7 @@ def test_a_commit_sets_the_fields_that_it_changes_and_keeps_all_others(seed):
     assert normal(merged(live, new, changed_fields(previous, new))) == normal(expected)
 
 
-def test_maintenance_stays_when_a_commit_changes_its_route():
+def test_maintenance_mode_is_kept_when_a_commit_changes_its_route():
     previous, new = web("x-flota: {routes: [a.test]}"), web("x-flota: {routes: ['a.test,plain', b.test]}")
     live = web("x-flota: {routes: [a.test]}")
     live.routes[0].maintenance = live.stopped = True
@@ -81,7 +81,7 @@ def test_maintenance_stays_when_a_commit_changes_its_route():
     assert spec.stopped
 
 
-def test_a_new_digest_of_the_same_name_is_no_change_of_the_commit():
+def test_a_new_digest_of_the_same_image_name_is_not_a_change():
     previous, new, live = web(""), web(""), web("")
     new.task.container.image, live.task.container.image = "app:1@sha256:2", "hotfix:1"
     assert Baseline({"shop_web": previous}).update_of(new, live) is None
@@ -93,7 +93,7 @@ def test_a_revert_sets_the_fields_of_the_commit_that_did_not_complete():
     assert since.update_of(good, bad).spec == good
 
 
-def test_undoing_drift_keeps_what_a_failed_commit_has_left():
+def test_undoing_drift_keeps_the_changes_of_a_failed_commit():
     good, bad = web("environment: [V=1]"), web("environment: [V=2]")
     since = Baseline({"shop_web": good}, unfinished={"shop_web": changed_fields(good, bad)}, restores=True)
     assert since.update_of(good, bad) is None
@@ -111,7 +111,7 @@ def test_a_rollback_stays_until_a_commit_changes_one_of_its_fields(undoes_drift)
     assert since.update_of(fixed, live).spec == fixed
 
 
-def test_a_service_that_was_removed_by_hand_returns_only_with_a_change():
+def test_a_manually_removed_service_is_recreated_only_when_a_commit_changes_it():
     since = Baseline({"shop_web": web("")})
     assert since.update_of(web(""), None) is None
     assert since.update_of(web("user: app"), None).spec == web("user: app")

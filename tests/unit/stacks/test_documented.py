@@ -26,12 +26,12 @@ from tests.unit.stacks.trees import SCHEMA
 PAGE = Path(__file__).parents[3] / "docs/reference/compose.md"
 Place = tuple[str | int, ...]
 
-# Files of one piece, and those that have what the others have not.
+# The single-file projects, plus a file with the keys that none of them has.
 FILES_WITH_KEYS = [
     *(case for case in CASES if len(case.files) == 1),
     Case("every-key", ("every-key.yml",), {"FROM_SHELL": "x"}),
 ]
-# Keys that end a deploy.
+# Keys that fail a deploy.
 REFUSED = {
     "services.*.volumes_from": "services: {web: {image: x, volumes_from: [other]}}",
     "services.*.volume_driver": "services: {web: {image: x, volume_driver: nfs}}",
@@ -44,7 +44,7 @@ REFUSED = {
     "networks.*.ipam.driver": "services: {web: {image: x, networks: [n]}}\nnetworks: {n: {ipam: {driver: dhcp}}}",
     "secrets.*.driver": "services: {web: {image: x, secrets: [s]}}\nsecrets: {s: {driver: vault}}",
 }
-# Read for the sake of people and old files; nothing is to come of it.
+# These keys are informational or obsolete, and deliberately have no effect.
 MEANINGLESS = {"version", "services.*.ports[].name"}
 
 
@@ -63,12 +63,12 @@ def keys(schema: dict[str, Any], path: str = "") -> Iterator[str]:
 
 
 KNOWN = set(keys(SCHEMA))
-# Those without keys below them.
+# The keys that have no child keys.
 LEAVES = {key for key in KNOWN if not any(other.startswith((f"{key}.", f"{key}[]")) for other in KNOWN)}
 
 
 class Document:
-    """A file, and what comes of it."""
+    """A Compose file and the result of translating it."""
 
     def __init__(self, case: Case) -> None:
         self.case = case
@@ -77,7 +77,7 @@ class Document:
         assert not isinstance(self.whole, str), self.whole
 
     def outcome(self, content: Any) -> Any:
-        """What comes of a content in its place: the stack with its warnings, or the refusal."""
+        """Translate `content` in place of the file. Return the stack with its warnings, or the error text."""
         path, case = FILES / self.case.files[0], self.case
         source = Source(str(path), json.dumps(content))
         try:
@@ -93,7 +93,7 @@ def documents() -> list[Document]:
 
 
 def places(value: Any, words: list[str], at: Place = ()) -> Iterator[Place]:
-    """Where a key stands in a document; short forms have none."""
+    """Yield the paths at which a key occurs in a document. Short forms have none."""
     if not words:
         yield at
         return
@@ -123,14 +123,14 @@ def test_every_key_of_the_specification_is_known() -> None:
 
 
 @pytest.mark.parametrize("key", REFUSED)
-def test_a_key_that_ends_a_deploy_is_named(key: str) -> None:
+def test_a_refused_key_is_named_in_the_error(key: str) -> None:
     said = refusal(REFUSED[key])
     assert key.rpartition(".")[2] in said
     assert said.startswith("c.yml:")
 
 
 @pytest.mark.parametrize("key", sorted(LEAVES - MEANINGLESS - set(REFUSED)))
-def test_a_key_does_something_or_is_told_of(key: str) -> None:
+def test_each_key_has_an_effect_or_causes_a_warning(key: str) -> None:
     words = key.replace("[]", ".[]").split(".")
     found = [(document, place) for document in documents() for place in places(document.content, words)]
     assert found, f"no file has {key}: every-key.yml shall"

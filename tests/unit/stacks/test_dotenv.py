@@ -1,4 +1,4 @@
-"""Files of variables, by the rules of the Compose Specification."""
+"""Parsing of env files according to the Compose Specification."""
 
 import pytest
 
@@ -30,7 +30,7 @@ MINE = {"HOME": "/root", "A": "mine"}
         ("K=\"\"", {"K": ""}), ("K=$$x", {"K": "$x"}), ("K='' # c", {"K": ""}),
     ],
 )  # fmt: skip
-def test_what_the_lines_say(text: str, values: dict[str, str | None]) -> None:
+def test_lines_are_parsed_into_variables(text: str, values: dict[str, str | None]) -> None:
     assert read_variables(text, "f.env", MINE) == values
 
 
@@ -50,13 +50,13 @@ def test_what_the_lines_say(text: str, values: dict[str, str | None]) -> None:
         ("\u200bK=1", "f.env:1: '\\u200bK=1' is not KEY=VALUE"),
     ],
 )
-def test_what_is_wrong_names_the_line(text: str, said: str) -> None:
+def test_errors_name_the_line(text: str, said: str) -> None:
     with pytest.raises(ComposeError) as caught:
         read_variables(text, "f.env", MINE)
     assert str(caught.value).startswith(said)
 
 
-def test_values_refer_to_what_was_said_before_and_miss_what_was_not() -> None:
+def test_values_expand_earlier_variables_and_unset_ones_are_recorded() -> None:
     unset: dict[str, Place] = {}
     before = {"SERVER": "localhost", "A": "before"}
     text = "URL=http://${SERVER}:80\nA\nPASSWORD=abc$def"
@@ -66,7 +66,7 @@ def test_values_refer_to_what_was_said_before_and_miss_what_was_not() -> None:
     assert unset == {"def": Place("f.env", 3)}
 
 
-def test_raw_files_mean_nothing_but_what_they_say() -> None:
+def test_raw_files_are_read_literally() -> None:
     assert read_raw('# c\nK="v" $X # d\nL\nM=\n', "f") == {"K": '"v" $X # d', "L": None, "M": ""}
     assert read_raw("\ufeffK=v \r\n  L=a\x85b\r\n", "f") == {"K": "v ", "L": "a\x85b"}
     with pytest.raises(ComposeError, match="f:1: 'A B=1' is not KEY=VALUE"):
@@ -81,7 +81,7 @@ def test_raw_files_mean_nothing_but_what_they_say() -> None:
         ("K=“x y”", "“x y”", "the quotation marks “ and ” belong to the value: type \" or ' to quote it"),
     ],
 )  # fmt: skip
-def test_values_that_probably_mean_something_else_are_noted(text: str, value: str, noted: str) -> None:
+def test_likely_mistakes_in_values_cause_a_note(text: str, value: str, noted: str) -> None:
     with collecting() as notes:
         assert read_variables(text, "f.env", {}) == {"K": value}
     assert list(notes) == ([f"f.env:1: {noted}"] if noted else [])

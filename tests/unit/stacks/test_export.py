@@ -1,4 +1,4 @@
-"""Specs back to a file: deployed again, the file says what the specs say."""
+"""Exporting specs to a Compose file that, when deployed, gives the same specs."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -26,7 +26,7 @@ def by_name(specs: Iterable[Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("case", CASES, ids=[case.name for case in CASES])
-def test_what_is_exported_means_the_same(case: Case) -> None:
+def test_example_stacks_round_trip_through_an_export(case: Case) -> None:
     wanted = translate(case.load(), "shop")
     text = to_yaml(exported(wanted).tree)
     again = translate(load([Source("exported", text)], str(FILES), {}), "shop")
@@ -44,7 +44,7 @@ def test_what_is_exported_means_the_same(case: Case) -> None:
 
 @fewer()
 @given(DOCUMENTS)
-def test_so_are_files_that_nobody_wrote(tree: Any) -> None:
+def test_generated_stacks_round_trip_through_an_export(tree: Any) -> None:
     try:
         wanted = translate(load([Source("c.yml", written(tree))], "/nowhere", ENVIRONMENT, name="s"), "s")
     except ComposeError:
@@ -61,7 +61,7 @@ def used(wanted: Stack, secret: str) -> bool:
     return any(each.secret_name == secret for spec in wanted.services for each in spec.task.container.secrets)
 
 
-def test_what_is_exported_says_nothing_that_goes_without_saying() -> None:
+def test_an_export_omits_default_values() -> None:
     text = (
         "services: {web: {image: x, ports: ['80:80'], secrets: [s], volumes: [v:/v]}}\n"
         "secrets: {s: {content: x}}\nvolumes: {v: }"
@@ -90,13 +90,13 @@ def test_what_is_exported_says_nothing_that_goes_without_saying() -> None:
         "cap_add: [NET_ADMIN, CAP_NET_ADMIN, net_admin]",
     ],
 )
-def test_what_can_be_written_in_several_ways_is_exported_as_it_is(keys: str) -> None:
+def test_alternative_notations_round_trip_through_an_export(keys: str) -> None:
     wanted = stack(f"services: {{web: {{image: x, {keys}}}}}\nvolumes: {{v: {{external: true, name: vol}}}}")
     again = translate(load([Source("exported", to_yaml(exported(wanted).tree))], "/", {}), "s")
     assert by_name(map(with_defaults, again.services)) == by_name(map(with_defaults, wanted.services))
 
 
-def test_what_compose_has_no_word_for_is_told() -> None:
+def test_settings_that_compose_cannot_express_cause_a_warning() -> None:
     wanted = stack("services: {web: {image: x}}")
     wanted.services[0].task.force_update = 1
     wanted.services[0].task.placement.platforms.add(os="linux", architecture="amd64")
@@ -114,7 +114,7 @@ def test_configs_that_are_not_text_are_external() -> None:
     assert made.warnings == ["config s_c: it is not text, so the file names it as external"]
 
 
-def test_networks_that_every_node_has_are_named() -> None:
+def test_predefined_networks_are_exported_as_external() -> None:
     text = "services: {web: {image: x, networks: [machine]}}\nnetworks: {machine: {external: true, name: host}}"
     wanted = stack(text)
     again = export("s", wanted.services, {}, {})
@@ -126,7 +126,7 @@ def test_networks_that_every_node_has_are_named() -> None:
 @pytest.mark.parametrize(
     ("driver", "options"), [("macvlan", {"macvlan_mode": "vepa"}), ("ipvlan", {"ipvlan_mode": "l2"})]
 )
-def test_a_network_in_the_lan_is_deployed_and_exported_as_it_is_written(driver: str, options: dict[str, str]) -> None:
+def test_macvlan_and_ipvlan_networks_round_trip_through_an_export(driver: str, options: dict[str, str]) -> None:
     network = {
         "driver": driver,
         "driver_opts": {"parent": "eth0.20"} | options,
@@ -153,7 +153,7 @@ def test_a_network_in_the_lan_is_deployed_and_exported_as_it_is_written(driver: 
     assert again.tree["services"]["web"]["networks"] == attachment
 
 
-def test_variables_that_are_taken_away_are_told() -> None:
+def test_unset_variables_cause_an_export_warning() -> None:
     wanted = stack("services: {web: {image: x, environment: {A: 1}}}")
     wanted.services[0].task.container.env.append("TOKEN")
     made = exported(wanted)

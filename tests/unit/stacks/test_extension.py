@@ -1,4 +1,4 @@
-"""`x-flota:`: what flota has and Compose has no word for, into specs and back."""
+"""`x-flota:`, the extension for settings that Compose lacks: translation into specs and export."""
 
 import json
 from typing import Any
@@ -56,7 +56,7 @@ def test_deadlines_of_updates() -> None:
     assert "a job has no updates" in refusal(job)
 
 
-def test_routes_are_said_as_on_the_command_line() -> None:
+def test_routes_use_the_command_line_syntax() -> None:
     routes = [
         "shop.example.com,port=8080",
         '/api,strip-path,"request-header=X-A:1, 2",response-header=Server:',
@@ -95,7 +95,7 @@ def test_labels_for_traefik_are_routes_too() -> None:
     assert made.warnings == []
 
 
-def test_a_service_that_routes_ask_gets_connected_and_own_routes_can_join_those_of_labels() -> None:
+def test_a_login_service_gets_an_auth_route_and_explicit_routes_combine_with_labels() -> None:
     made = stack("""
         services:
           app:
@@ -111,7 +111,7 @@ def test_a_service_that_routes_ask_gets_connected_and_own_routes_can_join_those_
 
 
 @pytest.mark.parametrize("text", ["x-flota: {}", "x-flota: ", "x-flota: {stopped: false, health_action: restart}"])
-def test_what_is_the_default_is_as_if_nothing_were_said(text: str) -> None:
+def test_default_values_give_the_same_spec_as_no_keys(text: str) -> None:
     assert spec(text) == spec("")
 
 
@@ -135,22 +135,22 @@ def test_what_is_the_default_is_as_if_nothing_were_said(text: str) -> None:
         ("healthcheck: {disable: true}, x-flota: {health_action: unready}", "the service has no health check"),
     ],
 )
-def test_what_is_wrong_is_told_with_its_line(keys: str, said: str) -> None:
+def test_errors_include_the_file_and_line(keys: str, said: str) -> None:
     line = refusal(f"services:\n  web:\n    image: x\n    {keys.replace(', x-flota', chr(10) + '    x-flota')}")
     assert line.startswith("c.yml:")
     assert said in line
 
 
-def test_a_deploy_sets_back_what_the_file_no_longer_says() -> None:
+def test_a_deploy_resets_keys_that_were_removed_from_the_file() -> None:
     assert changes("x-flota: {rebalance: always}", "") == ([("x-flota.rebalance", "always", None)], False)
     assert changes("", "x-flota: {stopped: true}")[0] == [("x-flota.stopped", None, "true")]
 
 
-def test_a_strategy_is_part_of_a_task_a_policy_is_not() -> None:
+def test_changing_the_strategy_replaces_tasks() -> None:
     assert changes("", "x-flota: {strategy: binpack}") == ([("x-flota.strategy", None, "binpack")], True)
 
 
-def test_what_was_set_by_hand_is_exported() -> None:
+def test_manually_set_fields_are_exported() -> None:
     by_hand = ServiceSpec(rebalance=RebalancePolicy.REBALANCE_POLICY_OFF, stopped=True)
     by_hand.annotations.name = "s_web"
     by_hand.task.container.image = "x"
@@ -161,7 +161,7 @@ def test_what_was_set_by_hand_is_exported() -> None:
     assert extension_tree(ServiceSpec()) == {}
 
 
-def test_releases_and_autoscaling_have_the_values_of_their_flags() -> None:
+def test_release_and_autoscaling_keys_use_the_syntax_of_their_flags() -> None:
     said = "release_command: [migrate, a b], canary: '10%:90s', replicas_max: 9, target_requests: 2.5"
     assert extension_tree(spec(f"x-flota: {{routes: [a.test], {said}}}")) == {
         "release_command": "migrate 'a b'",

@@ -1,4 +1,4 @@
-"""Short forms and long ones: each is written one way afterwards, and what cannot be read is refused where it stands."""
+"""Short and long forms are normalized to one canonical form. Invalid values are refused with their location."""
 
 from pathlib import Path
 from typing import Any

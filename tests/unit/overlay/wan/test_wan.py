@@ -233,18 +233,18 @@ def test_the_mtu_is_the_minimum_of_all_nodes():
     assert wan_mtu(nodes) == 1200
 
 
-def test_a_false_report_harms_no_other_node():
+def test_an_invalid_reach_report_is_sanitized():
     told = NodeReach(key=TunnelKey(public_key=b"short"), local_address="$(x)", mtu=1, unreached=["a"] * 999)
     kept = described(NodeDescription(reach=told)).reach
     assert (kept.HasField("key"), kept.local_address, kept.mtu, len(kept.unreached)) == (False, "", 1000, 20)
 
 
-def test_what_wg_prints():
+def test_the_wg_dump_is_parsed():
     dump = "cHJpdmF0ZQ==\tcHVibGlj\t51822\toff\nYQ==\t(none)\t(none)\t244.0.0.1/32,240.0.0.0/6\t0\t148\t0\t25\n"
     assert peers_in(dump, 5) == {b"a": Seen(frozenset({"244.0.0.1/32", "240.0.0.0/6"}), math.inf, 148, "(none)")}
 
 
-def test_doctor_names_an_unreachable_tunnel_and_a_node_without_any():
+def test_doctor_reports_an_unreachable_tunnel_and_a_node_without_wireguard():
     without = node("c2", "203.0.113.2")
     without.description.reach.ClearField("key")
     home = node("h1", "192.168.1.10", "198.51.100.1", unreached=["m1"])

@@ -1,4 +1,4 @@
-"""How the kernel writes a set of processors."""
+"""The kernel's format for CPU masks."""
 
 import pytest
 
@@ -9,5 +9,5 @@ from flota.overlay.wireguard.wireguard_go import cpu_mask
     ("processors", "written"),
     [(2, "00000003"), (32, "ffffffff"), (33, "00000001,ffffffff"), (96, "ffffffff,ffffffff,ffffffff")],
 )
-def test_processors_are_written_in_words_of_32_bits(processors: int, written: str) -> None:
+def test_a_cpu_mask_is_written_in_32_bit_words(processors: int, written: str) -> None:
     assert cpu_mask(processors) == written

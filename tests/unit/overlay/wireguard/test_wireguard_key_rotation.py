@@ -1,4 +1,4 @@
-"""When a node goes on with a new key: not before others have it."""
+"""A node switches to a new key only after its peers have received it."""
 
 import asyncio
 import time
@@ -15,7 +15,7 @@ NOW = 1_000_000.0
 
 
 class Node:
-    """Keys that are due at once, and others that are asked whether they know the newest."""
+    """A node whose key is due for rotation. `others_know` says whether its peers have the newest key."""
 
     def __init__(self) -> None:
         self.keys = OwnKeys.first(0)
@@ -29,7 +29,7 @@ class Node:
         self.changes.put_nowait((len(keys.keys), keys.sending))
 
     async def _repair(self) -> None:
-        """Nothing is broken."""
+        """Do nothing: these tests need no repair."""
 
     async def _known(self) -> bool:
         self.asked.release()
@@ -46,17 +46,17 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_node_keeps_the_key_that_others_know_until_they_have_the_new_one(node: Node) -> None:
+async def test_a_node_sends_with_the_old_key_until_its_peers_have_the_new_one(node: Node) -> None:
     assert await node.changes.get() == (2, 1)
     for _ in range(20):
         await node.asked.acquire()
-        # However often it would have gone on: it sends with the old key, and hears who sends to it.
+        # However often the node polls, it keeps sending with the old key and accepts both.
         assert node.changes.empty()
     node.others_know = True
     assert [await node.changes.get() for _ in range(2)] == [(2, 2), (1, 2)]
 
 
-async def test_keys_are_replaced_again_and_again(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_keys_are_rotated_repeatedly(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.others_know = True
     assert [await node.changes.get() for _ in range(3)] == [(2, 1), (2, 2), (1, 2)]
     for generation in (3, 4):
@@ -76,13 +76,13 @@ def peers(**keys: str) -> dict[str, list[TunnelKey]]:
         ({}, {}, True),
         ({b"a": NOW, b"b": NOW}, {b"a": 0, b"b": NOW}, False),
         ({b"a": NOW, b"b": NOW}, {b"a": NOW, b"b": NOW}, True),
-        # A node that is gone is not waited for.
+        # A peer whose session has expired is not waited for.
         ({b"a": NOW - SESSION_LIFE, b"b": NOW}, {b"a": 0, b"b": NOW}, True),
-        # One that has two keys itself answers with either.
+        # A peer that has two keys may answer with either.
         ({b"b": NOW}, {b"c": NOW}, True),
     ],
 )
-def test_a_key_is_known_when_all_who_answered_to_the_old_one_answer_to_it(
+def test_a_new_key_is_known_once_all_live_peers_have_a_handshake_with_it(
     old: dict[bytes, float], new: dict[bytes, float], known: bool
 ) -> None:
     assert is_known(peers(x="a", y="bc"), old, new, NOW) is known

@@ -1,4 +1,4 @@
-"""A node's keys: the steps of their replacement, what is written down, what wg(8) is told."""
+"""A node's WireGuard keys: rotation steps, storage, and the wg(8) configuration."""
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -17,14 +17,14 @@ from flota.v1.types_pb2 import TunnelKey
 from tests.unit.overlay.forwarding import wanted
 
 
-def test_the_steps_of_a_replacement() -> None:
+def test_a_rotation_announces_then_uses_the_new_key_then_drops_the_old() -> None:
     first = OwnKeys.first(1000)
     announced = first.announce(2000)
     used = announced.use()
     alone = used.forget()
     old, new = announced.keys
     assert (first.keys, first.sending) == ((old,), 1)
-    # Both are there at once, and nothing of one is the other's.
+    # Both keys exist at once, and share no secret, port or address.
     assert old.private != new.private
     assert old.port != new.port
     assert tunnel_address("192.0.2.1", old.generation) != tunnel_address("192.0.2.1", new.generation)
@@ -33,25 +33,25 @@ def test_the_steps_of_a_replacement() -> None:
     assert (new.generation, new.made) == (2, 2000)
 
 
-def test_what_is_written_down_is_read_again() -> None:
+def test_stored_keys_round_trip() -> None:
     keys = OwnKeys.first(1000).announce(2000)
     assert OwnKeys.read(keys.write()) == keys
 
 
 @pytest.mark.parametrize("text", ["", "{}", '{"keys": [], "sending": 1}', '{"keys": [{}], "sending": 1}', "[1]"])
-def test_what_is_damaged_is_refused(text: str) -> None:
+def test_a_corrupt_key_file_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         OwnKeys.read(text)
 
 
-def test_only_the_public_half_is_told() -> None:
+def test_only_the_public_key_is_published() -> None:
     [key] = OwnKeys.first(1000).keys
     told = key.to_message()
     assert told.public_key == X25519PrivateKey.from_private_bytes(key.private).public_key().public_bytes_raw()
     assert key.private not in told.SerializeToString()
 
 
-def test_addresses_differ_by_node_and_by_key_and_nothing_else() -> None:
+def test_tunnel_addresses_depend_only_on_the_node_and_the_generations_parity() -> None:
     found = {tunnel_address(f"10.0.{a}.{b}", generation) for a in range(8) for b in range(250) for generation in (1, 2)}
     assert len(found) == 8 * 250 * 2
     assert all(address.startswith(PREFIX.removesuffix("::")) for address in found)
@@ -60,15 +60,15 @@ def test_addresses_differ_by_node_and_by_key_and_nothing_else() -> None:
 
 
 def filled(size: int, believed: int) -> int:
-    """What WireGuard makes of a packet when it believes its device to have that MTU."""
+    """Return the size to which WireGuard pads a packet if it assumes the MTU `believed`."""
     rest = size % believed if size > believed else size
     return size - rest + min(-(-rest // 16) * 16, believed)
 
 
 @pytest.mark.parametrize("underlay", [1280, 1400, 1480, 1500, 1504, 1600, 2901, 8942, 9000, 65535])
 @pytest.mark.parametrize(("version", "headers"), [(4, 60), (6, 80)])
-def test_no_packet_is_filled_up_beyond_what_the_underlay_takes(underlay: int, version: int, headers: int) -> None:
-    """Whether wireguard-go has noticed its device's MTU or keeps to the one that it began with."""
+def test_no_packet_is_padded_beyond_the_underlay_mtu(underlay: int, version: int, headers: int) -> None:
+    """This holds whether wireguard-go uses its device's current MTU or its initial one."""
     mtu = tunnel_mtu(underlay, version)
     assert underlay - headers - 16 < mtu <= underlay - headers
     for believed in (mtu, 1420):
@@ -88,7 +88,7 @@ def test_a_device_knows_all_keys_of_all_nodes() -> None:
         assert f"AllowedIPs = {tunnel_address('192.0.2.2', generation)}/128\n" in text
 
 
-def test_peers_that_stay_are_not_mentioned_again() -> None:
+def test_a_configuration_diff_omits_unchanged_peers() -> None:
     own = OwnKeys.first(0.0).newest
     one, two, three = (("192.0.2.2", TunnelKey(public_key=b"%d" % number, generation=number)) for number in (1, 2, 3))
     old, new = configuration(own, [one, two]), configuration(own, [two, three])
@@ -99,7 +99,7 @@ def test_peers_that_stay_are_not_mentioned_again() -> None:
     assert changes(new, configuration(own, [two])) == ("", ["Mw=="])
 
 
-def test_packets_go_to_the_newest_key_of_a_node_that_there_is_a_session_with() -> None:
+def test_packets_use_the_peers_newest_key_that_has_a_session() -> None:
     peer = NetworkPeer(task_id="t", addresses=["10.0.1.5/24"], node_id="there", vtep="192.0.2.2", ready=True)
     assert wanted([peer], "here", "192.0.2.1", keys_with_session=frozenset()).endpoints == {}
     for generation in (7, 6):
@@ -113,6 +113,6 @@ def test_packets_go_to_the_newest_key_of_a_node_that_there_is_a_session_with() -
 
     assert ends() == ends(b"6") == {tunnel_address("192.0.2.2", 6)}
     assert ends(b"6", b"7") == {tunnel_address("192.0.2.2", 7)}
-    # It forgot the other one: there is nothing else to send to.
+    # The peer has dropped its old key, so the new one is used even without a session.
     del peer.tunnel_keys[1]
     assert ends() == {tunnel_address("192.0.2.2", 7)}

@@ -34,7 +34,7 @@ def images(text: str, target: str = "", contexts: tuple[str, ...] = (), **argume
         ("FROM scratch", []),
     ],
 )
-def test_only_images_that_the_result_needs(text: str, found: list[str]) -> None:
+def test_only_the_images_that_the_target_needs_are_listed(text: str, found: list[str]) -> None:
     assert images(text) == found
 
 
@@ -91,7 +91,7 @@ PIECES = [
 
 
 @given(st.lists(st.sampled_from(PIECES), max_size=25))
-def test_no_text_gives_another_error(pieces: list[str]) -> None:
+def test_arbitrary_text_raises_only_dockerfile_error(pieces: list[str]) -> None:
     with suppress(DockerfileError):
         images("FROM a\n" + "".join(pieces))
 
@@ -105,12 +105,12 @@ def test_no_text_gives_another_error(pieces: list[str]) -> None:
         ("${A/./-} ${A//./-} ${A/b*/} ${P//\\//_}", "a-b.c a-b-c a. _x_y"),
     ],
 )
-def test_variables(text: str, result: str) -> None:
+def test_variables_are_expanded(text: str, result: str) -> None:
     assert expand(text, {"A": "a.b.c", "E": "", "P": "/x/y"}) == result
 
 
 @pytest.mark.parametrize("text", ["${N:?set it}", "${N", "${}", "${N^}", "'open", "${N:-" * 99, "$L" * 9])
-def test_variables_that_are_refused(text: str) -> None:
+def test_invalid_expansions_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"set it|missing|not supported|not closed|nested|more than"):
         expand(text, {"L": "x" * 500_000})
 

@@ -1,4 +1,4 @@
-"""When a canary counts as worse, and which requests the front door counts for it."""
+"""When a canary counts as worse than the baseline, and how the reverse proxy counts its requests."""
 
 import math
 from pathlib import Path
@@ -31,7 +31,7 @@ def gate(new, old) -> Gate:
         ((200, 0, 0.009), (900, 0, 0.001), ""),
     ],
 )
-def test_a_canary_is_worse_only_by_more_than_chance_and_more_than_is_allowed(new, old, fault):
+def test_a_canary_fails_only_if_the_difference_is_significant_and_over_the_limit(new, old, fault):
     assert fault_of(gate(new, old), CanaryConfig(), at_end=True) == fault
 
 
@@ -47,7 +47,7 @@ def test_a_version_as_flaky_as_the_old_one_is_rarely_blamed():
     assert blamed <= 3
 
 
-def test_the_door_counts_from_when_it_measures_and_across_its_processes():
+def test_requests_are_counted_from_the_first_sample_and_across_proxy_processes():
     route, traffic = HttpRoute(host="web.test"), Traffic(Path(), int)
     traffic.take([Target("web", route, {}, "id", measured=True, canaries=frozenset({"new"}))])
 

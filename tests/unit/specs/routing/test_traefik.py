@@ -1,4 +1,4 @@
-"""Traefik's labels, as people's stacks carry them, read as routes and resolved in their cluster."""
+"""Traefik labels from real-world stacks, translated into routes and resolved against the cluster."""
 
 import re
 
@@ -61,7 +61,7 @@ def test_each_alternative_is_a_route_that_earlier_releases_keep_closed(rule: str
     assert all(route.allowed == [LATCH] for route in routes)
 
 
-def test_patterns_of_traefik_2() -> None:
+def test_traefik_2_patterns_match_hosts_and_paths() -> None:
     routes = resolved(labelled(f"{R}r.rule=HostRegexp(`{{sub:[a-z]{{2}}}}.b`) && Path(`/u/{{id}}`)"))
     for host, path, matches in (("ab.b", "/u/7", True), ("abc.b", "/u/7", False), ("ab.b", "/u/7/x", False)):
         assert (route_for(Request(True, host, path), routes) is not None) == matches
@@ -99,7 +99,7 @@ def test_the_port_scheme_and_cookie_of_the_service() -> None:
         ([f"{R}r.middlewares=g", f"{M}g.chain.middlewares=g"], "chains may be 8 deep"),
     ],
 )
-def test_what_cannot_be_honoured_is_closed_and_falls_to_no_other_route(lines: list[str], why: str) -> None:
+def test_an_unsupported_router_is_closed_and_does_not_fall_through_to_another_route(lines: list[str], why: str) -> None:
     app = labelled(RULE, *lines, f"{R}r.priority=99", f"{R}site.rule=Host(`a.b`)")
     routes = resolved(app)
     for secure in (False, True):
@@ -114,7 +114,7 @@ def test_a_rule_that_is_not_understood_closes_no_host_of_another_service() -> No
     assert {route.host for route in app.spec.routes} == {"a.b"}
 
 
-def test_what_has_no_effect_is_named() -> None:
+def test_ignored_labels_and_middlewares_cause_warnings() -> None:
     app = labelled(
         RULE, f"{R}r.middlewares=again", f"{M}again.retry.attempts=3", f"{R}r.entrypoints=websecure,vpn",
         "traefik.tcp.routers.db.rule=HostSNI(`*`)", "traefik.frontend.rule=Host:a.b",
@@ -129,7 +129,7 @@ def test_what_has_no_effect_is_named() -> None:
     ]
 
 
-def test_a_bare_router_for_http_does_not_open_what_https_guards() -> None:
+def test_an_unguarded_http_router_does_not_bypass_the_guard_of_the_https_router() -> None:
     bare, guarded = resolved(
         labelled(
             f"{R}a.rule=Host(`a.b`)", f"{R}a.entrypoints=web", f"{R}b.rule=Host(`a.b`)", f"{R}b.tls=true",
@@ -139,7 +139,7 @@ def test_a_bare_router_for_http_does_not_open_what_https_guards() -> None:
     assert (steps(bare), steps(guarded)) == (["to_https"], ["password"])
 
 
-def test_middlewares_of_other_services_unless_they_differ_or_are_another_teams() -> None:
+def test_middlewares_of_other_services_are_used_unless_ambiguous_or_another_teams() -> None:
     app = labelled(RULE, f"{R}r.middlewares=staff@swarm", f"{STACK}=shop")
     definition = f"{M}staff.basicauth.users={BCRYPT}"
     shared = labelled(definition, f"{STACK}=edge", name="edge")
@@ -179,7 +179,7 @@ def test_a_file_has_middlewares_tls_options_and_entry_points() -> None:
     assert resolved(labelled(*lines[:2]), file=toml)[0].resolution.steps[0].rate.per_second == 0.1
 
 
-def test_a_router_that_names_no_entry_point_has_those_of_the_file() -> None:
+def test_a_router_without_entry_points_uses_the_files_entry_points() -> None:
     def route(entry_points: str) -> HttpRoute:
         return resolved(labelled(RULE), file=YAML.replace('public: {address: ":443"}', entry_points))[0]
 
@@ -195,7 +195,7 @@ def in_stack(stack: str, key: str, *lines: str) -> Service:
     return made
 
 
-def test_a_name_in_a_middleware_is_that_of_the_stack_that_defines_it() -> None:
+def test_a_service_name_in_a_middleware_resolves_in_the_defining_stack() -> None:
     app = in_stack("shop", "server", RULE, f"{R}r.middlewares=sso")
     login = in_stack("sso", "server", f"{M}sso.forwardauth.address=http://server:9000/auth")
     other = in_stack("blog", "server", f"{R}blog.rule=Host(`blog.b`)")
@@ -204,13 +204,13 @@ def test_a_name_in_a_middleware_is_that_of_the_stack_that_defines_it() -> None:
     assert resolved(app, login, other)[0].resolution.steps[0].auth.service_id == "sso_server"
 
 
-def test_a_login_service_may_stand_behind_its_own_guard() -> None:
+def test_a_login_service_may_use_its_own_forward_auth_middleware() -> None:
     file = "[http.middlewares.sso.forwardAuth]\naddress = 'http://oauth:4181'"
     login = in_stack("edge", "oauth", RULE, f"{R}r.middlewares=sso@file")
     assert resolved(login, file=file)[0].resolution.steps[0].auth.service_id == "edge_oauth"
 
 
-def test_the_url_of_a_login_service_leads_where_a_request_would() -> None:
+def test_a_forward_auth_url_is_routed_like_a_request() -> None:
     app = labelled(RULE, f"{R}r.middlewares=sso", f"{M}sso.forwardauth.address=https://a.b/oauth2/auth")
     lines = f"{R}l.rule=Host(`a.b`) && PathPrefix(`/oauth2/`)", f"{S}l.loadbalancer.server.port=4180"
     [step] = resolved(app, labelled(*lines, name="login"))[0].resolution.steps
@@ -220,7 +220,7 @@ def test_the_url_of_a_login_service_leads_where_a_request_would() -> None:
     assert "changes the path" in resolved(app, stripping)[0].resolution.closed
 
 
-def test_errors_shows_a_page_of_the_login_service_to_those_who_may_use_it() -> None:
+def test_the_errors_middleware_serves_a_login_page_only_if_name_limits_allow_it() -> None:
     login = in_stack("sso", "login", f"{S}pages.loadbalancer.server.port=80", f"{R}l.rule=Host(`l.b`)")
     login.spec.routes.append(parse_route("@auth"))
     lines = (f"{M}e.errors.{line}" for line in ("status=401,x", "service=pages", "query=start?rd={url}"))
@@ -233,7 +233,7 @@ def test_errors_shows_a_page_of_the_login_service_to_those_who_may_use_it() -> N
     assert (result.steps[0].auth.page, result.notes) == ("", ["middleware e: errors has no meaning here"])
 
 
-def test_labels_that_routes_do_not_follow_are_named() -> None:
+def test_labels_that_the_routes_do_not_reflect_cause_a_warning() -> None:
     def warnings(app: Service) -> list[str]:
         return label_warnings(app, resolved(app), Catalog.of([], [app], []))
 
@@ -241,7 +241,7 @@ def test_labels_that_routes_do_not_follow_are_named() -> None:
     app = labelled(RULE, f"{R}admin.rule=Host(`a.b`) && PathPrefix(`/admin`)", f"{R}admin.middlewares=sso@file")
     del app.spec.routes[:]
     assert warnings(app) == []
-    # As an earlier release has stored it.
+    # The route as an earlier release stored it.
     app.spec.routes.append(parse_route("a.b"))
     assert "route a.b lacks the guard of router admin" in warnings(app)[0]
 
@@ -252,7 +252,7 @@ def test_a_bad_file_is_refused_in_one_line(text: bytes) -> None:
         read_file(text)
 
 
-def test_labels_are_left_to_a_service_that_publishes_the_ports() -> None:
+def test_labels_are_ignored_while_another_proxy_publishes_the_ports() -> None:
     app, proxy = labelled(RULE), labelled(name="traefik")
     proxy.spec.endpoint.ports.add(published_port=443, target_port=8443)
     assert resolved(app, proxy) == []
@@ -265,7 +265,7 @@ def test_labels_are_left_to_a_service_that_publishes_the_ports() -> None:
     assert new.routes == []
 
 
-def test_routes_follow_the_labels_and_others_stay() -> None:
+def test_label_routes_are_updated_and_explicit_routes_are_kept() -> None:
     stored = labelled(RULE).spec
     stored.routes[0].access_log = True
     stored.routes.append(parse_route("own.b"))
@@ -275,7 +275,7 @@ def test_routes_follow_the_labels_and_others_stay() -> None:
     assert [(route.host, route.access_log) for route in asked.routes] == [("c.b", True), ("own.b", False)]
 
 
-def test_labels_of_containers_count_if_the_service_has_none() -> None:
+def test_container_labels_are_used_if_the_service_has_none() -> None:
     spec = ServiceSpec()
     spec.task.container.labels[f"{R}r.rule"] = "Host(`a.b`)"
     assert [(route.host, route.port) for route in routes_of_labels(spec, [9000, 3000]).routes] == [("a.b", 3000)]

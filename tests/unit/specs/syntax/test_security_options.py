@@ -1,4 +1,4 @@
-"""Security options as people write them."""
+"""Parsing of security options."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which volumes have one writer, and how users say what it does without its data."""
+"""Which volumes have a single writer, and the `on-loss` option for when their data is unavailable."""
 
 import pytest
 
@@ -30,7 +30,9 @@ def service(mount: str, replicas: int = 1) -> ServiceSpec:
         ("source=data,volume-opt=type=tmpfs,volume-opt=device=tmpfs", 1, False, False),
     ],
 )
-def test_one_writer(mount: str, replicas: int, stops_first: bool, waits: bool) -> None:
+def test_a_single_writer_stops_first_and_waits_for_its_volume(
+    mount: str, replicas: int, stops_first: bool, waits: bool
+) -> None:
     spec = service(mount, replicas)
     assert is_made_to_stop_first(spec) == stops_first
     assert (awaited_volume(spec, ClusterSpec(volume_on_loss=OnLoss.ON_LOSS_WAIT)) is not None) == waits
