@@ -158,7 +158,7 @@ def pool_warnings(init: InitRequest) -> list[str]:
         return []
     return [
         f"the address pool {found[0]} collides with {found[1]}, an address or route of this node: tasks cannot reach "
-        f"machines there. To mend it: flota swarm update --default-addr-pool {spare_range(ranges) or 'SUBNET'}"
+        f"machines there. To fix it: flota swarm update --default-addr-pool {spare_range(ranges) or 'SUBNET'}"
     ]
 
 

@@ -326,7 +326,7 @@ class Manager:
     async def _bootstrap(self, raft: RaftNode, init: InitRequest) -> None:
         """Create the cluster in the empty store of a new Raft group."""
         if await raft.wait_for_leader():
-            raise Unavailable("another manager leads this group already: it cannot be initialised anew")
+            raise Unavailable("another manager leads this group already: it cannot be initialised again")
         config, identity = self.config, self._identity
         await self.store.update(
             lambda tx: create_cluster(

@@ -45,7 +45,7 @@ def holds(tx: Transaction, caller: Caller, spec: ServiceSpec) -> Iterator[str]:
     for reference in container.secrets:
         secret = tx.secrets.get(reference.secret_id)
         if secret is not None and is_for_managers(secret.spec.annotations) and not may_read_secret(caller, secret):
-            whose = "a backup target's" if BACKUP_SECRET in secret.spec.annotations.labels else "the front door's"
+            whose = "a backup target's" if BACKUP_SECRET in secret.spec.annotations.labels else "the reverse proxy's"
             yield f"{whose} secret {reference.secret_name}"
 
 

@@ -73,7 +73,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         def create(tx: Transaction) -> CreateLinkResponse:
             cluster = _with_route(tx)
             if not current_rights(tx, caller).user:
-                raise FailedPrecondition("a link is for a user, and root is none: flota user invite NAME --role admin")
+                raise FailedPrecondition("a link is for a user, not for root: flota user invite NAME --role admin")
             if (user := cluster.users[caller.user]).subject:
                 # The link's session could obtain the next certificate, so the provider would never be consulted again.
                 raise FailedPrecondition(f"user {user.name} logs in by single sign-on: open https://{host_of(cluster)}")
@@ -214,7 +214,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         user = next((one for one in cluster.users.values() if one.subject == _subject(claims)), None)
         if user is None:
             if not USER_NAME.fullmatch(claims.name):
-                raise PermissionDenied(f"the name {claims.name!r} has other signs than letters, digits, _ . @ and -")
+                raise PermissionDenied(f"the name {claims.name!r} may contain only letters, digits, _ . @ and -")
             if claims.name in cluster.users:
                 raise PermissionDenied(f"another user is called {claims.name}: an admin can remove that one")
             if len(cluster.users) >= _MAX_USERS:

@@ -89,7 +89,7 @@ def check_ports(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Serv
     reserved = NODE_PORTS | {(_TCP, cluster.spec.dashboard.port): "the dashboard" for cluster in tx.clusters}
     if caller.stacks or any(map(host_of, tx.clusters)):
         # Publishing these ports would capture the requests of all routes, including admins' dashboard sessions.
-        reserved |= dict.fromkeys(_FRONT_DOOR_PORTS, "the front door (use a route)")
+        reserved |= dict.fromkeys(_FRONT_DOOR_PORTS, "the reverse proxy (use a route)")
     for port in ports:
         key = port.protocol, port.published_port
         if key in reserved:

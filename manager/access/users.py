@@ -335,7 +335,7 @@ def _check_rights(role: "UserRole.ValueType", stacks: Sequence[str]) -> None:
 
 def _add(cluster: Cluster, name: str, role: "UserRole.ValueType", stacks: Sequence[str], now: float) -> User:
     if len(cluster.users) >= MAX_USERS:
-        raise FailedPrecondition(f"there are {MAX_USERS} users, and no more can be")
+        raise FailedPrecondition(f"the swarm has {MAX_USERS} users, which is the limit")
     user = cluster.users[name]
     user.name, user.role = name, role
     user.stacks.extend(sorted(set(stacks)))

@@ -421,9 +421,7 @@ class Term:
 
     def _expect(self, node_id: str) -> None:
         if self._presence.expect(node_id, self._time()):
-            self._nodes.want(
-                node_id, StatusChange(NodeState.NODE_STATE_UNKNOWN, "not heard of since the leader changed")
-            )
+            self._nodes.want(node_id, StatusChange(NodeState.NODE_STATE_UNKNOWN, "no contact since the leader changed"))
 
     def _moved(self, node_id: str, state: State, reason: str) -> None:
         self._nodes.want(

@@ -97,7 +97,7 @@ class Rounds:
         except FlotaError as error:
             if node_id not in self._warned:
                 self._warned.add(node_id)
-                await self._out.put(StatsResponse(node_id=node_id, warnings=[f"figures are missing: {error}"]))
+                await self._out.put(StatsResponse(node_id=node_id, warnings=[f"statistics are missing: {error}"]))
 
 
 async def _only(request: StatsRequest) -> AsyncIterator[bytes]:

@@ -40,6 +40,6 @@ def _check_free(tx: Transaction, config: DashboardConfig) -> None:
         ports = (*service.spec.endpoint.ports, *service.endpoint.ports)
         if any((port.protocol, port.published_port) == (PortConfig.PROTOCOL_TCP, config.port) for port in ports):
             raise AlreadyExists(
-                f"service {name} publishes port {config.port}, at which front doors would reach the dashboard: choose "
+                f"service {name} publishes port {config.port}, which reverse proxies need for the dashboard: choose "
                 "another with flota swarm update --dashboard PORT"
             )

@@ -89,7 +89,7 @@ def route_warnings(nodes: Iterable[Node], services: Iterable[Service], spec: Ser
         if node.description.door_trouble and node.status.state != NodeState.NODE_STATE_DOWN:
             problems.setdefault(node.description.door_trouble, []).append(node.description.hostname)
     for problem, names in problems.items():
-        yield f"the front door does not answer on {', '.join(sorted(names))}: {problem}"
+        yield f"the reverse proxy does not answer on {', '.join(sorted(names))}: {problem}"
     for service in services:
         for port in filter(takes_proxy_port, service.endpoint.ports):
             name = service.spec.annotations.name

@@ -217,7 +217,9 @@ def run_now(tx: Transaction, op: Operation, reference: str) -> Service:
     op.record("RunService", name)
     check_stack(op.caller_in(tx), stack_of(stored.spec.annotations), f"the service {name}")
     if not is_scheduled(stored):
-        raise FailedPrecondition(f"service {name} has no schedule; to run its tasks anew: flota service restart {name}")
+        raise FailedPrecondition(
+            f"service {name} has no schedule; to run its tasks again: flota service restart {name}"
+        )
     if stored.spec.stopped:
         raise FailedPrecondition(f"service {name} is stopped; to start it: flota service start {name}")
     if any(map(is_isolated, tx.clusters)):

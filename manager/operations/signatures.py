@@ -103,7 +103,7 @@ async def prove(needed: Unproven, fetch: Fetch, proofs: Proofs) -> None:
     try:
         found = await fetch(image, needed.registry_auth)
     except FlotaError as error:
-        raise type(error)(f"the signature of image {image} cannot be had: {error}") from None
+        raise type(error)(f"the signature of image {image} cannot be fetched: {error}") from None
     if not any(_signs(load_key(key), one, found.digest) for key in keys for one in found.signatures):
         why = "has no signature by a key" if found.signatures else "has no signature, and needs one by a key"
         raise InvalidArgument.of("image", image, f"it {why} that this swarm trusts for it")

@@ -262,9 +262,9 @@ FILTERS = (
     Filter(
         "steady",
         lambda demand, info, nodes: info.id not in demand.avoided,
-        "1 node was lost again and again",
-        "{n} nodes were lost again and again",
-        lambda demand, info, nodes: "it was lost again and again, and gets no tasks that run elsewhere for a while",
+        "1 node is flapping",
+        "{n} nodes are flapping",
+        lambda demand, info, nodes: "it is flapping, so running tasks are not moved to it for a while",
     ),
     Filter(
         "reserved",

@@ -522,7 +522,7 @@ def _why(task: Task, info: NodeInfo, why: Why) -> str:
     name = node_name(info.node)
     candidates, of_service, active = why
     if task.node_id:
-        return f"on {name}, where it was meant for"
+        return f"on {name}, for which it was created"
     return f"on {name}, one of {candidates} nodes that fit: it had {of_service} tasks of the service, {active} in all"
 
 

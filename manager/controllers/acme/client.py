@@ -202,7 +202,9 @@ def validate(
         problem = next(one.error for one in authorization.body.challenges if one.uri == challenge.uri)
         if problem is not None and not is_last:
             acme.answer_challenge(challenge, response)
-    raise Pending("the server has not come to a result" + (f": {explained(problem)}" if problem is not None else ""))
+    raise Pending(
+        "the server has not finished the validation" + (f": {explained(problem)}" if problem is not None else "")
+    )
 
 
 def fetch(acme: client.ClientV2, network: Network, job: Job) -> None:
@@ -215,7 +217,7 @@ def fetch(acme: client.ClientV2, network: Network, job: Job) -> None:
         kind = challenges.DNS01 if job["dns"] else challenges.HTTP01
         offered = [one for one in authorization.body.challenges if isinstance(one.chall, kind)]
         if not offered:
-            raise Unfit(f"the server does not offer to look at the host by {kind.typ}")
+            raise Unfit(f"the server does not offer the {kind.typ} challenge")
         response, answer = offered[0].response_and_validation(acme.net.key)
         if job["dns"]:
             name = offered[0].chall.validation_domain_name(authorization.body.identifier.value)
@@ -271,7 +273,7 @@ def explained(error: Exception) -> str:
             for one in authorization.body.challenges
             if one.error is not None
         ]
-        return f"the server looked at the host and did not find what it asked for: {'; '.join(found)}"
+        return f"the server could not validate the host: {'; '.join(found)}"
     if isinstance(error, errors.IssuanceError):
         return explained(error.error)
     if isinstance(error, Unfit | Pending):

@@ -66,7 +66,7 @@ async def obtain(secrets: records.Secrets, settings: Settings, host: str, replac
                     continue
                 with suppress(BrokenPipeError):
                     await client.write(b"ready\n")
-        raise Refused("the client ended without a word")
+        raise Refused("the ACME client exited without a result")
     finally:
         for record in presented:
             if error := await dns_command.run(settings.dns_command, "cleanup", *record, environment):
@@ -80,7 +80,7 @@ async def update_contact(secrets: records.Secrets, settings: Settings) -> None:
             await _note_account(secrets, settings, message)
             if "contact" in message:
                 return
-    raise Refused("the client ended without a word")
+    raise Refused("the ACME client exited without a result")
 
 
 async def advice(settings: Settings, ari_ids: list[str]) -> dict[str, Message]:

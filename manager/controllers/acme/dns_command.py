@@ -39,4 +39,4 @@ async def run(command: str, action: str, record: str, value: str, environment: M
     if not status:
         return ""
     last = next((line for line in reversed(said.decode(errors="replace").splitlines()) if line.strip()), "")
-    return f"the DNS command {command} {action} ended with {status}: {last.strip()[:300] or 'it said nothing'}"
+    return f"the DNS command {command} {action} ended with {status}: {last.strip()[:300] or 'no output'}"

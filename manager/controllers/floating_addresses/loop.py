@@ -79,7 +79,7 @@ class FloatingAddresses(FloatingAddressesServicer):
         term = leadership.led_term if leadership is not None else None
         # A deposed leader must not renew a lease, because its successor would not know of the renewal.
         if grants is None or cluster is None or term is None or term != self._term:
-            raise Unavailable("this manager does not look after floating addresses (yet): try again")
+            raise Unavailable("this manager does not manage floating addresses (yet): try again")
         own = [one for one in cluster.floating_addresses if one.node_id == caller]
         now = self._heard[caller] = asyncio.get_running_loop().time()
         for one in own:
@@ -117,7 +117,7 @@ class FloatingAddresses(FloatingAddressesServicer):
             except (FlotaError, StoreError) as error:
                 # The commit's outcome is unknown, so later grants must start from fresh state.
                 self._grants = None
-                _log.info("floating addresses are not looked after", reason=str(error))
+                _log.info("cannot manage floating addresses", reason=str(error))
                 await asyncio.sleep(_RETRY)
 
     async def _round(self, grants: Grants, now: float) -> float | None:

@@ -64,7 +64,7 @@ JITTER = 0.1
 SESSIONS_PER_WINDOW = 10
 WINDOW = 8.0
 
-_NOT_TOLD = "it was not heard of since the managers have new addresses"
+_NOT_TOLD = "it has not connected since the managers got new addresses"
 _MISSING = (NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DISCONNECTED)
 
 
@@ -375,7 +375,7 @@ class Presence:
                 node.turn = self._suspicion.next_turn(now, len(self._nodes))
             self._doubted[node_id] = node
             replace_after = max(replace_after, node.turn)
-            reason = "it is silent, as most nodes are: the leader may be cut off itself"
+            reason = "it is unreachable, like most nodes: the leader may be cut off itself"
         else:
             self._doubted.pop(node_id, None)
             node.turn = None
@@ -411,7 +411,7 @@ class Presence:
             if node.state == NodeState.NODE_STATE_DOWN and not node.second_chance:
                 node.second_chance, node.expected = True, now
                 self._put(node_id, node, now + UNKNOWN_GRACE * self.period)
-                self._move(node_id, node, NodeState.NODE_STATE_UNKNOWN, "not heard of since other nodes answer again")
+                self._move(node_id, node, NodeState.NODE_STATE_UNKNOWN, "no contact since other nodes reconnected")
 
     def _end_suspicion(self, now: float) -> None:
         """Stop staggering task replacement if most nodes are reachable again."""

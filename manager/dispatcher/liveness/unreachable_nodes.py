@@ -59,7 +59,7 @@ class UnreachableNodes:
                 await self._tell(unreachable)
             except FlotaError as error:
                 # Nodes that stay idle are reported again after the next poll.
-                _log.info("the leader was not told of silent nodes", nodes=len(unreachable), reason=str(error))
+                _log.info("cannot report unreachable nodes to the leader", nodes=len(unreachable), reason=str(error))
 
     async def _tell(self, unreachable: dict[str, float]) -> None:
         channel = await self._leader()

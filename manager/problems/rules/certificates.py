@@ -32,8 +32,8 @@ EXPIRES = Code(
     "certificate-expires",
     "certificate",
     WARNING,
-    meaning="The last certificate of a route's host has a quarter of its life left, at most 21 days. An expired "
-    "certificate that no route needs is advice.",
+    meaning="The last certificate of a route's host expires within a quarter of its lifetime, and within 21 days. "
+    "An expired certificate that no route needs is advice.",
     remedy="Store a new certificate as a secret with the label `flota.front-door=certificate`. If it comes from an "
     "ACME server, `certificate-missing` says why it is not renewed.",
     delay=60,
@@ -43,7 +43,7 @@ INVALID = Code(
     "certificate-invalid",
     "certificate",
     CRITICAL,
-    meaning="Visitors of a route get a certificate that has expired or is not valid yet.",
+    meaning="Clients of a route get a certificate that has expired or is not valid yet.",
     remedy="The same as for `certificate-expires`. If the certificate is new, check the clocks.",
     short_id=True,
 )
@@ -61,7 +61,8 @@ USER_EXPIRES = Code(
     "user-certificate-expires",
     "certificate",
     WARNING,
-    meaning="A user's certificate has a quarter of its life left, at most 14 days. The user also sees this problem.",
+    meaning="A user's certificate expires within a quarter of its lifetime, and within 14 days. The user also "
+    "sees this problem.",
     remedy="Any command that the user runs through a context renews it. Otherwise invite the user again, or remove the "
     "user.",
     admin_only=True,

@@ -21,8 +21,8 @@ NO_LEADER = Code(
     "swarm",
     CRITICAL,
     meaning="The managers have no leader or no quorum. Tasks keep running, but nothing can be changed and no task is "
-    "replaced. The rest of the list is what the manager that answered last knew. Without a leader there are no "
-    "notifications and no `flota_problems`, so watch for this from outside.",
+    "replaced. The other listed problems come from the last state of the manager that answered. Without a "
+    "leader there are no notifications and no `flota_problems`, so watch for this from outside.",
     remedy=f"{RESTORE_QUORUM.capitalize()}.",
 )
 UNREACHABLE = Code(

@@ -30,7 +30,7 @@ COMPONENT_FAILING = Code(
     conditions.Code.COMPONENT_FAILING.value,
     "node",
     WARNING,
-    meaning="A part of a node fails again and again: a background loop, a child process such as the manager or the "
+    meaning="A component of a node keeps failing: a background loop, a child process such as the manager or the "
     "dashboard, or a write to its disk. The problem ends up to 90 seconds after the last failure. A condition that a "
     "node of a newer release reports, and that the leader does not know, also has this code.",
     remedy=f"Remove the cause that the text names. `{_READ_LOG}` on the node has the details.",

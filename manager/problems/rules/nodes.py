@@ -30,7 +30,7 @@ DOWN = Code(
     "node-down",
     "node",
     CRITICAL,
-    meaning="A node has stopped sending heartbeats. It has neither left the swarm nor been drained before. "
+    meaning="A node has stopped sending heartbeats. It had not left the swarm, and was not drained. "
     "During its [rolling reboot](reboots.md) the problem is pending.",
     remedy="Start the machine, and run `flota doctor` on it. If all managers have new addresses, run `flota swarm join "
     "NEW_ADDRESS` on it. If it is gone for good, run `flota node rm NODE`.",
@@ -98,7 +98,7 @@ def down(view: View, node: Node) -> Findings:
         return
     name = node_name(node)
     if is_lost(node):
-        text = f"node {name} is lost: silent since {utc(seconds(status.silent_since))}"
+        text = f"node {name} is lost: unreachable since {utc(seconds(status.silent_since))}"
         if address := _new_manager_address(view, node):
             text, fix = f"{text}, when the managers got new addresses", f"on {name}: flota swarm join {address}"
         elif (end := certificate_end(node)) is not None and end < view.now:

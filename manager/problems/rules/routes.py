@@ -160,7 +160,7 @@ def _has_router_or_auth(service: Service) -> bool:
 
 def _proxies(view: View, proxies: list[Node], ready: list[Node]) -> Findings:
     if not proxies:
-        text = "no node answers routes: none fulfils the constraints of the front door"
+        text = "no node answers routes: none fulfils --front-door-constraint"
         yield PROXY_DOWN.problem(SWARM, text, "flota swarm update --front-door-constraint CONSTRAINT")
     elif all(node.status.state == NodeState.NODE_STATE_DOWN for node in proxies):
         text = "no node answers routes: all that fulfil --front-door-constraint are down"

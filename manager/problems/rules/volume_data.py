@@ -14,7 +14,7 @@ LOST = Code(
     "volume-lost",
     "copies",
     WARNING,
-    meaning="A task waits because the node of its volume was removed, or answers without the volume.",
+    meaning="A task waits because the node of its volume was removed, or no longer has the volume.",
     remedy="Mount the node's disk, promote a copy, or restore a backup. The last command that the problem prints "
     "starts the task on an empty volume.",
 )
@@ -47,7 +47,7 @@ HIDDEN = Code(
     "copies",
     WARNING,
     meaning="The image declares a `VOLUME` below a mount's target, so an anonymous volume covers that part of the "
-    "mount. What the task writes there is not backed up or copied, and its successor starts without it.",
+    "mount. What the task writes there is not backed up or copied, and a replacement task starts without it.",
     remedy="Save those files while the task runs, and then mount a volume at the image's path. If those "
     "files are disposable, acknowledge the problem.",
 )

@@ -43,8 +43,8 @@ ONLY_COPY_LEFT = Code(
     WARNING,
     meaning="A task waits because its volume is gone, but a node has a copy of it. flota does not start the task on an "
     "empty volume beside that copy.",
-    remedy="`flota volume promote VOLUME` goes on from the copy. To start empty, run `flota volume create --node NODE "
-    "VOLUME`.",
+    remedy="`flota volume promote VOLUME` makes the copy the volume. To start empty, run `flota volume create --node "
+    "NODE VOLUME`.",
 )
 MOVE_FAILED = Code(
     "volume-move-failed",

@@ -163,7 +163,7 @@ def problem(group: Group, tables: ReadTables, holders: list[Node], fault: str, s
         return f"{wanted} other nodes are needed that are active and may run the service; there are {len(holders)}"
     if unreachable := [node.description.hostname for node in holders if not is_ready(node)]:
         return f"{', '.join(unreachable)} does not answer"
-    return fault or f"a round takes longer than {limit:g} s"
+    return fault or f"a sync cycle takes longer than {limit:g} s"
 
 
 def changed(home: VolumeHome) -> VolumeHome:

@@ -81,7 +81,7 @@ class Rounds:
                         failures = 0
             except (FlotaError, StoreError) as error:
                 self.fault = str(error)
-            _log.warning("a round of copying failed", volume=self.group.homes[0].name, reason=self.fault)
+            _log.warning("a sync cycle failed", volume=self.group.homes[0].name, reason=self.fault)
             await asyncio.sleep(doubled(_RETRY, max(_RETRY, every(self.group.mount)), failures))
             failures += 1
 

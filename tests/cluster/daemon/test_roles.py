@@ -70,7 +70,7 @@ TABLE = f"""
     operator | is of the stack bank | {NEW} -p mode=host,published=8081,target=80 busybox
     operator | is of the stack bank | {NEW} --network name=proxy,alias=bank_web busybox
     operator | the name bank_db is of the stack bank | {NEW} --name bank_db busybox
-    operator | for the front door | {NEW} -p 443:443 busybox
+    operator | for the reverse proxy | {NEW} -p 443:443 busybox
     operator | bank_site is of the stack bank | {SET} --env-add A=1 bank_site
     operator | bank_site is of the stack bank | service rebalance bank_site
     operator | is of the stack bank | task kill --signal WINCH bank_web.1
@@ -81,7 +81,7 @@ TABLE = f"""
     admin    | a path of the node | {NEW} --mount src=srv,dst=/srv busybox
     admin    | a socket of the node | {NEW} --log-driver syslog --log-opt syslog-address=unix:///srv/log busybox
     admin    | the host's network | {NEW} --network host busybox
-    admin    | the front door's secret dns | {NEW} --secret dns busybox
+    admin    | the reverse proxy's secret dns | {NEW} --secret dns busybox
     admin    | images between nodes | {NEW} -p 7953:80 busybox
     admin    | has a bind mount, so a change of task.container.image | {SET} --image busybox:other shop_agent
     admin    | has a bind mount, so a change of routes | {SET} --route-add * shop_agent

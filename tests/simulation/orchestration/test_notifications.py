@@ -42,7 +42,7 @@ async def test_a_lost_node_is_reported_once_and_its_return_once_whatever_leaders
         await set_state(world, DOWN)
         await leaders_change()
         (line,) = receiver.take()
-        assert line.startswith("node node1 is lost: silent since 2026-01-01 00:0")
+        assert line.startswith("node node1 is lost: unreachable since 2026-01-01 00:0")
         await set_state(world, NodeState.NODE_STATE_UNKNOWN)
         await leaders_change()
         assert not receiver.take(), "not heard of is not back"

@@ -164,7 +164,7 @@ async def test_a_drain_waits_until_the_only_other_node_is_steady(world: Weather)
     await world.set_availability(program.machine.id, _DRAIN)
     await asyncio.sleep(280)
     assert world.programs(service_id) == [program]
-    assert any("was lost again and again" in task.status.error for task in world.tasks(service_id))
+    assert any("1 node is flapping" in task.status.error for task in world.tasks(service_id))
     await asyncio.sleep(40)
     assert [one.machine for one in world.programs(service_id)] == [flapping]
 

@@ -68,7 +68,7 @@ async def test_an_operator_cannot_publish_the_port_of_the_dashboards_route(swarm
     routed = copy(swarm.store.cluster)
     routed.spec.dashboard.port, routed.spec.dashboard.route = 8443, "admin.example.com"
     await swarm.cluster.put(routed)
-    with pytest.raises(PermissionDenied, match="port 443/tcp, which is for the front door"):
+    with pytest.raises(PermissionDenied, match="port 443/tcp, which is for the reverse proxy"):
         await swarm.create("ann", "proxy", "endpoint { ports { target_port: 443 published_port: 443 } }")
 
 

@@ -214,7 +214,7 @@ async def test_a_new_route_warns_of_a_broken_reverse_proxy_and_of_occupied_ports
     request = CreateServiceRequest(spec=service_spec("web", routed("shop.example.com")))
     made = await cluster.control.CreateService(request, None)
     assert list(made.warnings) == [
-        "the front door does not answer on w9: haproxy is not installed: apt-get install haproxy",
+        "the reverse proxy does not answer on w9: haproxy is not installed: apt-get install haproxy",
         "port 443 is published by service traefik, which answers there, not routes",
     ]
     assert not (await cluster.control.CreateService(CreateServiceRequest(spec=service_spec("x")), None)).warnings

@@ -78,7 +78,9 @@ async def test_the_longest_matching_registry_prefix_selects_the_key(cluster: Clu
         await create_service(cluster, "two", image("example.com/team/app"))
     registry.signed[TWO].append(team.sign(TWO))
     await create_service(cluster, "two", image("example.com/team/app"))
-    with refused(Unavailable, "the signature of image example.com/gone cannot be had: the registry does not answer"):
+    with refused(
+        Unavailable, "the signature of image example.com/gone cannot be fetched: the registry does not answer"
+    ):
         await create_service(cluster, "three", image("example.com/gone"))
 
 
