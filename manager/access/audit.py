@@ -37,7 +37,7 @@ R = TypeVar("R")
 _log = structlog.get_logger("audit")
 PAGE, PAGES = 100, 100
 # Batching delay in seconds. Each batch rewrites a page.
-_MOMENT = 1.0
+_BATCH_DELAY = 1.0
 _RETRY = 2.0
 _LONGEST = 300
 # The maximum number of records from small pages that one transaction merges.
@@ -169,7 +169,7 @@ class Audit(audit_pb2_grpc.AuditServicer):
         """Runs until cancelled."""
         while True:
             await self._wake.wait()
-            await asyncio.sleep(_MOMENT)
+            await asyncio.sleep(_BATCH_DELAY)
             self._wake.clear()
             more = True
             while more:

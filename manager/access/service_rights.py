@@ -32,7 +32,7 @@ def check_service_change(tx: Transaction, caller: Caller, spec: ServiceSpec, bef
     check_annotations_change(tx, caller, "service", spec.annotations, before.annotations if before else None)
     difference = first_difference(spec, before) if before is not None else ""
     if before is None or difference:
-        _check_holds(tx, caller, spec, before, difference)
+        _check_privileged_settings(tx, caller, spec, before, difference)
     traffic_rights.check_ports(tx, caller, spec, before)
     if caller.stacks:
         _check_references(tx, caller, spec, before)
@@ -51,7 +51,9 @@ def may_change_service(tx: Transaction, caller: Caller, spec: ServiceSpec, befor
     return True
 
 
-def _check_holds(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None, changed: str) -> None:
+def _check_privileged_settings(
+    tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None, changed: str
+) -> None:
     found = list(holds(tx, caller, spec))
     if not found:
         return

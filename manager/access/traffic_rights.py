@@ -35,7 +35,7 @@ NODE_PORTS: dict[_Port, str] = {
     **dict.fromkeys(((_UDP, 51820), (_UDP, 51821)), "encrypted networks"),
     (_UDP, TUNNEL_PORT): "tunnels between nodes",
 }
-_FRONT_DOOR_PORTS = ((_TCP, 80), (_TCP, 443), (_UDP, 443))
+_PROXY_PORTS = ((_TCP, 80), (_TCP, 443), (_UDP, 443))
 # The parts that task DNS names add to the service name: tasks.web, web.3, web.3.ID.
 _TASK_NAMES = re.compile(r"^tasks\.|\.\d+(\.\w+)?$")
 
@@ -89,7 +89,7 @@ def check_ports(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Serv
     reserved = NODE_PORTS | {(_TCP, cluster.spec.dashboard.port): "the dashboard" for cluster in tx.clusters}
     if caller.stacks or any(map(host_of, tx.clusters)):
         # Publishing these ports would capture the requests of all routes, including admins' dashboard sessions.
-        reserved |= dict.fromkeys(_FRONT_DOOR_PORTS, "the reverse proxy (use a route)")
+        reserved |= dict.fromkeys(_PROXY_PORTS, "the reverse proxy (use a route)")
     for port in ports:
         key = port.protocol, port.published_port
         if key in reserved:

@@ -33,7 +33,7 @@ LARGEST = 1 << 16
 
 _Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 # Placeholder for an IPv6 subnet that the user did not specify.
-_SIX = IpamConfig()
+_AUTO_IPV6 = IpamConfig()
 
 
 class Full(Exhausted):
@@ -99,7 +99,7 @@ class Networks:
         for asked in _asked(network):
             config = given.ipam.add()
             config.CopyFrom(asked)
-            if asked is _SIX:
+            if asked is _AUTO_IPV6:
                 subnet = self._next_subnet(6) if self._pools[6] else self._next_local(network.id)
             else:
                 subnet = self._checked(asked.subnet) if asked.subnet else self._next_subnet(4)
@@ -288,7 +288,7 @@ def _asked(network: Network) -> list[IpamConfig]:
     if all(":" in one.subnet for one in asked):
         asked.insert(0, IpamConfig())
     if network.spec.ipv6_enabled and not any(":" in one.subnet for one in asked):
-        asked.append(_SIX)
+        asked.append(_AUTO_IPV6)
     return asked
 
 

@@ -24,12 +24,12 @@ class Routes(ControlBase):
         store = await self._fresh()
         catalog, answer = catalog_of(store), ListRoutesResponse()
         constraints = store.cluster.spec.front_door_constraints if store.cluster is not None else ()
-        doors = [node for node in store.nodes if node_fits(constraints, node)]
+        proxy_nodes = [node for node in store.nodes if node_fits(constraints, node)]
         services = (*store.services, as_service(store.cluster))
         for service in [one for one in services if one.spec.routes or traefik_labels(one.spec)]:
             routes = resolve(service, catalog)
             warnings = route_warnings(service, routes, catalog) + label_warnings(service, routes, catalog)
-            warnings += outdated_nodes(doors, service.spec)
+            warnings += outdated_nodes(proxy_nodes, service.spec)
             name = service.spec.annotations.name
             answer.services.add(service_id=service.id, service_name=name, routes=map(_shown, routes), warnings=warnings)
             # Yield, because this event loop also sends heartbeats.

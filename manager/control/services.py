@@ -149,7 +149,7 @@ class Services(ControlBase):
             *schedule_warnings(service),
             *too_small(self._store, service),
             *platform_warnings(service.spec, self._store.nodes),
-            *route_warnings(self._door_nodes(), on_proxy_ports(self._store), service.spec),
+            *route_warnings(self._proxy_nodes(), on_proxy_ports(self._store), service.spec),
         ]
 
     def _all_warnings(self, service: Service) -> list[str]:
@@ -161,7 +161,7 @@ class Services(ControlBase):
         resolution = (line for _, line in resolution_warnings(store, [service]))
         return [*self.warnings(service), *resolution, *policy_warnings(service.spec, store.services, store.nodes)]
 
-    def _door_nodes(self) -> list[Node]:
+    def _proxy_nodes(self) -> list[Node]:
         """Return the nodes that should run the reverse proxy."""
         cluster = self._store.cluster
         constraints = cluster.spec.front_door_constraints if cluster is not None else ()

@@ -66,7 +66,7 @@ class LoadController(LoadServicer, WatchLoop):
         self._reported: dict[str, set[str]] = {}
         self._next_poll = 0.0
         # The time by which every reverse proxy has had the chance to report to this leader.
-        self._heard_by = 0.0
+        self._all_reported_by = 0.0
 
     async def ReportLoad(self, request: ReportLoadRequest, context: Any) -> ReportLoadResponse:
         """Raises Unavailable."""
@@ -104,7 +104,7 @@ class LoadController(LoadServicer, WatchLoop):
         return max(_INTERVAL, len(self._store.nodes) * _INTERVAL_PER_NODE)
 
     def _begin(self) -> Iterator[None]:
-        self._heard_by = self._clock.now() + LEADER_FOUND_WITHIN
+        self._all_reported_by = self._clock.now() + LEADER_FOUND_WITHIN
         self._services.clear()
         self._cpus.clear()
         self._reported.clear()
@@ -135,7 +135,7 @@ class LoadController(LoadServicer, WatchLoop):
         self._next_poll = self._clock.now() + _POLL_INTERVAL
         fresh = self._clock.now() - _FRESH_FOR * self._interval
         self._cpus = {task_id: sample for task_id, sample in self._cpus.items() if sample[0] >= fresh}
-        is_partial = self._clock.now() < self._heard_by or any(map(_may_hide_requests, self._store.nodes))
+        is_partial = self._clock.now() < self._all_reported_by or any(map(_may_hide_requests, self._store.nodes))
         for service_id, known in list(self._services.items()):
             known.rates = {node_id: rate for node_id, rate in known.rates.items() if rate[0] >= fresh}
             try:

@@ -26,9 +26,9 @@ from flota.v1.task_states import ORCHESTRATED
 from flota.v1.types_pb2 import NodeState, TaskState
 
 _log = structlog.get_logger("sleeping")
-_UNHEARD = (NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DISCONNECTED)
+_UNCERTAIN_STATES = (NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DISCONNECTED)
 # Seconds between checks while a node's state is unknown or disconnected.
-_AGAIN = 1.0
+_RECHECK_INTERVAL = 1.0
 
 
 class SleepingServices(SleepingServicesServicer, WatchLoop):
@@ -109,8 +109,8 @@ class SleepingServices(SleepingServicesServicer, WatchLoop):
 
     async def _round(self) -> float:
         now = self._clock.now()
-        if any(node.status.state in _UNHEARD for node in self._store.nodes):
-            self._not_before = now + _AGAIN
+        if any(node.status.state in _UNCERTAIN_STATES for node in self._store.nodes):
+            self._not_before = now + _RECHECK_INTERVAL
             return 0.0
         due = []
         for service_id, last in self._awake.items():

@@ -110,7 +110,7 @@ class Assignments:
         self._publishing: set[str] = set()
         self._able: set[str] = set()
         self._entries = EntryNodes()
-        self._doors = ReverseProxies(self._hold, self._release)
+        self._proxies = ReverseProxies(self._hold, self._release)
         self._wan = WanNodes(lambda nodes, keys: touch(nodes, keys, Urgency.SPREAD))
         self._apart = NodesApart()
         self._macs = NodeMacs()
@@ -124,14 +124,14 @@ class Assignments:
         for cluster in self._tables.clusters:
             self._set_cluster(cluster)
         for secret in self._tables.secrets:
-            self._doors.set_thing(("secret", secret.id), secret, removed=False)
+            self._proxies.set_thing(("secret", secret.id), secret, removed=False)
         for config in self._tables.configs:
-            self._doors.set_thing(("config", config.id), config, removed=False)
+            self._proxies.set_thing(("config", config.id), config, removed=False)
         things: tuple[Secret | Config, ...] = (*self._tables.secrets, *self._tables.configs)
         for thing in things:
-            self._doors.catalog.set_thing(thing, removed=False)
+            self._proxies.catalog.set_thing(thing, removed=False)
         for service in self._tables.services:
-            self._doors.note_service(service)
+            self._proxies.note_service(service)
             yield
         for network in self._tables.networks:
             self._set_network(network, removed=False)
@@ -159,7 +159,7 @@ class Assignments:
         needs = dict.fromkeys(key for placement in placements if placement is not None for key in placement.needs)
         if self._publishing and node_id in self._able:
             needs.setdefault(("network", self._ingress))
-        needs |= dict.fromkeys(self._doors.needs(node_id))
+        needs |= dict.fromkeys(self._proxies.needs(node_id))
         networks = [key for key in needs if key[0] == "network"]
         is_apart = self._apart.concerns(node_id)
         yield from self._wan.complete(node_id)
@@ -195,7 +195,7 @@ class Assignments:
         return found
 
     def _service_for(self, node_id: str, change: AssignmentChange) -> AssignmentChange:
-        change = self._doors.visible_to(node_id, change)
+        change = self._proxies.visible_to(node_id, change)
         is_unable = node_id in self._without_policy and change.service.network_id == self._ingress
         return without_restricted_ports(change) if is_unable else change
 
@@ -240,18 +240,18 @@ class Assignments:
                 case Node() as node:
                     self._set_node(node, removed)
                 case Cluster() as cluster:
-                    affected |= self._doors.routed if self._set_cluster(cluster) else set()
+                    affected |= self._proxies.routed if self._set_cluster(cluster) else set()
                     self._set_service(self._dashboard)
                 case Service() as service:
                     now = Service(id=service.id) if removed else service
-                    affected |= self._doors.note_service(now)
+                    affected |= self._proxies.note_service(now)
                     self._set_service(now)
                 case Secret() | Config() | Network() as thing:
                     if isinstance(thing, Network):
                         self._set_network(thing, removed)
                     else:
-                        self._doors.set_thing((event.word, thing.id), thing, removed)
-                        affected |= self._doors.routed if self._doors.catalog.set_thing(thing, removed) else set()
+                        self._proxies.set_thing((event.word, thing.id), thing, removed)
+                        affected |= self._proxies.routed if self._proxies.catalog.set_thing(thing, removed) else set()
                     key = (event.word, thing.id)
                     if key in self._holders:
                         self._touch(self._holders[key], (key,), Urgency.OWN)
@@ -375,14 +375,14 @@ class Assignments:
         self._wan.set_node(node, removed)
         self._set_policy_support(node.id, removed or node.description.enforces_policy)
         if self._apart.set_node(node.id, None if removed else standing_of(node, self._wan.policy)):
-            self._tell_again(node.id)
+            self._resend_peers(node.id)
         vtep = "" if removed else self._wan.vtep_of(node)
         for other_id in self._macs.set_node(node, vtep):
             other = self._tables.nodes.get(other_id)
             if other is not None and self._endpoints[other_id].mac_suffix != self._macs.suffix_of(other_id):
                 self._set_endpoint(other, endpoint_of(other, self._endpoints[other_id].vtep, self._macs))
         self._set_endpoint(node, None if removed else endpoint_of(node, vtep, self._macs))
-        self._set_door(node)
+        self._set_proxy(node)
 
     def _set_endpoint(self, node: Node, endpoint: Endpoint | None) -> None:
         """`endpoint` is None if the node was removed."""
@@ -412,7 +412,7 @@ class Assignments:
             if node_id in self._holders.get(("network", self._ingress), ()):
                 self._touch((node_id,), self._with_contents(("network", self._ingress)), Urgency.OWN)
 
-    def _tell_again(self, node_id: str) -> None:
+    def _resend_peers(self, node_id: str) -> None:
         """Resend all peers to the node, and resend its tasks to the other nodes."""
         for network_id, peers in self._peers.items():
             if node_id in self._holders.get(("network", network_id), ()):
@@ -478,23 +478,23 @@ class Assignments:
                 if node.id in self._endpoints:
                     self._set_node(node, removed=False)
         self._dashboard = as_service(cluster)
-        if self._doors.set_constraints(cluster.spec.front_door_constraints):
+        if self._proxies.set_constraints(cluster.spec.front_door_constraints):
             for node in self._tables.nodes:
-                self._set_door(node)
-        return self._doors.catalog.set_cluster(cluster)
+                self._set_proxy(node)
+        return self._proxies.catalog.set_cluster(cluster)
 
-    def _set_door(self, node: Node) -> None:
+    def _set_proxy(self, node: Node) -> None:
         """Update whether the node runs a reverse proxy, and resend the routed services if that has changed."""
-        changed = self._doors.set_node(node, node.id in self._able)
+        changed = self._proxies.set_node(node, node.id in self._able)
         if changed and node.id in self._holders.get(("network", self._ingress), ()):
-            routed = [("service", self._ingress, service_id) for service_id in sorted(self._doors.routed)]
+            routed = [("service", self._ingress, service_id) for service_id in sorted(self._proxies.routed)]
             self._touch((node.id,), routed, Urgency.SPREAD)
 
     def _set_service(self, service: Service) -> None:
         before = self._networks_of_service.pop(service.id, set())
         now = {told.network_id: told for told in services_of(service, self._ingress)}
         if service.spec.routes and self._ingress in now:
-            self._doors.add_routes(service, now[self._ingress])
+            self._proxies.add_routes(service, now[self._ingress])
         if now:
             self._networks_of_service[service.id] = set(now)
         for network_id in before - now.keys():
@@ -519,7 +519,7 @@ class Assignments:
             if holders:
                 self._touch(holders, (("service", network_id, service.id),), Urgency.SPREAD)
         self._set_publishing(service, bool(self._ingress) and publishes(service))
-        self._doors.set_service(service.id, bool(service.spec.routes))
+        self._proxies.set_service(service.id, bool(service.spec.routes))
 
 
 def _is_used(peer: NetworkPeer) -> bool:

@@ -24,7 +24,7 @@ from flota.v1.types_pb2 import NodeState, Volume
 
 MAX_TEXT = 4096
 LARGEST_BYTES = 64 << 10
-_MAX_DOOR_FAULTS = 5
+_MAX_PROXY_FAULTS = 5
 MAX_ENTRIES = 10_000
 MAX_SUBNETS = 100
 LARGEST_DESCRIPTION = 256 << 10
@@ -169,7 +169,7 @@ def _shorten(description: NodeDescription) -> None:
     room = LARGEST_DESCRIPTION
     if description.engine.ByteSize() > room // 4:
         description.engine.labels.clear()
-    for key in sorted(description.door_faults)[_MAX_DOOR_FAULTS:]:
+    for key in sorted(description.door_faults)[_MAX_PROXY_FAULTS:]:
         del description.door_faults[key]
     del description.removed_volumes[:]
     volumes = list(description.volumes)

@@ -52,7 +52,7 @@ _POLL_INTERVAL = 0.25
 # The event loop iterations that gRPC needs to accept a call (grpc/_cython/_cygrpc/aio/server.pyx.pxi).
 _ROUNDS = 5
 # A timer that is late by more than these seconds shows that the process was stalled, not merely busy.
-_STOOD_STILL = 0.1
+_STALL_THRESHOLD = 0.1
 # The number of (event, receiving node) pairs to handle in one iteration of the event loop: about 5 ms of work.
 _TOUCHES_AT_ONCE = 8_000
 # The number of sessions to end per event loop iteration.
@@ -396,7 +396,7 @@ class Term:
             wanted = min(self._time() + min(period / 2, _POLL_INTERVAL), alarm if alarm is not None else float("inf"))
             await asyncio.sleep(max(0.0, wanted - self._time()))
             now = self._time()
-            if (late := now - wanted) > _STOOD_STILL:
+            if (late := now - wanted) > _STALL_THRESHOLD:
                 if late > period / 2:
                     _log.warning("this process stood still: nodes get more time", seconds=round(late, 2))
                 self._presence.postpone(late, now)

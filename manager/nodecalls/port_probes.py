@@ -58,7 +58,7 @@ def ports_of(tables: ReadTables, node: Node) -> list[CheckedPort]:
     """Return the ports that the node should serve, each with any reason not to probe it. First ports sort first."""
     ranked = sorted(set(_published(tables, node.id)))
     taken = {port for _, port, _, untried in ranked if not untried}
-    found = [(port, THE_DOOR, "") for port in _door_ports(tables, node) if port not in taken]
+    found = [(port, THE_DOOR, "") for port in _proxy_ports(tables, node) if port not in taken]
     found += [(port, name, untried) for _, port, name, untried in ranked]
     ports = [CheckedPort(node_id=node.id, port=port, service=name, untried=why) for port, name, why in found]
     for one in [one for one in ports if not one.untried][MAX_PORTS:]:
@@ -91,7 +91,7 @@ def _obstacle(port: PortConfig) -> str:
     return "for one address or interface" if port.host_address or port.interface else ""
 
 
-def _door_ports(tables: ReadTables, node: Node) -> tuple[int, ...]:
+def _proxy_ports(tables: ReadTables, node: Node) -> tuple[int, ...]:
     """The ports on which the node's reverse proxy should answer; none if it has already reported a problem."""
     cluster = next(iter(tables.clusters), Cluster())
     has_routes = any(one.spec.routes for one in (*tables.services, as_service(cluster)))

@@ -95,7 +95,7 @@ def create_file(
     if kind.word == SECRET.word and not head_only:
         _check_purpose(spec.annotations, made.spec.data)
     elif not head_only:
-        _check_door_config(spec.annotations, spec.data)
+        _check_proxy_config(spec.annotations, spec.data)
     if (holder := kind.view(tx).by_name(name)) is not None:
         raise AlreadyExists(f"{kind.word} name {name!r} is taken by {kind.word} {holder.id}")
     if isinstance(made, Config):
@@ -138,7 +138,7 @@ def relabel_file(
     if kind.word == SECRET.word and annotations.labels.get(PURPOSE) != stored.spec.annotations.labels.get(PURPOSE):
         _check_purpose(annotations, changed.spec.data)
     if kind.word == CONFIG.word and annotations.labels.get(PURPOSE) != stored.spec.annotations.labels.get(PURPOSE):
-        _check_door_config(annotations, changed.spec.data)
+        _check_proxy_config(annotations, changed.spec.data)
     if isinstance(changed, Config):
         check_revision(tx, op, changed, stored)
     if changed != stored:
@@ -189,7 +189,7 @@ def _check_not_for_managers(caller: Caller, word: str, annotations: Annotations)
         raise needs_role(caller, f"a {word} with the label {label}={annotations.labels[label]}")
 
 
-def _check_door_config(annotations: Annotations, data: bytes) -> None:
+def _check_proxy_config(annotations: Annotations, data: bytes) -> None:
     """Raise InvalidArgument for an error page or middleware file that the reverse proxy cannot use."""
     purpose = annotations.labels.get(PURPOSE)
     if purpose == PAGE and len(data) > LARGEST_PAGE:

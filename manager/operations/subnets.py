@@ -55,7 +55,7 @@ def change_subnets(tx: Transaction, cluster: Cluster, change: SubnetChange) -> N
     _check_no_fixed_address(tx, moving)
     taken = [*in_use(networks, tx.nodes), *([wanted] if wanted else [])]
     from_pools = [one for one in moving if wanted is None or one is not ingress]
-    _check_room(pools, sum(_subnets_needed(tx, one, pools.length) for one in from_pools), taken)
+    _check_free_subnets(pools, sum(_subnets_needed(tx, one, pools.length) for one in from_pools), taken)
     # Keep the networks of an earlier request that is still pending.
     waiting = [one for one in networks if awaits_renumbering(one, cluster)]
     if wanted is not None or ingress not in waiting or ingress in moving:
@@ -143,7 +143,7 @@ def _check_no_fixed_address(tx: Transaction, networks: Sequence[Network]) -> Non
                 )
 
 
-def _check_room(pools: Pools, count: int, taken: Sequence[Range]) -> None:
+def _check_free_subnets(pools: Pools, count: int, taken: Sequence[Range]) -> None:
     """Raises FailedPrecondition."""
     if not pools.have_room(count, taken):
         spare = spare_range([*taken, *pools.ranges]) or "SUBNET"

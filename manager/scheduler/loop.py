@@ -235,14 +235,14 @@ class Scheduler(WatchLoop):
     def decide(self, tasks: Iterable[Task], now: float) -> Outcome:
         """Choose nodes for the tasks, and account for the choices in memory. Commits nothing."""
         outcome = Outcome()
-        heirs: dict[tuple[str, int], list[Task]] = {}
+        replacements: dict[tuple[str, int], list[Task]] = {}
         others = []
         for task in tasks:
             if task.former_node_id and self._kept.of(task) is not None:
-                heirs.setdefault((task.service_id, task.spec_version.index), []).append(task)
+                replacements.setdefault((task.service_id, task.spec_version.index), []).append(task)
             else:
                 others.append(task)
-        for alike in heirs.values():
+        for alike in replacements.values():
             with self._kept.opened_for(alike):
                 self._decide(alike, now, outcome)
         self._decide(others, now, outcome)
@@ -269,7 +269,7 @@ class Scheduler(WatchLoop):
                 demand = self._demand_of(task, strategy)
                 adds_nothing = task.former_node_id == task.node_id or task.HasField("job_iteration")
                 demand = replace(
-                    demand, despite_pressure=adds_nothing, despite_reserve=self._has_room_on(task, task.node_id)
+                    demand, despite_pressure=adds_nothing, despite_reserve=self._has_reservation_on(task, task.node_id)
                 )
                 self._placement.place_on(task.id, demand, task.node_id, outcome)
                 continue
@@ -291,7 +291,7 @@ class Scheduler(WatchLoop):
             if not self._place_on_former_node(task, outcome) and not self._place_on_drained_home(task, outcome):
                 outcome.unplaced.append((task_id, why))
 
-    def _has_room_on(self, task: Task, node_id: str) -> bool:
+    def _has_reservation_on(self, task: Task, node_id: str) -> bool:
         """Whether the slot's reservation on the node covers all the memory that the task reserves."""
         kept = self._kept.of(task)
         return (
@@ -309,18 +309,18 @@ class Scheduler(WatchLoop):
         info = self._nodes.nodes.get(next((home.node_id for home in forced), task.former_node_id))
         if info is None or task.moves:
             return False
-        has_room = self._has_room_on(task, info.id)
+        has_reservation = self._has_reservation_on(task, info.id)
         # A task that has crashed and fits nowhere else need not wait for the reboot of its node.
         is_active = info.node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
         before_reboot = is_active and info.node.reboot.phase == NodeReboot.PHASE_MOVING
-        if not (has_room or task.room_after or info.node.description.pressures or before_reboot):
+        if not (has_reservation or task.room_after or info.node.description.pressures or before_reboot):
             return False
         old = self._tables.tasks.get(task.room_after)
         demand = replace(
             self._demand_of(task),
             despite_drain=before_reboot,
             despite_pressure=True,
-            despite_reserve=has_room,
+            despite_reserve=has_reservation,
             despite_default_maximum=old is not None and old.desired_state > _WANTED,
         )
         attempt = Outcome()
@@ -335,7 +335,9 @@ class Scheduler(WatchLoop):
         if node is None or node.spec.availability != NodeAvailability.NODE_AVAILABILITY_DRAIN:
             return False
         attempt = Outcome()
-        demand = replace(self._demand_of(task), despite_drain=True, despite_reserve=self._has_room_on(task, node.id))
+        demand = replace(
+            self._demand_of(task), despite_drain=True, despite_reserve=self._has_reservation_on(task, node.id)
+        )
         self._placement.place_on(task.id, demand, node.id, attempt)
         outcome.placed += attempt.placed
         return bool(attempt.placed)

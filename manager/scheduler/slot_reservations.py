@@ -33,7 +33,7 @@ class KeptRoom:
     def note(self, task: Task) -> None:
         """Update the slot's reservation after a task was changed or removed."""
         slot = _slot_of(task)
-        if slot in self._kept or (_takes_room(task) and (task.former_node_id or is_terminal(task))):
+        if slot in self._kept or (_reserves_resources(task) and (task.former_node_id or is_terminal(task))):
             self._renew(slot, self._lift(slot))
 
     def of(self, task: Task) -> Held | None:
@@ -60,7 +60,7 @@ class KeptRoom:
         return before
 
     def _renew(self, slot: _SlotKey, before: Held | None, *, is_placed: bool = False) -> None:
-        room = None if is_placed else self._room_of(slot, before)
+        room = None if is_placed else self._reservation_of(slot, before)
         if room is not None and self._nodes.keep(_holder(slot), room):
             self._kept[slot] = room
         else:
@@ -68,29 +68,34 @@ class KeptRoom:
         if before is not None and before != self._kept.get(slot):
             self._nodes.room += 1
 
-    def _room_of(self, slot: _SlotKey, before: Held | None) -> Held | None:
+    def _reservation_of(self, slot: _SlotKey, before: Held | None) -> Held | None:
         tasks = sorted(self._tables.tasks.by("slot", slot), key=slot_order, reverse=True)
-        heir = next((task for task in tasks if task.desired_state <= TaskState.TASK_STATE_RUNNING), None)
-        if heir is None or not is_replica(heir) or heir.HasField("job_iteration") or self._nodes.holds(heir.id):
+        replacement = next((task for task in tasks if task.desired_state <= TaskState.TASK_STATE_RUNNING), None)
+        if (
+            replacement is None
+            or not is_replica(replacement)
+            or replacement.HasField("job_iteration")
+            or self._nodes.holds(replacement.id)
+        ):
             return None
-        if is_terminal(heir):
+        if is_terminal(replacement):
             # The orchestrator has not created the replacement task yet.
-            return _held_by(heir)
-        node_id = heir.former_node_id
-        if heir.status.state > TaskState.TASK_STATE_PENDING or not self._may_return(heir):
+            return _held_by(replacement)
+        node_id = replacement.former_node_id
+        if replacement.status.state > TaskState.TASK_STATE_PENDING or not self._may_return(replacement):
             return None
-        former = [task for task in tasks if task.node_id == node_id and task is not heir]
+        former = [task for task in tasks if task.node_id == node_id and task is not replacement]
         if any(self._nodes.holds(task.id) for task in former):
             return None
         # Prefer the existing reservation, since the ended task may have been pruned from the history.
         had = before or (_held_by(former[0]) if former else None)
-        return _within(had, heir) if had is not None and had.node_id == node_id else None
+        return _within(had, replacement) if had is not None and had.node_id == node_id else None
 
-    def _may_return(self, heir: Task) -> bool:
-        node = self._tables.nodes.get(heir.former_node_id)
-        if node is None or heir.moves or not task_fits(heir, node):
+    def _may_return(self, replacement: Task) -> bool:
+        node = self._tables.nodes.get(replacement.former_node_id)
+        if node is None or replacement.moves or not task_fits(replacement, node):
             return False
-        return all(node.id in home.node_ids for home in homes.bindings(heir, self._tables) if home.node_ids)
+        return all(node.id in home.node_ids for home in homes.bindings(replacement, self._tables) if home.node_ids)
 
 
 def _slot_of(task: Task) -> _SlotKey:
@@ -101,7 +106,7 @@ def _holder(slot: _SlotKey) -> str:
     return f"{slot[0]}/{slot[1]}"
 
 
-def _takes_room(task: Task) -> bool:
+def _reserves_resources(task: Task) -> bool:
     reserved = task.spec.resources.reservations
     return bool(reserved.nano_cpus or reserved.memory_bytes or reserved.generic or host_ports(task))
 
@@ -110,10 +115,10 @@ def _held_by(task: Task) -> Held:
     return Held.of(task, active=False)
 
 
-def _within(had: Held, heir: Task) -> Held:
+def _within(had: Held, replacement: Task) -> Held:
     """Return the part of the held resources that the replacement task needs."""
-    asked = heir.spec.resources.reservations
-    kinds, ports = {thing.kind for thing in asked.generic}, host_ports(heir)
+    asked = replacement.spec.resources.reservations
+    kinds, ports = {thing.kind for thing in asked.generic}, host_ports(replacement)
     return replace(
         had,
         cpu=min(had.cpu, asked.nano_cpus),

@@ -273,7 +273,7 @@ class CertificateLoop:
         if renewed and obtained.isdecimal() and is_hasty(renewed.facts, int(obtained), view.now):
             await self._fail(host, Refused("new certificates are due for renewal at once"), view, settings, life)
         else:
-            await self._forgive(host, view, settings)
+            await self._clear_failure(host, view, settings)
 
     async def _update_contact(self, view: _View, settings: Settings) -> None:
         try:
@@ -281,7 +281,7 @@ class CertificateLoop:
         except Refused as refused:
             await self._fail(_CONTACT, refused, view, settings)
         else:
-            await self._forgive(_CONTACT, view, settings)
+            await self._clear_failure(_CONTACT, view, settings)
 
     async def _take_advice(self, certificates: Collection[Stored], settings: Settings) -> None:
         """Fetch and store renewal windows. A certificate without a new window keeps its previous one."""
@@ -303,7 +303,7 @@ class CertificateLoop:
             failures[_SERVER] = replace(failure, count=1)
         await self._store.update(partial(records.set_failures, failures=failures, digest=settings.digest))
 
-    async def _forgive(self, key: str, view: _View, settings: Settings) -> None:
+    async def _clear_failure(self, key: str, view: _View, settings: Settings) -> None:
         if key in view.failures:
             failures = {other: one for other, one in view.failures.items() if other != key}
             await self._store.update(partial(records.set_failures, failures=failures, digest=settings.digest))

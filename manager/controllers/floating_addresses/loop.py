@@ -29,7 +29,7 @@ from flota.v1.types_pb2 import NodeAvailability, NodeState
 _log = structlog.get_logger("addresses")
 _RETRY = 0.2
 # The pause in seconds after each pass over all nodes. It batches changes, as thousands of nodes may join at once.
-_REST = 0.05
+_BATCH_DELAY = 0.05
 
 
 class Leadership(Protocol):
@@ -59,7 +59,7 @@ class FloatingAddresses(FloatingAddressesServicer):
         self._granted_at = 0.0
         self._grants: Grants | None = None
         # The time of each node's last renewal request. It shows liveness even before the node has a session here.
-        self._heard: dict[str, float] = {}
+        self._last_renewal: dict[str, float] = {}
         self._news = asyncio.Event()
 
     async def run(self) -> None:
@@ -81,7 +81,7 @@ class FloatingAddresses(FloatingAddressesServicer):
         if grants is None or cluster is None or term is None or term != self._term:
             raise Unavailable("this manager does not manage floating addresses (yet): try again")
         own = [one for one in cluster.floating_addresses if one.node_id == caller]
-        now = self._heard[caller] = asyncio.get_running_loop().time()
+        now = self._last_renewal[caller] = asyncio.get_running_loop().time()
         for one in own:
             if one in request.released:
                 grants.release(one, now)
@@ -110,7 +110,7 @@ class FloatingAddresses(FloatingAddressesServicer):
                 while True:
                     self._news.clear()
                     wake_at = await self._round(grants, time())
-                    await asyncio.sleep(_REST)
+                    await asyncio.sleep(_BATCH_DELAY)
                     with suppress(TimeoutError):
                         async with asyncio.timeout_at(wake_at):
                             await self._news.wait()
@@ -127,12 +127,12 @@ class FloatingAddresses(FloatingAddressesServicer):
             return None
         staying = [node for node in self._store.nodes if _stays(node)]
         if any(service.spec.routes for service in (*self._store.services, as_service(cluster))):
-            staying = _with_doors(staying, cluster)
-        self._heard = {id: at for id, at in self._heard.items() if now - at < LEASE}
+            staying = _with_proxies(staying, cluster)
+        self._last_renewal = {id: at for id, at in self._last_renewal.items() if now - at < LEASE}
         nodes = {
             node.id: node.description.subnets
             for node in staying
-            if node.status.state == NodeState.NODE_STATE_READY or node.id in self._heard
+            if node.status.state == NodeState.NODE_STATE_READY or node.id in self._last_renewal
         }
         unsure = {node.id for node in staying} - nodes.keys()
         stored = list(cluster.floating_addresses)
@@ -153,18 +153,18 @@ class FloatingAddresses(FloatingAddressesServicer):
         return plan.wake_at
 
 
-def _with_doors(nodes: list[Node], cluster: Cluster) -> list[Node]:
+def _with_proxies(nodes: list[Node], cluster: Cluster) -> list[Node]:
     """Return the nodes with a working reverse proxy.
 
     If none of them can hold an address, include other nodes that can, so that published ports still answer on it.
     """
     constraints = cluster.spec.front_door_constraints
-    doors = {node.id: node for node in nodes if not node.description.door_trouble and node_fits(constraints, node)}
-    up = [node for node in doors.values() if node.status.state != NodeState.NODE_STATE_DOWN]
+    proxies = {node.id: node for node in nodes if not node.description.door_trouble and node_fits(constraints, node)}
+    up = [node for node in proxies.values() if node.status.state != NodeState.NODE_STATE_DOWN]
     left = [
         one for one in cluster.spec.floating_addresses if not any(fits(one, node.description.subnets) for node in up)
     ]
-    return [node for node in nodes if node.id in doors or any(fits(one, node.description.subnets) for one in left)]
+    return [node for node in nodes if node.id in proxies or any(fits(one, node.description.subnets) for one in left)]
 
 
 def _stays(node: Node) -> bool:

@@ -13,7 +13,7 @@ from flota.v1.types_pb2 import NodeState
 
 # Seconds for which a change must persist before it is stored. Most changes are transient, a new leader lacks reports
 # from some nodes, and each write can make a user's concurrent update of the service conflict.
-_HOLDS_FOR = 30.0
+_STORE_AFTER = 30.0
 
 
 class OnlyCopies:
@@ -33,7 +33,7 @@ class OnlyCopies:
         for service in self._store.services:
             if (found or service.only_copies) and (due := _of(service, found, away)) != dict(service.only_copies):
                 since = differing[service.id] = self._differing.get(service.id, now)
-                if now - since >= _HOLDS_FOR:
+                if now - since >= _STORE_AFTER:
                     changed = copy.deepcopy(service)
                     changed.only_copies.clear()
                     changed.only_copies.update(due)

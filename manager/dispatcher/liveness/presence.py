@@ -49,11 +49,11 @@ _COUNT_EVERY = 0.25
 # The minimum spacing in seconds between heartbeats across all nodes. 250 a second cost an eighth of a core.
 SPACING = 0.004
 # The allowed transit time in seconds for a heartbeat, or for another manager's report about a node.
-_ON_ITS_WAY = 0.5
+_MAX_TRANSIT_TIME = 0.5
 # The weight of the newest sample in the moving average of heartbeat lateness.
-_NEWEST = 1 / 16
+_LATENESS_WEIGHT = 1 / 16
 # The cap in seconds on one lateness sample, so that one deliberately slow node cannot extend all deadlines.
-_LATEST = 20.0
+_MAX_LATENESS = 20.0
 # "Many" missing nodes means at least MANY and at least MANY_PART of all. It also caps DOWN transitions per second.
 MANY, MANY_PART = 10, 1 / 20
 # The maximum extra wait in seconds for a missing node while other nodes are reconnecting.
@@ -263,7 +263,7 @@ class Presence:
         if not self._waiting[node_id]:
             del self._waiting[node_id]
         node = self._nodes.get(node_id)
-        if node is not None and node.state != NodeState.NODE_STATE_DOWN and now - began > _ON_ITS_WAY:
+        if node is not None and node.state != NodeState.NODE_STATE_DOWN and now - began > _MAX_TRANSIT_TIME:
             node.heard = max(node.heard, began)
             self._put(node_id, node, max(node.deadline, now + GRACE * self.asked_period))
 
@@ -277,7 +277,7 @@ class Presence:
         if node.state != NodeState.NODE_STATE_READY:
             raise FailedPrecondition(f"session {session.id!r} of node {node_id} has lost its stream: open a new one")
         session.heartbeats += 1
-        self._late += (min(max(0.0, now - node.due), _LATEST) - self._late) * _NEWEST
+        self._late += (min(max(0.0, now - node.due), _MAX_LATENESS) - self._late) * _LATENESS_WEIGHT
         period = self.period * self._rng.uniform(1 - JITTER, 1 + JITTER)
         node.heard, node.due = now, now + period
         node.expected = node.quiet = -math.inf
@@ -302,7 +302,7 @@ class Presence:
         The report is ignored if the node has since made contact through another connection.
         """
         node = self._nodes.get(node_id)
-        if node is None or node.session is None or node.heard > now - seconds + _ON_ITS_WAY:
+        if node is None or node.session is None or node.heard > now - seconds + _MAX_TRANSIT_TIME:
             return
         node.quiet = now - seconds
         if seconds >= GRACE * self.asked_period:
@@ -316,7 +316,7 @@ class Presence:
         """Mark the nodes whose deadline has passed as DOWN, and return their sessions."""
         ended = []
         if now >= self._managers_due:
-            self._hurry_managers(now)
+            self._expire_unreachable_managers(now)
         if self._doubted_returned and now >= self._checked_doubted_at + _COUNT_EVERY:
             self._end_suspicion(now)
         while self._alarms and self._alarms[0][0] <= now:
@@ -324,7 +324,7 @@ class Presence:
             node = self._nodes.get(node_id)
             if node is None or node.alarm != at or node.state == NodeState.NODE_STATE_DOWN:
                 continue
-            until = now + _ON_ITS_WAY if node_id in self._waiting else self._until(node, now)
+            until = now + _MAX_TRANSIT_TIME if node_id in self._waiting else self._until(node, now)
             if until > now:
                 self._set_alarm(node_id, node, until)
                 continue
@@ -352,7 +352,7 @@ class Presence:
                 # The workers have given up on this manager, and need time to find it again.
                 node.expected = now
 
-    def _hurry_managers(self, now: float) -> None:
+    def _expire_unreachable_managers(self, now: float) -> None:
         """Expire the managers that are reachable neither through Raft nor through their worker, such as
         the old leader.
         """
@@ -486,7 +486,7 @@ def _is_missing(node: _Node) -> bool:
 
 
 def _is_overdue(node: _Node, now: float) -> bool:
-    return now > node.due + _ON_ITS_WAY or node.quiet > -math.inf
+    return now > node.due + _MAX_TRANSIT_TIME or node.quiet > -math.inf
 
 
 def _resumes(session: Session | None, session_id: str) -> bool:

@@ -19,9 +19,9 @@ from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 
 _log = structlog.get_logger("manager")
 # The idle time in seconds from which a connection is reported. Both ends send something every 1.5 s.
-WORTH_TELLING = 2.0
+_MIN_REPORTED_IDLE_TIME = 2.0
 # A gap of this many seconds between polls means that this process was stalled, and has unread data in its sockets.
-_STOOD_STILL = 2.0
+_STALL_THRESHOLD = 2.0
 _LIMIT = 2.0
 
 
@@ -41,11 +41,11 @@ class UnreachableNodes:
     def poll(self, node_id: str, end_of_connection: str) -> None:
         """Check the idle time of the node's connection."""
         now = time.monotonic()
-        if now - self._polled > _STOOD_STILL:
+        if now - self._polled > _STALL_THRESHOLD:
             self._awake = now
         self._polled = now
         seconds = min(self._idle_times.seconds(end_of_connection), now - self._awake)
-        if seconds >= WORTH_TELLING:
+        if seconds >= _MIN_REPORTED_IDLE_TIME:
             self._unreachable[node_id] = seconds
             self._news.set()
 

@@ -15,7 +15,7 @@ from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, Vo
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
 
 # Seconds for which a down node remains a copy holder, since a new copy elsewhere transfers the whole volume.
-_AWAITED = 60.0
+_DOWN_GRACE = 60.0
 # A copy is behind once it is older than both _PERIODS sync periods and _LEAST_AGE seconds.
 _PERIODS, _LEAST_AGE = 3, 15.0
 
@@ -109,7 +109,7 @@ def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collecti
         if node.id == group.node_id or node.id in overwritten or not node.description.copies_volumes:
             return False
         if not is_ready(node):
-            is_gone = node.status.state == NodeState.NODE_STATE_DOWN and now > seconds(node.status.since) + _AWAITED
+            is_gone = node.status.state == NodeState.NODE_STATE_DOWN and now > seconds(node.status.since) + _DOWN_GRACE
             return node.id in has_copy and not is_gone
         return may_run(group.service, node) or has_files(node)
 

@@ -20,7 +20,7 @@ from flota.v1.volume_moves import MOVE_SERIALS
 
 _log = structlog.get_logger("copies")
 # In seconds: the first retry delay, which doubles up to the period, and the minimum pause between sync cycles.
-_RETRY, _REST = 1.0, 0.5
+_RETRY, _MIN_PAUSE = 1.0, 0.5
 # After _FAILURES consecutive failures, other nodes are preferred for _AVOIDED seconds.
 _FAILURES, _AVOIDED = 3, 300.0
 
@@ -130,7 +130,7 @@ class Rounds:
                 self.fault = "its home has changed"
                 return False
         if not outcome.faults:
-            await asyncio.sleep(max(began + every(group.mount) - time(), _REST))
+            await asyncio.sleep(max(began + every(group.mount) - time(), _MIN_PAUSE))
         return not outcome.faults
 
     def _count(self, failed: set[str]) -> None:

@@ -34,7 +34,7 @@ from flota.v1.volume_transfers_pb2 import (
 
 _SERVICE = "/flota.v1.VolumeTransfers/"
 # Seconds to wait for the receiver's error after the sender has failed.
-_LAST_WORDS = 0.3
+_RECEIVER_ERROR_TIMEOUT = 0.3
 
 # Runs one copy pass with a serial, which is 0 while tasks still run. It ends when the target has confirmed it.
 Pass = Callable[[int], AsyncIterator[PassProgress]]
@@ -128,7 +128,7 @@ class CalledTransferNodes:
                     try:
                         progress = PassProgress.FromString(await _next(sent))
                     except FlotaError as error:
-                        await asyncio.wait([receiving], timeout=_LAST_WORDS)
+                        await asyncio.wait([receiving], timeout=_RECEIVER_ERROR_TIMEOUT)
                         raise _cause(error, receiving.result() if receiving.done() else None) from None
                     yield progress
 

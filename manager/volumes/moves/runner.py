@@ -43,7 +43,7 @@ _STALL_LIMIT = 60.0
 # The timeout in seconds for a node to rename a volume, and the number of attempts at the former home.
 _RENAME_LIMIT, _RETIRE_ATTEMPTS = 20.0, 3
 # The minimum time in seconds between decisions, since a busy service causes many events.
-_CALM = 0.01
+_MIN_DECISION_INTERVAL = 0.01
 
 
 class Runner:
@@ -253,7 +253,7 @@ class Runner:
                 waiter.clear()
                 if step.questions:
                     await self._write(lambda tx: writes.ask_nodes(tx, step.questions, self._clock.now()))
-                await asyncio.sleep(_CALM)
+                await asyncio.sleep(_MIN_DECISION_INTERVAL)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(None if step.until is None else step.until - self._clock.now()):
                         await waiter.wait()

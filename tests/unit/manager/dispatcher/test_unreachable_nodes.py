@@ -76,7 +76,7 @@ async def test_a_follower_reports_its_unreachable_workers_to_the_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(presence, "SPACING", 300)
-    monkeypatch.setattr(presence, "_ON_ITS_WAY", 60)
+    monkeypatch.setattr(presence, "_MAX_TRANSIT_TIME", 60)
     monkeypatch.setattr(IdleTimes, "seconds", lambda self, peer: 5.0 if peer == "ipv4:10.0.0.1:1" else 0.1)
     async with Swarm(tmp_path, period=1).serving() as swarm:
         for name in ("w1", "w2"):
