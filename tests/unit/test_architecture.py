@@ -17,7 +17,7 @@ from flota.former_names import MOVED as FORMER_NAMES
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = {f"flota.{init.parent.name}": init.parent.resolve() for init in ROOT.glob("flota/*/__init__.py")}
 
-# What each package may import beside itself. The table in docs/architecture.md says the same to people.
+# The other packages that each package may import. The table in docs/architecture.md lists the same.
 MAY_IMPORT = {
     "flota.v1": set(),
     "flota.base": {"flota.v1"},
@@ -42,15 +42,14 @@ for package, below in MAY_IMPORT.items():
     if package == "flota.rpc" or "flota.rpc" in below:
         below.add("flota.base")
 
-# Names that programs of others import: each says only where its content is now.
+# Compatibility modules for third-party imports. Each only re-exports from the new location.
 MOVED = {"flota/node/lab/__init__.py", "proto/flota/v1/security_options.py", "proto/flota/v1/service_defaults.py"}
 
 # Commands that run another front end.
 ALSO = {"flota/cli/commands/migrate.py": {"flota.docker_api"}, "flota/cli/commands/dashboard.py": {"flota.dashboard"}}
 
-# The order inside a package, from the bottom. A module imports only from its own entry and earlier ones. An entry
-# covers
-# everything below its name that has no entry of its own.
+# The order inside a package, from the bottom. A module imports only from its own entry and earlier ones.
+# An entry covers everything below its name that has no entry of its own.
 LAYERS = {
     "flota.manager": """
         clock time_slicing store raft routing autolock availability task_status watch_loop loop_health keyed_controller
@@ -122,7 +121,7 @@ def package_of(module: str) -> str:
     return ".".join(module.split(".")[:2])
 
 
-def test_every_package_is_known_in_every_list() -> None:
+def test_every_package_is_in_may_import_and_in_the_architecture_page() -> None:
     assert set(FOLDERS) == set(MAY_IMPORT)
     table = (ROOT / "docs/architecture.md").read_text()
     for package in MAY_IMPORT:
@@ -187,7 +186,7 @@ def test_packages_start_only_the_listed_programs_of_other_packages() -> None:
     assert started == STARTS
 
 
-def test_no_modules_import_each_other() -> None:
+def test_there_are_no_import_cycles() -> None:
     """Imports within functions and under TYPE_CHECKING count too."""
     files = modules()
     graph = {

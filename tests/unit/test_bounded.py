@@ -1,4 +1,4 @@
-"""The cap that other tests stand on holds."""
+"""The `bounded` decorator enforces the memory and CPU limits that other tests rely on."""
 
 import pytest
 
@@ -26,7 +26,7 @@ async def wrong(number: int) -> None:
     assert number == 1
 
 
-def test_what_is_within_passes_and_what_is_beyond_fails() -> None:
+def test_bounded_passes_within_the_limits_and_fails_beyond_them() -> None:
     within()
     wrong(number=1)
     for beyond, why in ((too_large, "MemoryError"), (too_long, "more than 1 s of processor time")):

@@ -115,7 +115,7 @@ HISTORY = re.compile(
 
 
 @pytest.mark.parametrize("page", USERS_PAGES, ids=page_name)
-def test_users_pages_name_no_tests_commits_or_earlier_releases(page: Path) -> None:
+def test_user_pages_mention_no_tests_commits_or_earlier_releases(page: Path) -> None:
     """Tests belong in docs/internals/testing.md, history in CHANGELOG.md."""
     assert HISTORY.findall(" ".join(page.read_text().split())) == []
 

@@ -24,7 +24,7 @@ _IDS = {"net", "web", "task"}
 
 @pytest.mark.parametrize("make", [Model, ProxyModel, lambda: Readiness(lambda changes, complete: None)])
 @pytest.mark.parametrize("complete", [False, True])
-def test_nothing_stays_of_a_removed_network(make, complete: bool) -> None:
+def test_a_removed_network_leaves_no_entries(make, complete: bool) -> None:
     model = make()
     model.apply([AssignmentChange(**item) for item in _ADDED], False)
     assert tables_naming([model], _IDS)

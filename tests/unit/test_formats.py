@@ -1,5 +1,8 @@
-"""Every file that flota stores: fields of another release do no harm and stay, a newer version is refused in words that
-name both releases, and nothing that is there but cannot be read is taken for absent (base/stored.py)."""
+"""Compatibility of every file that flota stores (base/stored.py).
+
+Unknown fields are preserved. A newer format version is refused with an error that names both releases. An unreadable
+file is never treated as missing.
+"""
 
 import io
 import json
@@ -44,7 +47,7 @@ STRANGE = bytes([0xF8, 0xFF, 0xFF, 0xFF, 0x0F, 7])
 
 @dataclass(frozen=True)
 class Document:
-    """A file of JSON: made in a directory, read from it (None: there is none), and written anew if it ever is."""
+    """A JSON file, with functions that write it, read it (None if missing) and, optionally, rewrite it."""
 
     file: str
     write: Callable[[Path], Any]
@@ -100,7 +103,7 @@ def revise(file: Path, **more: Any) -> None:
     file.write_text(json.dumps({**json.loads(file.read_text()), **more}))
 
 
-def test_fields_of_another_release_do_no_harm_and_stay(document: Document, tmp_path: Path) -> None:
+def test_unknown_fields_are_ignored_and_preserved(document: Document, tmp_path: Path) -> None:
     file = tmp_path / document.file
     revise(file, installedBy={"release": "9.9"})
     assert document.read(tmp_path) is not None
@@ -109,7 +112,7 @@ def test_fields_of_another_release_do_no_harm_and_stay(document: Document, tmp_p
     assert json.loads(file.read_text())["installedBy"] == {"release": "9.9"}
 
 
-def test_the_first_release_finds_no_field_that_it_does_not_know(document: Document, tmp_path: Path) -> None:
+def test_no_version_fields_are_written_that_the_first_release_would_refuse(document: Document, tmp_path: Path) -> None:
     assert "release" not in json.loads((tmp_path / document.file).read_text())
     assert ("version" in json.loads((tmp_path / document.file).read_text())) == (document.file == "index.json")
 
@@ -124,7 +127,7 @@ def test_a_newer_version_is_refused_and_left_alone(document: Document, tmp_path:
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b"\xff", b'{"version": "x"}'])
-def test_what_is_damaged_is_not_taken_for_absent(document: Document, content: bytes, tmp_path: Path) -> None:
+def test_a_corrupt_file_is_not_treated_as_missing(document: Document, content: bytes, tmp_path: Path) -> None:
     (tmp_path / document.file).write_bytes(content)
     with pytest.raises(document.refusal, match=document.file):
         document.read(tmp_path)
@@ -133,7 +136,7 @@ def test_what_is_damaged_is_not_taken_for_absent(document: Document, content: by
         assert document.read(tmp_path) is None
 
 
-def test_fields_within_the_images_index_stay_too(tmp_path: Path) -> None:
+def test_unknown_nested_fields_of_the_image_index_are_preserved(tmp_path: Path) -> None:
     file = tmp_path / "index.json"
     INDEX.write(file)
     content = json.loads(file.read_text())
@@ -146,14 +149,14 @@ def test_fields_within_the_images_index_stay_too(tmp_path: Path) -> None:
     assert content["images"]["sha256:1"]["signed"] is True
 
 
-# Volumes: their data may belong on another disk.
+# Volumes. An unreadable record may describe data on another disk.
 
 
 @pytest.mark.parametrize(
     ("content", "told"),
     [({"version": 2, "release": "9.9"}, NEWER), (None, "volume.json is damaged"), (b"", "volume.json is damaged")],
 )
-async def test_a_volume_that_cannot_be_read_is_there_and_nothing_uses_it(
+async def test_a_volume_with_an_unreadable_record_is_listed_but_never_used_or_pruned(
     content: dict[str, Any] | bytes | None, told: str, tmp_path: Path
 ) -> None:
     volumes = Volumes(tmp_path)
@@ -181,14 +184,14 @@ async def test_a_volume_with_a_field_of_another_release_keeps_its_options(tmp_pa
     assert volumes.all() == [made]
 
 
-# Messages.
+# Protobuf messages.
 
 
 def stamped(data: bytes) -> bytes:
     return data + StoredVersion(version=2, release="9.9").SerializeToString()
 
 
-def test_messages_in_files_of_their_own(tmp_path: Path) -> None:
+def test_message_files_keep_unknown_fields_and_report_unreadable_ones(tmp_path: Path) -> None:
     records = Records(tmp_path, PlainContainer)
     one = PlainContainer(image_id="one")
     for id in ("one", "newer", "empty"):
@@ -200,19 +203,19 @@ def test_messages_in_files_of_their_own(tmp_path: Path) -> None:
     (tmp_path / "empty").write_bytes(b"")
     [found] = records.all()
     assert found.image_id == "one"
-    # Their containers are not strangers that may go.
+    # Unreadable records are reported, so that their containers are not removed as orphans.
     assert records.unreadable == {"newer", "empty"}
     records.save("one", found)
     assert (tmp_path / "one").read_bytes() == plain + STRANGE
 
 
-def test_the_journal_of_tasks(tmp_path: Path) -> None:
+def test_the_task_journal_keeps_unknown_entries_and_refuses_a_newer_version(tmp_path: Path) -> None:
     file = tmp_path / "journal"
     journal = Journal(file)
     journal.open()
     journal.assigned(Task(id="a"))
     journal.close()
-    # An entry of a kind that is not known here.
+    # An entry of an unknown kind.
     data = b"\x0a\x01a" + STRANGE
     with file.open("ab") as more:
         more.write(_entry(data))
@@ -234,7 +237,7 @@ def _entry(data: bytes) -> bytes:
     return struct.pack("<II", len(data), zlib.crc32(data)) + data
 
 
-def test_what_the_overlay_remembers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overlay_attachments_of_a_newer_version_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attachments.namespaces, "is_mounted", lambda path: True)
     attachments.remember(Task(id="a"), tmp_path)
     assert list(attachments.recall(tmp_path)) == ["a"]
@@ -245,7 +248,7 @@ def test_what_the_overlay_remembers(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def newer_head(path: Path) -> None:
-    """Have a file of Raft be of another version."""
+    """Rewrite the header of a Raft file to claim a newer format version."""
     data = path.read_bytes()
     found = decode_record(memoryview(data), 0)
     assert found is not None
@@ -256,7 +259,7 @@ def newer_head(path: Path) -> None:
     path.write_bytes(encode_record(number, header.SerializeToString()) + data[end:])
 
 
-def test_the_log_and_snapshots_of_raft(tmp_path: Path) -> None:
+def test_raft_segments_and_snapshots_of_a_newer_version_are_refused(tmp_path: Path) -> None:
     keys = KeyRing.open(tmp_path)
     writer = SegmentWriter(tmp_path, 0, keys)
     writer.append(b"entry")
@@ -271,13 +274,13 @@ def test_the_log_and_snapshots_of_raft(tmp_path: Path) -> None:
         snapshots.read(path)
 
 
-def test_backups() -> None:
+def test_a_backup_of_a_newer_version_is_refused() -> None:
     data = b"".join(write_backup(BackupHeader(software="9.9"), [b"state"]))
     with pytest.raises(InvalidArgument, match="file was written by a newer flota in version 2 of its format"):
         read_backup(io.BytesIO(data.replace(b"BACKUP 1", b"BACKUP 2", 1)), "file")
 
 
-def test_no_message_has_fields_of_the_version() -> None:
+def test_parse_message_accepts_a_supported_version_and_refuses_corrupt_data() -> None:
     assert parse_message(stamped(b""), PlainContainer, "file", 2) is not None
     with pytest.raises(Unreadable, match="file is damaged"):
         parse_message(b"\x0a\xff", PlainContainer, "file")

@@ -1,6 +1,7 @@
-"""Limits of docs/reference/security.md, each just below and just above, where its own tests only go far beyond.
+"""Boundary tests for the limits in docs/reference/security.md, whose other tests use only far larger input.
 
-What reads something of an image, a container or the network does so under a cap: without its limit it fails there.
+Tests that read data from an image, a container or the network run with a memory cap, so they fail if the limit is
+missing.
 """
 
 import io
@@ -41,12 +42,12 @@ ROOT = Path(__file__).parents[2]
 
 
 def headers(size: int) -> bytes:
-    """An archive with one file whose extended header has about so many bytes."""
+    """Return an archive with one file whose extended header has about `size` bytes."""
     return tar([entry("file", pax_headers={"comment": "x" * size})])
 
 
 def read(archive: bytes) -> int:
-    """How many entries there are."""
+    """Return the number of entries in the archive."""
     with tars.BoundedTar.open(fileobj=io.BytesIO(archive), mode="r:") as opened:
         return len(opened.getmembers())
 
@@ -60,7 +61,7 @@ def readable(archive: bytes) -> bool:
 
 
 class Endless(io.RawIOBase):
-    """What `begin` has, and x for ever."""
+    """A stream of `begin`, followed by an endless run of x."""
 
     def __init__(self, begin: bytes) -> None:
         self._begin = io.BytesIO(begin)
@@ -72,8 +73,8 @@ class Endless(io.RawIOBase):
 
 @bounded(mebibytes=48)
 @pytest.mark.needs("root")
-def test_the_header_of_an_entry(tmp_path: Path) -> None:
-    # Around it there are some blocks of 512 bytes.
+def test_a_tar_header_is_limited_to_1_mib(tmp_path: Path) -> None:
+    # The margin allows for a few surrounding 512-byte blocks.
     assert read(headers(tars.LARGEST_HEADER - 4096)) == 1
     with pytest.raises(tars.HeaderTooLarge):
         read(headers(tars.LARGEST_HEADER))
@@ -84,16 +85,16 @@ def test_the_header_of_an_entry(tmp_path: Path) -> None:
             unpack(Endless(huge.tobuf(tarfile.GNU_FORMAT)), tmp_path)
 
 
-def test_the_entries_of_an_archive(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_tar_entries_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tars, "MAX_ENTRIES", 10)
     fits = [count for count in range(1, 20) if readable(tar([entry(f"file{number}") for number in range(count)]))]
-    # The end is looked for, too.
+    # Reading the end-of-archive marker also counts towards the limit.
     assert fits == [*range(1, fits[-1] + 1)]
     assert 7 <= fits[-1] <= 10
 
 
 @bounded(mebibytes=16)
-def test_the_accounts_of_a_container(tmp_path: Path) -> None:
+def test_passwd_and_group_of_a_container_are_limited_to_1_mib(tmp_path: Path) -> None:
     (tmp_path / "etc").mkdir()
     for name in ("/etc/passwd", "/etc/group"):
         with open(f"{tmp_path}{name}", "wb") as file:
@@ -106,9 +107,9 @@ def test_the_accounts_of_a_container(tmp_path: Path) -> None:
 
 
 @bounded(mebibytes=16)
-def test_a_request_for_a_certificate() -> None:
+def test_a_certificate_request_is_limited_to_8_kib() -> None:
     signer, (request, _) = Signer(*create_root()), create_request()
-    # Text around what counts is allowed.
+    # PEM allows text around the block, which serves as padding here.
     for more in (0, 1):
         padded = request.rjust(LARGEST_REQUEST + more, b"\n")
         if not more:
@@ -119,8 +120,8 @@ def test_a_request_for_a_certificate() -> None:
 
 
 @bounded(mebibytes=16, seconds=2)
-def test_an_answer_of_a_dns_server() -> None:
-    """As long as one can be, of names that lead from one to the next: each following of them took a second or more."""
+def test_a_maximal_dns_answer_is_parsed_in_bounded_time() -> None:
+    """The answer has the maximum size and chained compression pointers. Following them takes a second or more."""
     question = b"\x01a\x00" + struct.pack("!HH", 1, 1)
     at = 12 + len(question) + 11
     names = [b"\x01a\x00", *(b"\x01a" + struct.pack("!H", 0xC000 | (at + max(0, 4 * n - 1))) for n in range(900))]
@@ -134,7 +135,7 @@ def test_an_answer_of_a_dns_server() -> None:
         assert len(wire.times(answer, asked).places) == records + 1
 
 
-def test_a_text_that_a_node_tells_of_itself() -> None:
+def test_long_texts_in_a_node_description_are_truncated() -> None:
     for size, kept in (
         (sanitizing.MAX_TEXT, sanitizing.MAX_TEXT),
         (sanitizing.MAX_TEXT + 1, sanitizing.MAX_TEXT - 1),
@@ -144,7 +145,7 @@ def test_a_text_that_a_node_tells_of_itself() -> None:
 
 
 @bounded(mebibytes=64)
-def test_all_that_a_node_tells_of_itself() -> None:
+def test_an_oversized_node_description_is_shortened() -> None:
     description = NodeDescription(hostname="one")
     while description.ByteSize() < sanitizing.LARGEST_DESCRIPTION - 1200:
         description.volumes.add(name=f"volume{len(description.volumes)}", mountpoint="/" + "x" * 1000)
@@ -155,13 +156,13 @@ def test_all_that_a_node_tells_of_itself() -> None:
     shortened = sanitizing.described(description)
     assert shortened.volumes[0].name == "volume0"
     assert not shortened.volumes[0].mountpoint
-    # As much as a request may have.
+    # Grow the description to about the size limit of a request.
     for number in range(3500):
         description.volumes.add(name=f"more{number}", mountpoint="/" + "x" * 1000)
     assert sanitizing.described(description).ByteSize() <= sanitizing.LARGEST_DESCRIPTION
 
 
-def test_steps_and_text_of_a_template(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_template_steps_and_output_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "MAX_STEPS", 100)
     monkeypatch.setattr(engine, "LARGEST", 1000)
     most = max(count for count in range(1, 100) if renders(f"{{{{range {count}}}}}{{{{end}}}}"))
@@ -172,7 +173,7 @@ def test_steps_and_text_of_a_template(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @bounded(mebibytes=128)
-def test_the_text_of_a_template() -> None:
+def test_template_output_is_limited_to_16_mib() -> None:
     assert renders(f'{{{{pad "" 0 {16 << 20}}}}}')
     assert not renders(f'{{{{pad "" 0 {(16 << 20) + 1}}}}}')
     assert not renders('{{$x := "0123456789"}}{{range 40}}{{$x = print $x $x}}{{end}}')
@@ -187,7 +188,7 @@ def renders(text: str) -> bool:
 
 
 class Registry(BaseHTTPRequestHandler):
-    """Has one manifest and one blob, each so many bytes long as it says of itself, or without an end."""
+    """A registry that serves one manifest and one blob. None stands for an endless response."""
 
     manifest: bytes | None = None
     blob: bytes | None = None
@@ -208,7 +209,7 @@ class Registry(BaseHTTPRequestHandler):
 
 @contextmanager
 def registry() -> Iterator[tuple[Registries, ImageReference]]:
-    """One on loopback, and the name of an image there."""
+    """Start a registry on loopback. Yield a client and the reference of an image in it."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), Registry)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     with ThreadPoolExecutor() as threads:
@@ -221,8 +222,8 @@ def registry() -> Iterator[tuple[Registries, ImageReference]]:
 
 
 @bounded(mebibytes=32)
-async def test_a_signature_of_an_image() -> None:
-    """Its registry says that it is small, and gives more."""
+async def test_an_image_signature_is_limited_to_64_kib() -> None:
+    """The manifest declares a small blob, but the registry sends more."""
     with registry() as (registries, name):
         for blob in (b"x" * (64 << 10), b"x" * ((64 << 10) + 1), None):
             layer = json.loads(Signatures((blob or b"", "abcd")).manifest)["layers"][0] | {"size": 100}
@@ -236,7 +237,7 @@ async def test_a_signature_of_an_image() -> None:
 
 
 @bounded(mebibytes=160)
-async def test_a_manifest_and_a_configuration_of_an_image() -> None:
+async def test_an_image_manifest_and_configuration_are_limited_to_16_mib() -> None:
     with registry() as (registries, name):
         for size in (16 << 20, (16 << 20) + 1, None):
             Registry.manifest = Registry.blob = None if size is None else bytes(size)
@@ -249,7 +250,7 @@ async def test_a_manifest_and_a_configuration_of_an_image() -> None:
                         await ask(what)
 
 
-def test_each_guard_of_the_page_names_a_test_that_is_there() -> None:
+def test_the_test_files_named_in_the_testing_page_exist() -> None:
     text = (ROOT / "docs/internals/testing.md").read_text()
     rows = [line for line in text.splitlines() if line.startswith("| ") and re.search(r"`tests/[\w/]+\.py", line)]
     assert len(rows) > 10

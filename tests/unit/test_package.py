@@ -1,4 +1,4 @@
-"""What an installation rests on: versions that the generated modules take, Debian's packages, systemd's files."""
+"""Installation: dependency versions for the generated modules, Debian packages and systemd files."""
 
 import os
 import re
@@ -28,7 +28,7 @@ def lowest(library: str) -> tuple[int, ...]:
     return numbers(bound)
 
 
-def test_the_lowest_versions_are_those_that_the_generated_modules_ask_for() -> None:
+def test_minimum_dependency_versions_match_the_generated_modules() -> None:
     grpc = {
         re.search(r"GRPC_GENERATED_VERSION = '([\d.]+)'", file.read_text())[1] for file in PROTO.glob("*_pb2_grpc.py")
     }
@@ -40,7 +40,7 @@ def test_the_lowest_versions_are_those_that_the_generated_modules_ask_for() -> N
     assert lowest("protobuf") == max(map(numbers, protobuf))
 
 
-def test_setup_places_units_that_start_this_program_and_does_it_once(tmp_path: Path) -> None:
+def test_setup_installs_units_for_this_executable_idempotently(tmp_path: Path) -> None:
     written = installation.place(Path("/home/me/tools/flota/bin/flota"), tmp_path)
     unit = tmp_path / "systemd/system/flota.service"
     assert {unit, tmp_path / "sysctl.d/60-flota.conf"} <= set(written)
@@ -53,7 +53,7 @@ def test_setup_names_the_debian_packages_that_are_missing() -> None:
     def dpkg(command: Sequence[str]) -> tuple[int, str]:
         there = [name for name in command[3:] if name not in ("nftables", "conmon")]
         lines = [f"{name} installed" for name in there]
-        # Removed, but for its configuration; and a library, which has its architecture in its name.
+        # A removed package whose configuration remains, and a package with an architecture suffix.
         return 1, "\n".join(["conmon config-files", "crun:amd64 installed", *lines])
 
     assert installation.missing_packages(dpkg) == ["conmon", "nftables"]
@@ -63,7 +63,7 @@ def test_setup_names_the_debian_packages_that_are_missing() -> None:
 
 @pytest.mark.parametrize(("refusals", "status"), [(2, 0), (99, 1)])
 def test_the_install_script_waits_for_an_apt_that_is_busy(tmp_path: Path, refusals: int, status: int) -> None:
-    """As one is on a machine that has just been made."""
+    """apt is often locked on a newly provisioned machine."""
     busy = "{ echo 'E: Could not get lock x'; exit 100; }"
     for name, script in (("apt-get", f"echo $* >> said; [ $(wc -l < said) -gt {refusals} ] || {busy}"), ("sleep", "")):
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
@@ -83,7 +83,7 @@ def test_the_package_leaves_forwarding_to_the_worker() -> None:
     assert [line for text in texts for line in text.splitlines() if re.match(r"net\..*forward", line)] == []
 
 
-def test_a_wheel_has_every_file_that_the_package_is_made_of() -> None:
+def test_the_wheel_includes_every_file_of_the_package() -> None:
     patterns = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
     top = ROOT / "flota"
     files = {top / name for name, _ in files_below(top)}
@@ -120,10 +120,10 @@ sys.exit(main(["daemon", "--image-max-age", "never"]))
 """
 
 
-def test_the_commands_of_a_client_import_nothing_that_only_linux_has() -> None:
+def test_client_commands_import_no_linux_only_modules() -> None:
     wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     of_nodes = {re.split("[<>]", each)[0] for each in wanted if each.endswith("sys_platform == 'linux'")}
-    # aiohttp and requests bring these.
+    # aiohttp and requests depend on these, so clients have them too.
     of_nodes -= {"aiohappyeyeballs", "urllib3"}
     modules = [module for module, names in packages_distributions().items() if of_nodes & set(names)]
     assert {"re2", "uvloop", "zlib_ng"} <= set(modules)

@@ -86,7 +86,9 @@ def test_a_cluster_test_is_run_again_named_and_counted(project: Path) -> None:
     ],
     ids=["fails twice", "import error", "command beside", "no test selected", "stopped early"],
 )
-def test_the_run_fails(project: Path, source: str, arguments: tuple[str, ...]) -> None:
+def test_a_failure_or_an_incomplete_run_exits_with_status_1(
+    project: Path, source: str, arguments: tuple[str, ...]
+) -> None:
     (project / "tests/cluster/test_it.py").write_text(source)
     assert run_queues(project, "tests/cluster", *arguments)[0] == 1
 

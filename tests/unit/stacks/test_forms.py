@@ -69,7 +69,7 @@ def port(target: int, published: str | None = None, protocol: str = "tcp", mode:
         ("cap_add: [A, A, B]", {"cap_add": ["A", "B"]}),
     ],
 )  # fmt: skip
-def test_one_form_of_everything(written: str, canonical: Any) -> None:
+def test_each_notation_is_normalized_to_the_canonical_form(written: str, canonical: Any) -> None:
     assert service(written, environment={"HOME": "/root"}) == canonical
 
 
@@ -89,7 +89,7 @@ def test_one_form_of_everything(written: str, canonical: Any) -> None:
          [port(80, "8080", "udp", "host", name="x")]),
     ],
 )  # fmt: skip
-def test_ports(written: str, entries: list[Any]) -> None:
+def test_ports_are_normalized(written: str, entries: list[Any]) -> None:
     assert service(f"ports: [{written}]")["ports"] == entries
 
 
@@ -114,7 +114,7 @@ def test_ports(written: str, entries: list[Any]) -> None:
          {"type": "volume", "source": "data", "target": "/x", "volume": {"subpath": "a", "labels": {"b": "c"}}}),
     ],
 )  # fmt: skip
-def test_volumes(written: str, entry: Any) -> None:
+def test_volumes_are_normalized(written: str, entry: Any) -> None:
     assert service(f"volumes: [{written}]", top="volumes: {data: }")["volumes"] == [entry]
 
 
@@ -128,13 +128,13 @@ def test_volumes(written: str, entry: Any) -> None:
         ("{source: a, mode: '0o400', gid: }", {"source": "a", "mode": "0400"}),
     ],
 )
-def test_secrets_and_configs(written: str, entry: Any) -> None:
+def test_secrets_and_configs_are_normalized(written: str, entry: Any) -> None:
     for section in ("secrets", "configs"):
         made = service(f"{section}: [{written}]", top=f"{section}: {{a: {{content: x}}}}")
         assert made == {section: [entry]}
 
 
-def test_networks_and_dependencies() -> None:
+def test_networks_and_dependencies_are_normalized() -> None:
     assert service("networks: [a, b]", top="networks: {a: , b: }")["networks"] == {"a": {}, "b": {}}
     assert service("networks: {a: {aliases: [1]}, b: }", top="networks: {a: , b: }")["networks"] == {
         "a": {"aliases": ["1"]}, "b": {},
@@ -145,7 +145,7 @@ def test_networks_and_dependencies() -> None:
     assert plain(loaded.tree["services"]["b"]["depends_on"]) == {"c": started}
 
 
-def test_top_level_objects() -> None:
+def test_top_level_objects_are_normalized() -> None:
     loaded = project(
         """
 version: "3.9"
@@ -253,7 +253,7 @@ secrets: {s: {file: s.txt}, t: {external: true}}
         ("env_file: nope.env", "env_file[0]: cannot read /p/nope.env: No such file or directory"),
     ],
 )  # fmt: skip
-def test_what_is_refused(written: str, said: str) -> None:
+def test_invalid_service_keys_are_refused_with_their_location(written: str, said: str) -> None:
     text = f"services:\n  web:\n    {{image: x, {written}}}\nvolumes: {{data: }}\nnetworks: {{back: }}"
     assert refusal(text).startswith(f"c.yml:3: services.web.{said}")
 
@@ -307,7 +307,7 @@ def test_what_is_refused(written: str, said: str) -> None:
         ("name: Not a name\nservices: {a: {image: x}}", "c.yml:1: name: 'Not a name': letters, digits, '-' and '_'"),
     ],
 )  # fmt: skip
-def test_what_is_refused_at_the_top(text: str, said: str) -> None:
+def test_invalid_files_are_refused_with_their_location(text: str, said: str) -> None:
     if not said:
         project(text)
         return
@@ -325,12 +325,12 @@ def test_what_is_refused_at_the_top(text: str, said: str) -> None:
         ("environment: [TOKEN, 'A= x', 'B=a: b', 'URL=http://x']", ""),
     ],
 )  # fmt: skip
-def test_items_that_probably_mean_something_else_are_noted(written: str, said: str) -> None:
+def test_likely_mistakes_in_list_items_cause_a_warning(written: str, said: str) -> None:
     warnings = project(f"services: {{web: {{image: x, {written}}}}}").warnings
     assert warnings == ([f"c.yml:1: services.web.{said}"] if said else [])
 
 
-def test_quotation_marks_of_word_processors_are_noted() -> None:
+def test_typographic_quotation_marks_cause_a_warning() -> None:
     text = (
         "services:\n  web:\n    image: x\n    command: [say, “hello”]\n    environment: [A=‘b’, C=“d” e, 'E=\\“f\\”']"
     )
@@ -339,7 +339,7 @@ def test_quotation_marks_of_word_processors_are_noted() -> None:
     ]  # fmt: skip
 
 
-def test_external_objects_have_a_name_only() -> None:
+def test_other_keys_of_external_objects_are_ignored_with_a_warning() -> None:
     loaded = project(
         "services: {web: {image: x}}\nnetworks:\n  proxy: {external: true, driver: overlay, x-note: a}\n"
         "secrets:\n  s: {external: true, file: s.txt}"
@@ -351,7 +351,7 @@ def test_external_objects_have_a_name_only() -> None:
     ]
 
 
-def test_what_is_elsewhere_is_not_waited_for() -> None:
+def test_a_dependency_outside_the_file_is_dropped_with_a_warning() -> None:
     made = stack("services:\n  web: {image: x, depends_on: [prxy, proxi]}\n  proxy: {image: x}")
     assert [list(one.depends_on) for one in made.services] == [[], []]
     assert made.warnings == [
@@ -361,7 +361,7 @@ def test_what_is_elsewhere_is_not_waited_for() -> None:
     ]
 
 
-def test_a_volumes_name_may_be_as_long_as_a_directorys() -> None:
+def test_a_volume_name_may_have_255_characters() -> None:
     top = "volumes: {v: {name: %s}}"
     assert spec("volumes: [v:/v]", top % ("a" * 255)).task.container.mounts[0].source == "a" * 255
     assert "at most 255 are allowed" in refusal("services: {web: {image: x, volumes: [v:/v]}}\n" + top % ("a" * 256))
@@ -370,14 +370,14 @@ def test_a_volumes_name_may_be_as_long_as_a_directorys() -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_files_are_read_as_editors_and_shells_save_them(tmp_path: Path, encoding: str) -> None:
+def test_utf_8_with_bom_utf_16_and_utf_32_are_read(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "c.yml"
     file.write_bytes("services:\r\n  web:\r\n    image: x\r\n    environment: {A: größer}\r\n".encode(encoding))
     tree = load([read_source(str(file))], str(tmp_path), {}).tree
     assert tree["services"]["web"]["environment"] == {"A": "größer"}
 
 
-def test_env_files_refer_to_the_service_and_to_those_before_them(tmp_path: Path) -> None:
+def test_env_files_expand_variables_of_the_service_and_of_earlier_files(tmp_path: Path) -> None:
     (tmp_path / "one.env").write_text("NAME=shop\nBASE=http://${SERVER}\n")
     (tmp_path / "two.env").write_text("FULL=${NAME}-live\nPASSWORD=a$bc\n")
     text = "services: {web: {image: x, environment: {SERVER: db1}, env_file: [one.env, two.env]}}"
@@ -390,7 +390,7 @@ def test_env_files_refer_to_the_service_and_to_those_before_them(tmp_path: Path)
     ]
 
 
-def test_no_break_spaces_and_old_ends_of_lines(tmp_path: Path) -> None:
+def test_a_no_break_space_is_reported_and_cr_line_endings_are_read(tmp_path: Path) -> None:
     assert refusal("services:\n  web:\xa0\n    image: x").startswith("c.yml:2: not YAML: this line contains a no-break")
     (tmp_path / "mac.env").write_bytes(b"# settings\rLEVEL=5\r")
     loaded = project("services: {web: {image: x, env_file: mac.env}}", folder=str(tmp_path))

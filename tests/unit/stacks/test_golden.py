@@ -1,6 +1,6 @@
-"""`stack config` of whole projects, against what is written down in golden/ (FLOTA_GOLDEN=1 writes it anew).
+"""Compare `stack config` of whole projects with the files in golden/. FLOTA_GOLDEN=1 regenerates them.
 
-The same projects, as specs, must be what the control API takes: the server's own rules are asked.
+The specs of the same projects must also pass the control API's validation.
 """
 
 import os
@@ -20,7 +20,7 @@ by_name = pytest.mark.parametrize("case", CASES, ids=[case.name for case in CASE
 
 
 @by_name
-def test_config_is_what_is_written_down(case: Case) -> None:
+def test_config_matches_the_golden_file(case: Case) -> None:
     project = case.load()
     stack = translate(project, "shop")
     text = to_yaml(project.tree) + "".join(f"# Warning: {warning}\n" for warning in stack.warnings)
@@ -32,12 +32,12 @@ def test_config_is_what_is_written_down(case: Case) -> None:
     assert text == golden.read_text()
 
 
-def test_nothing_is_written_down_that_is_not_compared() -> None:
+def test_every_golden_file_has_a_case() -> None:
     assert {file.stem for file in GOLDEN.iterdir()} == {case.name for case in CASES}
 
 
 @by_name
-def test_config_of_config_is_the_same(case: Case) -> None:
+def test_config_is_idempotent(case: Case) -> None:
     once = to_yaml(case.load().tree)
     again = load([Source("config", once)], str(FILES), case.environment, name="shop")
     assert to_yaml(again.tree) == once
@@ -45,7 +45,7 @@ def test_config_of_config_is_the_same(case: Case) -> None:
 
 
 @by_name
-def test_config_means_the_same_as_the_files(case: Case) -> None:
+def test_config_translates_to_the_same_specs_as_the_files(case: Case) -> None:
     project = case.load()
     again = load([Source("config", to_yaml(project.tree))], str(FILES), case.environment, name="shop")
     first, second = translate(project, "shop"), translate(again, "shop")
@@ -57,10 +57,10 @@ def test_config_means_the_same_as_the_files(case: Case) -> None:
 
 
 @by_name
-def test_the_control_api_takes_it(case: Case) -> None:
+def test_the_specs_pass_the_control_apis_validation(case: Case) -> None:
     stack = translate(case.load(), "shop")
     for service in stack.services:
-        # Ports are refused only because flota has no mesh yet; everything else has been looked at before that.
+        # A valid spec may still use a feature that flota does not support.
         with suppress(Unsupported):
             check_service(service)
     for network in stack.networks:
@@ -72,7 +72,7 @@ def test_the_control_api_takes_it(case: Case) -> None:
         check_file_spec("config", config)
 
 
-def test_the_example_is_taken_whole(tmp_path: Path) -> None:
+def test_the_microservices_example_is_valid_without_warnings(tmp_path: Path) -> None:
     example = Path(__file__).parents[3] / "stacks/examples/microservices/compose.yml"
     stack = translate(load([Source("compose.yml", example.read_text())], str(example.parent), {}), "shop")
     assert [service.annotations.name for service in stack.services]

@@ -37,7 +37,7 @@ def test_a_port_has_one_target_and_one_address_of_each_version(second):
         ("ports: [{target: 80, published: '', protocol: '', mode: ''}]", "ports: [80]"),
     ],
 )
-def test_empty_values(empty, meaning):
+def test_empty_values_have_their_compose_meaning(empty, meaning):
     assert spec(empty) == spec(meaning)
 
 

@@ -25,7 +25,7 @@ VALUES = {"A": "a", "EMPTY": "", "B": "$A", "NAME_2": "n"}
         ("${NO}", ""), ("$NO", ""), ("^a$$", "^a$"), ("\\$A", "\\a"), ("$Ä", "$Ä"),
     ],
 )  # fmt: skip
-def test_what_is_filled_in(text: str, value: str) -> None:
+def test_variables_are_expanded(text: str, value: str) -> None:
     assert Variables(VALUES).expand(text) == value
 
 
@@ -47,18 +47,18 @@ def test_what_is_filled_in(text: str, value: str) -> None:
         ("${NO:-" * 60 + "}" * 60, "variables are nested more than 40 levels deep"),
     ],
 )
-def test_what_is_wrong(text: str, said: str) -> None:
+def test_invalid_expansions_are_refused(text: str, said: str) -> None:
     with pytest.raises(BadTemplate) as caught:
         Variables(VALUES).expand(text)
     assert str(caught.value).startswith(said)
 
 
-def test_what_grows_without_bounds_is_refused() -> None:
+def test_an_oversized_expansion_is_refused() -> None:
     with pytest.raises(BadTemplate, match="grows beyond"):
         Variables({"X": "x" * 100_000}).expand("$X" * 100)
 
 
-def test_values_are_filled_in_keys_and_extensions_are_not() -> None:
+def test_values_are_interpolated_but_keys_and_extensions_are_not() -> None:
     loaded = project(
         'x-keep: $A\nservices: {web: {image: "$A", labels: {"$A": "$A", "b": "x"}, environment: ["$A=$A"]}}',
         environment=VALUES,
@@ -68,7 +68,7 @@ def test_values_are_filled_in_keys_and_extensions_are_not() -> None:
     assert loaded.tree["x-keep"] == "$A"
 
 
-def test_what_is_not_set_is_told_once_with_its_line() -> None:
+def test_an_unset_variable_causes_one_warning_with_its_line() -> None:
     loaded = project("services:\n  web:\n    image: x$NO\n    user: $NO\n    hostname: ${OTHER}")
     assert loaded.warnings == [
         "c.yml:3: the variable NO is not set, so an empty string is used (a default: ${NO:-…})",
@@ -82,7 +82,7 @@ def test_an_error_names_line_and_key() -> None:
     )
 
 
-def test_filled_in_numbers_and_flags_count_as_such() -> None:
+def test_interpolated_numbers_and_booleans_get_their_types() -> None:
     text = """
 services:
   web:
@@ -99,14 +99,14 @@ services:
     assert refusal(text, environment={"N": "x", "T": "true", "F": "1"}).startswith("c.yml:6: services.web.ports[0]:")
 
 
-def test_the_name_of_the_stack_is_a_variable() -> None:
+def test_compose_project_name_is_the_stacks_name() -> None:
     text = "services: {web: {image: $COMPOSE_PROJECT_NAME}}"
     assert project(text, name="shop").tree["services"]["web"]["image"] == "shop"
     assert project(f"name: own\n{text}").tree["services"]["web"]["image"] == "own"
     assert project(f"name: own\n{text}", name="shop").tree["services"]["web"]["image"] == "shop"
 
 
-def test_an_error_where_a_variable_is_missing_says_so() -> None:
+def test_an_error_mentions_the_unset_variables_on_its_line() -> None:
     assert refusal("services:\n  web:\n    image: web:$TAG") == (
         "c.yml:3: services.web.image: 'web:' is not an image: allowed is [HOST[:PORT]/]NAME[:TAG][@DIGEST] "
         "(of the variables on this line, TAG is not set)"

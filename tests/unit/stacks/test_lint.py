@@ -1,4 +1,4 @@
-"""Mistakes that can be deployed."""
+"""Lint rules: likely mistakes in files that can still be deployed."""
 
 import pytest
 
@@ -32,7 +32,7 @@ secrets: {p: {content: x}}
 """
 
 
-def test_nothing_is_found_where_nothing_is_wrong() -> None:
+def test_a_clean_file_has_no_findings() -> None:
     assert found(GOOD) == []
 
 
@@ -60,7 +60,7 @@ def test_nothing_is_found_where_nothing_is_wrong() -> None:
         ("    volumes: [data:/data]", "    networks: [n]\n    volumes: [data:/data]", None),
     ],
 )  # fmt: skip
-def test_rules(old: str, new: str, findings: list[tuple[str, int, str]] | None) -> None:
+def test_each_rule_reports_its_line_and_key(old: str, new: str, findings: list[tuple[str, int, str]] | None) -> None:
     text = GOOD.replace(old, new)
     assert text != GOOD
     if findings is None:
@@ -68,7 +68,7 @@ def test_rules(old: str, new: str, findings: list[tuple[str, int, str]] | None) 
     assert found(text) == findings
 
 
-def test_a_host_port_and_start_first() -> None:
+def test_a_host_port_with_start_first_is_a_finding() -> None:
     text = (
         "services: {a: {image: 'x:1', ports: [{target: 1, published: 1, mode: host}], "
         "deploy: {update_config: {order: start-first}}}}"

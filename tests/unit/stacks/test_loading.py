@@ -1,4 +1,4 @@
-"""include, extends, profiles, env files: what a project is made of."""
+"""Loading a project: include, extends, profiles and env files."""
 
 from pathlib import Path
 
@@ -53,7 +53,7 @@ def test_include_with_several_files_a_folder_and_env_files(tmp_path: Path) -> No
     assert (db["image"], db["user"], db["volumes"][0]["source"]) == ("a:7", "b", f"{tmp_path}/other/d")
 
 
-def test_what_is_included_can_be_overridden_by_another_file_and_here(tmp_path: Path) -> None:
+def test_included_services_can_be_overridden_by_later_files_and_the_including_file(tmp_path: Path) -> None:
     write(
         tmp_path,
         c__yml="include: [d.yml]\nservices: {web: {image: x}}",
@@ -86,7 +86,7 @@ def test_included_files_include_and_extend(tmp_path: Path) -> None:
     }  # fmt: skip
 
 
-def test_what_is_wrong_with_includes(tmp_path: Path) -> None:
+def test_invalid_includes_are_refused(tmp_path: Path) -> None:
     write(
         tmp_path,
         c__yml="services: {web: {image: x}}\ninclude:\n- d.yml",
@@ -108,7 +108,7 @@ def test_what_is_wrong_with_includes(tmp_path: Path) -> None:
 # --- extends ----------------------------------------------------------------------------------------------------------
 
 
-def test_extends_takes_over_and_adds(tmp_path: Path) -> None:
+def test_extends_inherits_and_overrides_keys(tmp_path: Path) -> None:
     write(
         tmp_path,
         c__yml="""
@@ -138,13 +138,13 @@ def test_extends_in_a_second_file_finds_services_of_the_first() -> None:
     assert (tree["services"]["b"]["user"], tree["services"]["b"]["image"]) == ("u", "y")
 
 
-def test_reset_reaches_what_is_extended() -> None:
+def test_reset_removes_an_inherited_key() -> None:
     tree = project("services: {a: {image: x, user: u, dns: [1.1.1.1]}, b: {extends: a, dns: !reset [], user: v}}").tree
     assert "dns" not in tree["services"]["b"]
     assert tree["services"]["b"]["user"] == "v"
 
 
-def test_what_is_wrong_with_extends(tmp_path: Path) -> None:
+def test_invalid_extends_are_refused(tmp_path: Path) -> None:
     write(
         tmp_path,
         c__yml="services:\n  a: {extends: b}\n  b: {extends: c}\n  c: {extends: a}",
@@ -209,7 +209,7 @@ def test_variables_come_from_the_environment_then_from_env_files(tmp_path: Path)
         loaded(tmp_path, env_files=[str(tmp_path / "nope.env")])
 
 
-def test_env_files_stand_below_environment_and_the_last_wins(tmp_path: Path) -> None:
+def test_environment_overrides_env_files_and_later_files_win(tmp_path: Path) -> None:
     write(
         tmp_path,
         c__yml="services: {web: {image: x, env_file: [a.env, b.env, {path: no.env, required: false}], "
@@ -239,7 +239,7 @@ def test_a_mistake_in_an_env_file_names_its_line(tmp_path: Path) -> None:
     assert refused(tmp_path) == "a.env:2: '=2' is not KEY=VALUE"
 
 
-def test_variables_may_stay_as_they_are_written() -> None:
+def test_interpolation_can_be_skipped() -> None:
     base = "image: 'x:${TAG:?no}', user: $U, deploy: {replicas: $N}, ports: ['$P:80', '81:81'], volumes: ['$V:/v']"
     over = "ports: ['$P:80', '82:82'], stop_grace_period: '${GRACE}', volumes: ['./x:/v'], scale: 3"
     texts = [f"services: {{web: {{{text}}}}}" for text in (base, over)]
@@ -252,7 +252,7 @@ def test_variables_may_stay_as_they_are_written() -> None:
         project("services: {web: {scale: many}}", with_variables=False)
 
 
-def test_files_that_cannot_be_read(tmp_path: Path) -> None:
+def test_unreadable_files_are_refused(tmp_path: Path) -> None:
     (tmp_path / "bad.yml").write_bytes(b"a: 1\nb: \xff\n")
     with pytest.raises(ComposeError, match=r"bad.yml:2: it is not text in UTF-8"):
         read_source(str(tmp_path / "bad.yml"))
@@ -262,7 +262,7 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
         read_source("a\0b")
 
 
-def test_flags_of_mounts_may_be_variables_that_nobody_fills_in() -> None:
+def test_boolean_mount_options_may_be_uninterpolated_variables() -> None:
     text = (
         "services: {a: {image: x, volumes: [{target: /x, volume: {nocopy: $X}}, "
         "{type: bind, source: /y, target: /y, bind: {create_host_path: $Y}}]}}"
@@ -271,7 +271,7 @@ def test_flags_of_mounts_may_be_variables_that_nobody_fills_in() -> None:
     assert "nocopy: $X" in to_yaml(kept.tree, escape=False)
 
 
-def test_documents_of_one_file_are_laid_over_each_other() -> None:
+def test_the_documents_of_one_file_are_merged() -> None:
     text = "# a shop\n---\nservices:\n  web: {image: x, tty: true}\n---\n# live\nservices:\n  web: {image: y, tyt: 1}\n"
     with pytest.raises(ComposeError, match=r"c\.yml:8: services\.web\.tyt"):
         project(text)

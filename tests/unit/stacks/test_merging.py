@@ -1,4 +1,4 @@
-"""Several files over each other, by the specification's rules."""
+"""Merging several files according to the Compose Specification."""
 
 from typing import Any
 
@@ -61,11 +61,11 @@ def merged(base: str, over: str, *more: str, top: str = "") -> Any:
          {"deploy": {"replicas": 2}}),
     ],
 )  # fmt: skip
-def test_rules(base: str, over: str, result: Any) -> None:
+def test_each_key_is_merged_by_its_rule(base: str, over: str, result: Any) -> None:
     assert merged(base, over) == result
 
 
-def test_ports_are_known_by_address_published_target_and_protocol() -> None:
+def test_ports_are_merged_by_address_published_target_and_protocol() -> None:
     made = merged("ports: ['80:80', '53:53/udp']", "ports: ['80:80/tcp', '81:80', {target: 53, published: 53}]")
     assert [(port.get("published"), port["target"], port["protocol"]) for port in made["ports"]] == [
         ("80", 80, "tcp"), ("53", 53, "udp"), ("81", 80, "tcp"), ("53", 53, "tcp"),
@@ -76,7 +76,7 @@ def test_ports_are_known_by_address_published_target_and_protocol() -> None:
     assert [port.get("host_ip") for port in made["ports"]] == [None, "127.0.0.1"]
 
 
-def test_mounts_are_known_by_their_target() -> None:
+def test_mounts_are_merged_by_target() -> None:
     made = merged("volumes: [a:/a:ro, /x:/b]", "volumes: [/y:/a/, {type: tmpfs, target: /c}]", top="volumes: {a: }")
     assert [(mount["type"], mount.get("source"), mount["target"]) for mount in made["volumes"]] == [
         ("bind", "/y", "/a/"), ("bind", "/x", "/b"), ("tmpfs", None, "/c"),
@@ -84,7 +84,7 @@ def test_mounts_are_known_by_their_target() -> None:
     assert "read_only" not in made["volumes"][0]
 
 
-def test_secrets_are_known_by_their_target() -> None:
+def test_secrets_are_merged_by_target() -> None:
     top = "secrets: {a: {content: x}, b: {content: y}}"
     made = merged("secrets: [a, b]", "secrets: [{source: b, target: a}, {source: b, mode: '0400'}]", top=top)
     assert made["secrets"] == [{"source": "b", "target": "a"}, {"source": "b", "mode": "0400"}]
@@ -125,7 +125,7 @@ def test_top_level_objects_are_merged_too() -> None:
     assert tree["configs"] == {"c": {"content": "b"}}
 
 
-def test_errors_after_merging_name_the_file_that_said_it() -> None:
+def test_errors_after_merging_name_the_originating_file() -> None:
     from tests.unit.stacks.helpers import refusal
 
     base = "services:\n  web: {image: x}"

@@ -1,4 +1,4 @@
-"""What a deploy would do, in a file's words."""
+"""Deploy plans, with changes expressed as Compose keys."""
 
 from typing import Any
 
@@ -20,7 +20,7 @@ from tests.unit.stacks.written import ENVIRONMENT, written
 
 
 @pytest.mark.parametrize("case", CASES, ids=[case.name for case in CASES])
-def test_equal_files_differ_in_nothing(case: Case) -> None:
+def test_a_deployed_example_stack_has_an_empty_plan(case: Case) -> None:
     wanted = translate(case.load(), "shop")
     made = plan(wanted, there(wanted))
     assert made.changes == []
@@ -29,7 +29,7 @@ def test_equal_files_differ_in_nothing(case: Case) -> None:
 
 @fewer()
 @given(DOCUMENTS)
-def test_nor_do_files_that_nobody_wrote(tree: Any) -> None:
+def test_a_deployed_generated_stack_has_an_empty_plan(tree: Any) -> None:
     from flota.stacks.compose.loading import Source
 
     try:
@@ -39,7 +39,7 @@ def test_nor_do_files_that_nobody_wrote(tree: Any) -> None:
     assert plan(wanted, there(wanted)).changes == []
 
 
-def test_everything_is_created_where_there_is_nothing() -> None:
+def test_a_first_deploy_creates_every_object() -> None:
     text = (
         "services: {b: {image: x, secrets: [s], configs: [c]}, a: {image: y}}\n"
         "secrets: {s: {content: x}}\nconfigs: {c: {content: y}}"
@@ -76,18 +76,18 @@ def test_everything_is_created_where_there_is_nothing() -> None:
          [("healthcheck.disable", None, "true"), ("healthcheck.test", '["CMD-SHELL", "a"]', None)], True),
     ],
 )  # fmt: skip
-def test_what_changes_is_said_key_by_key(old: str, new: str, expected: list[Any], restarts: bool) -> None:
+def test_changes_are_listed_key_by_key(old: str, new: str, expected: list[Any], restarts: bool) -> None:
     assert changes(old, new) == (expected, restarts)
 
 
-def test_an_image_that_changes() -> None:
+def test_a_changed_image_restarts_the_tasks() -> None:
     made = between("services: {web: {image: 'x:1'}}", "services: {web: {image: 'x:2'}}")
     (step,) = made.changes
     assert [(each.key, each.old, each.new) for each in step.changes] == [("image", "x:1", "x:2")]
     assert step.restarts
 
 
-def test_a_pinned_image_stays_when_that_is_asked() -> None:
+def test_resolve_image_changed_keeps_a_pinned_image() -> None:
     wanted = stack("services: {web: {image: 'x:1'}}")
     present = there(wanted)
     present.services["s_web"].spec.task.container.image = "x:1@sha256:" + "a" * 64
@@ -97,7 +97,7 @@ def test_a_pinned_image_stays_when_that_is_asked() -> None:
     assert [change.key for change in step.changes] == ["image"]
 
 
-def test_what_is_no_longer_in_the_files() -> None:
+def test_objects_dropped_from_the_files_are_removed_only_with_prune() -> None:
     old = (
         "services: {a: {image: x}, b: {image: x, secrets: [s], networks: [n]}}\n"
         "secrets: {s: {content: x}}\nnetworks: {n: }"
@@ -113,7 +113,7 @@ def test_what_is_no_longer_in_the_files() -> None:
     ]  # fmt: skip
 
 
-def test_what_cannot_change_is_refused_or_kept() -> None:
+def test_immutable_objects_are_kept_rotated_or_refused() -> None:
     old = (
         "services: {a: {image: x, networks: [n], secrets: [s]}}\n"
         "networks: {n: }\nconfigs: {c: {content: x}}\nsecrets: {s: {content: x}}"
@@ -139,7 +139,7 @@ def test_what_cannot_change_is_refused_or_kept() -> None:
 
 
 @pytest.mark.parametrize("placement", ["{constraints: []}", "{preferences: [{spread: node.id}]}", "{}"])
-def test_a_placement_that_says_nothing_is_none(placement: str) -> None:
+def test_a_placement_without_effect_equals_no_placement(placement: str) -> None:
     said = stack(f"services: {{web: {{image: x, deploy: {{placement: {placement}}}}}}}").services[0]
     assert with_defaults(said) == with_defaults(stack("services: {web: {image: x}}").services[0])
 
@@ -154,7 +154,7 @@ def test_a_plan_says_why_it_replaces_the_tasks_of_a_service_that_was_labelled_by
     assert Change("spec.task.container.labels.com.docker.stack.namespace", None, label) in step.changes
 
 
-def test_no_change_is_without_a_difference() -> None:
+def test_a_change_outside_the_compose_keys_is_shown_by_its_spec_path() -> None:
     state = there(stack(web("")))
     (service,) = state.services.values()
     del service.spec.annotations.labels["com.docker.stack.image"]

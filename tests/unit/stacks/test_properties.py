@@ -1,4 +1,4 @@
-"""What is true of every file: never a traceback, config of config is the same, and what we take the cluster takes."""
+"""Properties of all Compose files: no tracebacks, idempotent `config`, and specs that the managers accept."""
 
 import json
 from contextlib import suppress
@@ -31,7 +31,7 @@ def loaded(*texts: str) -> Stack:
 
 
 def only_compose_errors(*texts: str) -> None:
-    """Loads them, or is refused in one line."""
+    """Assert that the files load or are refused with a one-line error."""
     said = "x"
     try:
         loaded(*texts)
@@ -47,19 +47,19 @@ def test_noise_is_refused_in_one_line(text: str) -> None:
 
 
 @given(NEARLY)
-def test_files_that_are_nearly_right_never_end_in_a_traceback(tree: Any) -> None:
+def test_nearly_valid_files_raise_only_compose_errors(tree: Any) -> None:
     only_compose_errors(written(tree))
 
 
 @fewer()
 @given(DOCUMENTS, NEARLY)
-def test_nor_do_two_of_them(one: Any, two: Any) -> None:
+def test_merging_nearly_valid_files_raises_only_compose_errors(one: Any, two: Any) -> None:
     only_compose_errors(written(one), written(two))
 
 
 @fewer()
 @given(DOCUMENTS, NEARLY)
-def test_nor_without_variables(one: Any, two: Any) -> None:
+def test_loading_without_interpolation_raises_only_compose_errors(one: Any, two: Any) -> None:
     with suppress(ComposeError):
         sources = [Source("c.yml", written(tree)) for tree in (one, two)]
         to_yaml(load(sources, "/nowhere", {}, with_variables=False).tree, escape=False)
@@ -67,7 +67,7 @@ def test_nor_without_variables(one: Any, two: Any) -> None:
 
 @fewer()
 @given(DOCUMENTS)
-def test_config_of_config_is_the_same_and_means_the_same(tree: Any) -> None:
+def test_config_is_idempotent_and_preserves_the_specs(tree: Any) -> None:
     text = written(tree)
     try:
         project = load([Source("c.yml", text)], "/nowhere", ENVIRONMENT, name="s")
@@ -86,7 +86,7 @@ def test_config_of_config_is_the_same_and_means_the_same(tree: Any) -> None:
 
 @fewer()
 @given(DOCUMENTS)
-def test_what_we_take_the_cluster_takes(tree: Any) -> None:
+def test_translated_specs_pass_the_managers_validation(tree: Any) -> None:
     try:
         stack = loaded(written(tree))
     except ComposeError:
@@ -104,7 +104,7 @@ def test_what_we_take_the_cluster_takes(tree: Any) -> None:
 
 
 @given(st.dictionaries(st.sampled_from("abcd"), ANYTHING, max_size=4))
-def test_what_is_written_is_read_as_what_it_was(tree: Any) -> None:
+def test_yaml_output_round_trips(tree: Any) -> None:
     assume('"": ' not in json.dumps(tree))  # A key that is empty is refused.
     text = to_yaml(tree, escape=False)
     assert plain(read_document(text, "c.yml")) == tree
@@ -112,7 +112,7 @@ def test_what_is_written_is_read_as_what_it_was(tree: Any) -> None:
 
 @fewer()
 @given(DOCUMENTS)
-def test_a_file_over_itself_is_itself(tree: Any) -> None:
+def test_merging_a_file_with_itself_changes_nothing(tree: Any) -> None:
     text = written(tree)
     try:
         project = load([Source("c.yml", text)], "/nowhere", ENVIRONMENT, name="s")
@@ -120,7 +120,7 @@ def test_a_file_over_itself_is_itself(tree: Any) -> None:
         assume(False)
     for service in project.tree["services"].values():
         preferences = service.get("deploy", {}).get("placement", {}).get("preferences", [])
-        # What is wanted twice is wanted once, as soon as two files speak of it.
+        # Merging removes duplicate entries, so skip files that have any.
         assume(len({one["spread"] for one in preferences}) == len(preferences))
     for network in project.tree.get("networks", {}).values():
         subnets = [to_yaml(one) for one in ((network or {}).get("ipam") or {}).get("config", [])]
@@ -135,7 +135,7 @@ def test_a_file_over_itself_is_itself(tree: Any) -> None:
 
 
 @pytest.mark.parametrize("size", [2_000])
-def test_a_large_file_is_read_in_reasonable_steps(size: int) -> None:
+def test_a_long_dependency_chain_is_loaded_in_order(size: int) -> None:
     text = "services:\n" + "".join(f"  s{n}: {{image: x, depends_on: [s{max(0, n - 1)}]}}\n" for n in range(1, size))
     text += "  s0: {image: x}\n"
     stack = loaded(text)

@@ -1,4 +1,4 @@
-"""YAML to trees: scalars as Docker's tools take them, anchors, merge keys, tags, and what is refused."""
+"""Reading YAML: scalars as Docker's tools resolve them, anchors, merge keys, tags and errors."""
 
 import json
 
@@ -21,7 +21,7 @@ from tests.unit.stacks.helpers import read
         ("1.2.3", "1.2.3"), ("2001-01-01", "2001-01-01"), ("0x", "0x"), ("9" * 200, "9" * 200), ("_1", "_1"),
     ],
 )  # fmt: skip
-def test_what_an_unquoted_scalar_means(text: str, value: object) -> None:
+def test_unquoted_scalars_are_resolved_to_their_types(text: str, value: object) -> None:
     resolved = resolve(text)
     assert resolved == value
     assert type(resolved) is type(value) or isinstance(resolved, type(value))
@@ -29,19 +29,19 @@ def test_what_an_unquoted_scalar_means(text: str, value: object) -> None:
     assert text_of(resolved) == expected
 
 
-def test_numbers_remember_how_they_were_written() -> None:
+def test_numbers_keep_their_original_text() -> None:
     assert [text_of(value) for value in read("[1.10, 0440, 1_0, 0x1F, 1e3]".join(("a: ", "")))["a"]] == [
         "1.10", "0440", "1_0", "0x1F", "1e3"
     ]  # fmt: skip
 
 
-def test_quotes_and_tags_make_texts() -> None:
+def test_quoted_and_tagged_scalars_are_strings() -> None:
     assert read("a: '1'\nb: \"true\"\nc: !!str 1\nd: |\n  x\n  y\ne: 2001-01-01\n") == {
         "a": "1", "b": "true", "c": "1", "d": "x\ny\n", "e": "2001-01-01",
     }  # fmt: skip
 
 
-def test_keys_are_texts() -> None:
+def test_keys_are_strings() -> None:
     assert read("8080: a\ntrue: b\n1.0: c\n") == {"8080": "a", "true": "b", "1.0": "c"}
 
 
@@ -61,7 +61,7 @@ quoted: {"<<": plain}
     assert made["quoted"] == {"<<": "plain"}
 
 
-def test_every_use_of_an_alias_is_its_own() -> None:
+def test_every_use_of_an_alias_is_a_separate_copy() -> None:
     tree = read_document("a: &a [1]\nb: *a\nc: *a\n", "c.yml")
     tree["b"].append(2)
     assert (tree["a"], tree["b"], tree["c"]) == ([1], [1, 2], [1])
@@ -73,7 +73,7 @@ def test_reset_and_override_are_marked() -> None:
     assert tree["b"].resets == {"c"}
 
 
-def test_everything_knows_its_line() -> None:
+def test_every_value_has_its_line_number() -> None:
     tree = read_document("services:\n  web:\n    ports:\n    - a\n    - b\n  db: {image: x,\n    user: y}\n", "c.yml")
     lines = {
         ("services",): 1,
@@ -115,21 +115,21 @@ def test_everything_knows_its_line() -> None:
         ("%YAML 3\n", "c.yml:1: not YAML"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_read_is_said_in_one_line(text: str, said: str) -> None:
+def test_invalid_yaml_is_a_one_line_error(text: str, said: str) -> None:
     with pytest.raises(ComposeError) as caught:
         read_document(text, "c.yml")
     assert str(caught.value).startswith(said)
     assert "\n" not in str(caught.value)
 
 
-def test_a_bomb_of_aliases_is_refused() -> None:
+def test_an_alias_bomb_is_refused() -> None:
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 12)]
     with pytest.raises(ComposeError, match=f"with all aliases resolved it has more than {MAX_VALUES:,} values"):
         read_document("\n".join(lines), "c.yml")
 
 
-def test_a_bomb_of_merge_keys_is_refused() -> None:
+def test_a_merge_key_bomb_is_refused() -> None:
     lines = ["a0: &a0 {" + ", ".join(f"k{n}: 1" for n in range(50)) + "}"]
     lines += [f"a{n}: &a{n} {{p: *a{n - 1}, q: *a{n - 1}, r: *a{n - 1}, <<: *a{n - 1}}}" for n in range(1, 15)]
     with pytest.raises(ComposeError, match="with all aliases resolved"):
@@ -147,7 +147,7 @@ def test_a_bomb_of_merge_keys_is_refused() -> None:
         ('{\n\t"a": {\n\t\t"b": 1\n\t}\n}\n', {"a": {"b": 1}}),
     ],
 )
-def test_tabs_are_blanks_but_no_indentation(text: str, value: object) -> None:
+def test_tabs_are_whitespace_but_not_indentation(text: str, value: object) -> None:
     assert read(text) == value
     with pytest.raises(ComposeError, match="indent with spaces"):
         read("a:\n\tb: 1")
@@ -156,7 +156,7 @@ def test_tabs_are_blanks_but_no_indentation(text: str, value: object) -> None:
 @given(some.text(min_size=1, max_size=20), some.booleans(), some.sampled_from([None, 2, "\t"]))
 @example("Hi 👋", True, None)
 @example("a\x85 b \u2028c\x7f\uffff/", False, "\t")
-def test_json_is_read_as_its_writer_meant(text: str, only_ascii: bool, indent: int | str | None) -> None:
+def test_json_round_trips(text: str, only_ascii: bool, indent: int | str | None) -> None:
     value = {"a": {text: [text]}}
     assert read(json.dumps(value, ensure_ascii=only_ascii, indent=indent)) == value
 

@@ -49,7 +49,7 @@ def test_keys_and_flags_make_the_same_schedule_and_the_plan_shows_it():
         ({"time_zone": "UTC"}, "global-job", "x-flota", "needs a schedule"),
     ],
 )
-def test_refusals(keys, mode, key, words):
+def test_invalid_schedules_are_refused_in_flags_and_files(keys, mode, key, words):
     with pytest.raises(SpecError, match=words):
         check_service(from_flags(keys, mode))
     with pytest.raises(ComposeError, match=f"{key}.*{words}"):

@@ -46,11 +46,11 @@ def test_the_client_asks_for_a_length_and_sends_no_value(value, length):
         ("x-generate: false", "where does its content come from"),
     ],
 )
-def test_what_cannot_be_generated_is_refused(secret, why):
+def test_invalid_x_generate_settings_are_refused(secret, why):
     assert why in refusal(file(secret))
 
 
-def test_a_variable_needs_its_secret_among_those_of_the_service():
+def test_a_variable_may_refer_only_to_the_services_own_secrets():
     said = refusal("services:\n  web:\n    image: x\n    environment:\n      A: a\n      B: '{{secret \"db\"}}'")
     assert said.startswith("c.yml:6: services.web.environment.B: 'db': it is not among the service's secrets")
 
@@ -64,7 +64,7 @@ def test_a_reference_in_a_hostname_is_refused():
     assert "' not defined" in refusal(GENERATING.replace("image: x", "image: x, hostname: '{{secret \"db\"}}'"))
 
 
-def test_a_variable_of_post_start_is_no_template():
+def test_a_post_start_variable_is_not_a_template():
     hook = "post_start: [{command: x, environment: {A: '{{name}} {{'}}]"
     [spec] = stack(GENERATING.replace("image: x", f"image: x, {hook}")).services
     assert spec.task.container.post_start[0].env == ["A={{name}} {{"]
@@ -73,12 +73,12 @@ def test_a_variable_of_post_start_is_no_template():
 @pytest.mark.parametrize(
     "keys", ["command: %s", "healthcheck: {test: %s}", "pre_stop: [{command: %s}]", "x-flota: {release_command: %s}"]
 )
-def test_a_reference_in_a_command_is_warned_of(keys):
+def test_a_reference_in_a_command_causes_a_warning(keys):
     [warning] = stack(GENERATING.replace("image: x", "image: x, " + keys % "'redis --pass {{secret \"db\"}}'")).warnings
     assert "only variables are filled in" in warning
 
 
-def test_no_deploy_generates_a_value_again():
+def test_an_existing_secret_is_never_regenerated():
     differs = {"same_secret": lambda secret, spec: False}
     assert between(GENERATING, file("x-generate: {length: 64}"), **differs).changes == []
     [step] = between(file("content: a"), GENERATING, **differs).changes
@@ -108,7 +108,7 @@ def test_a_generated_secret_survives_pruning_removal_and_a_newer_version():
         ("URL: 'https://example.com:443/a@b'", ""),
     ],
 )
-def test_lint_points_from_passwords_to_secrets(variable, advice):
+def test_lint_suggests_secrets_for_plaintext_passwords(variable, advice):
     text = GENERATING.replace("image: x", f"image: 'x:1', environment: {{{variable}}}")
     assert [advice in one.message for one in find_all(project(text), [])] == [True] * bool(advice)
 
@@ -180,7 +180,7 @@ def test_a_secret_of_the_file_is_not_overwritten(tmp_path):
 @pytest.mark.parametrize(
     ("mark", "variables"), [("", "[A]"), ("", "{A: $A}"), ("!", "{A: sesame}")], ids=["name", "value", "file"]
 )
-def test_a_step_gets_an_encrypted_value_as_a_secret_and_other_hooks_with_a_warning(tmp_path, mark, variables):
+def test_an_encrypted_value_is_a_secret_in_pre_start_and_a_warning_in_other_hooks(tmp_path, mark, variables):
     hook = f"[{{command: c, environment: {variables}}}]"
     files = {"c.yml": mark + web(f"environment: [A], pre_start: {hook}, pre_stop: {hook}"), ".env": "!A=sesame"}
     made = read_encrypted(tmp_path, files)
@@ -189,13 +189,13 @@ def test_a_step_gets_an_encrypted_value_as_a_secret_and_other_hooks_with_a_warni
     assert warning.startswith("c.yml:1: services.web.pre_stop[0].environment.A: viewers can read this value")
 
 
-def test_a_step_may_have_another_value_than_its_service(tmp_path):
+def test_a_pre_start_step_may_have_a_different_value_than_its_service(tmp_path):
     keys = "environment: [A], pre_start: [{command: c, environment: {A: 2$A}}]"
     made = read_encrypted(tmp_path, {"c.yml": web(keys), ".env": "!A=1"})
     values = {one.annotations.name: one.data for one in made.secrets}
     assert values == {"s_env.web.A": b"1\n", "s_env.web.pre_start.0.A": b"21\n"}
 
 
-def test_an_encrypted_value_that_stays_in_the_spec_is_warned_of(tmp_path):
+def test_an_encrypted_value_that_stays_in_the_spec_causes_a_warning(tmp_path):
     [warning] = read_encrypted(tmp_path, {"c.yml": web("command: run $A"), ".env": "!A=sesame"}).warnings
     assert warning.startswith("c.yml:1: services.web.command: viewers can read this value of an encrypted file")

@@ -1,4 +1,4 @@
-"""A revision's source has no secret values, and an edit of it deploys what the file's own machine would."""
+"""A revision's stored source has no secret values. Editing it gives the same result as editing the original file."""
 
 from pathlib import Path
 
@@ -60,7 +60,7 @@ def deployed(stack: Stack) -> Deployed:
     return Deployed(stack.source, StackRevision(services=stack.services), StackState(services, {}, secrets, configs))
 
 
-def test_the_source_is_the_file_without_any_value_from_outside() -> None:
+def test_the_source_has_no_values_of_variables_files_or_secrets() -> None:
     source = loaded(SHOP).source
     assert source.text == SHOP.replace("marked-inline", f'"{HIDDEN}"')
     assert b"marked" not in source.SerializeToString()
@@ -97,7 +97,7 @@ def test_no_source_is_kept_if_it_could_reveal_a_secret() -> None:
     assert loaded(SHOP + "#" * (256 << 10)).source is None
 
 
-def test_an_edit_gives_the_services_that_the_edited_file_gives_on_its_own_machine() -> None:
+def test_editing_the_source_gives_the_same_services_as_editing_the_original_file() -> None:
     def edit(text: str) -> str:
         return text.replace("replicas: 2", "replicas: 3").replace(":-info", ":-debug").replace("./site", "./new")
 
@@ -131,14 +131,14 @@ def test_an_edit_that_needs_a_missing_value_is_refused(old: str, new: str, error
         read_edited("shop", first.source.text.replace(old, new), deployed(first))
 
 
-def test_a_changed_tag_before_the_same_digest_is_refused() -> None:
+def test_a_changed_tag_with_the_old_digest_is_refused() -> None:
     first = loaded(WEB.replace("web:1", f"web:1@sha256:{'1' * 64}"))
     with pytest.raises(ComposeError, match="web:2 still has the digest of web:1"):
         read_edited("shop", first.source.text.replace("web:1", "web:2"), deployed(first))
 
 
 @pytest.mark.parametrize("tag", ["", ":1"])
-def test_only_a_digest_that_flota_has_added_stays(tag: str) -> None:
+def test_a_digest_is_kept_only_if_flota_resolved_it(tag: str) -> None:
     digest, plain = f"@sha256:{'1' * 64}", WEB.replace("web:1", f"web{tag}")
     resolved, pinned = loaded(plain), loaded(WEB.replace("web:1", f"web{tag}{digest}"))
     resolved.services[0].task.container.image = image = f"web{tag or ':latest'}{digest}"

@@ -1,4 +1,4 @@
-"""What the messages say: each key of a file, in the field of the spec it ends up in."""
+"""Translation of each Compose key into its field of the spec."""
 
 from pathlib import Path
 from typing import Any
@@ -46,7 +46,7 @@ CONTAINER = [
 
 
 @pytest.mark.parametrize(("text", "expected"), CONTAINER)
-def test_containers(text: str, expected: Any) -> None:
+def test_keys_map_to_container_fields(text: str, expected: Any) -> None:
     container = fields(spec(text).task.container)
     assert container.pop("image") == "x"
     assert container.pop("labels") == {NAMESPACE: "s"}
@@ -80,7 +80,7 @@ SPEC = [
 
 
 @pytest.mark.parametrize(("text", "field", "expected"), SPEC)
-def test_services(text: str, field: str, expected: Any) -> None:
+def test_keys_map_to_service_fields(text: str, field: str, expected: Any) -> None:
     assert fields(spec(text))[field] == expected
 
 
@@ -105,7 +105,7 @@ TASK = [
 
 
 @pytest.mark.parametrize(("text", "field", "expected"), TASK)
-def test_tasks(text: str, field: str, expected: Any) -> None:
+def test_keys_map_to_task_fields(text: str, field: str, expected: Any) -> None:
     assert fields(spec(text).task)[field] == expected
 
 
@@ -115,7 +115,7 @@ def test_labels_of_services_and_of_containers() -> None:
     assert dict(made.task.container.labels) == {"a": "1", NAMESPACE: "s"}
 
 
-def test_networks_are_named_and_the_service_is_found_on_each() -> None:
+def test_networks_get_their_stack_names_and_the_service_an_alias_on_each() -> None:
     top = "networks: {a: , b: {name: own}, c: {external: true}, d: {external: true, name: far}, unused: }"
     text = (
         "networks: {a: {aliases: [n, web]}, b: {ipv4_address: 10.0.0.5}, c: , d: {driver_opts: {stable-address: ''}}}"
@@ -129,7 +129,7 @@ def test_networks_are_named_and_the_service_is_found_on_each() -> None:
     assert whole.external == [("network", "c"), ("network", "far")]
 
 
-def test_a_network_with_everything() -> None:
+def test_every_network_key_is_translated() -> None:
     whole = stack(
         "services: {web: {image: x, networks: [n]}}\nnetworks: {n: {driver: overlay, driver_opts: {encrypted: ''}, "
         "internal: true, attachable: true, enable_ipv6: true, labels: [a=b], ipam: {config: [{subnet: 10.1.0.0/24, "
@@ -145,7 +145,7 @@ def test_a_network_with_everything() -> None:
     }  # fmt: skip
 
 
-def test_marks_of_editors_in_secrets_and_configs_are_noted(tmp_path: Path) -> None:
+def test_a_byte_order_mark_in_a_secret_causes_a_warning(tmp_path: Path) -> None:
     (tmp_path / "password").write_text("x", "utf-8-sig")
     made = stack(
         "services: {web: {image: x}}\nsecrets: {password: {file: password}, other: {content: x}}", folder=str(tmp_path)
@@ -209,7 +209,7 @@ def test_the_order_of_keys_does_not_matter() -> None:
     assert with_defaults(one) == with_defaults(two)
 
 
-def test_ports_of_one_address() -> None:
+def test_a_port_keeps_its_host_address() -> None:
     whole = stack("services: {web: {image: x, ports: ['127.0.0.1:80:80', '0.0.0.0:81:81']}}")
     ports = whole.services[0].endpoint.ports
     assert [(port.published_port, port.host_address) for port in ports] == [(80, "127.0.0.1"), (81, "")]
@@ -230,7 +230,7 @@ def test_services_come_in_the_order_of_their_dependencies() -> None:
     }
 
 
-def test_long_chains_and_cycles() -> None:
+def test_long_dependency_chains_are_ordered_and_cycles_detected() -> None:
     chain = {f"s{n}": [f"s{n + 1}"] for n in range(5000)}
     assert in_order(["s0"], chain) == [f"s{n}" for n in range(5000, -1, -1)]
     chain["s5000"] = ["s4998"]
@@ -238,7 +238,7 @@ def test_long_chains_and_cycles() -> None:
         in_order(["s0"], chain)
 
 
-def test_places_beside_services_of_the_file_are_beside_the_stacks() -> None:
+def test_affinity_constraints_on_services_of_the_file_get_the_stack_prefix() -> None:
     made = stack(
         "services: {db: {image: x}, web: {image: x, deploy: {placement: "
         "{constraints: [service.db==other-node, service.far!=same-node]}}}}"

@@ -1,4 +1,4 @@
-"""Which object is behind a name of the file, when contents change and change back."""
+"""Choosing the version of a secret or config when its content changes or is reverted."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def test_the_first_version_has_the_plain_name() -> None:
     assert choose_config(asked("s_page", "a"), there(config("s_page", "a"))) == ("s_page", True, False)
 
 
-def test_another_content_is_a_new_version_and_an_old_content_its_old_one() -> None:
+def test_new_content_gets_a_new_version_and_old_content_reuses_its_version() -> None:
     two = there(config("s_page", "a"), config("s_page.2", "b", of="s_page"))
     assert choose_config(asked("s_page", "c"), two) == ("s_page.3", False, True)
     assert choose_config(asked("s_page", "b"), two) == ("s_page.2", True, False)
@@ -58,7 +58,7 @@ def test_long_names_are_shortened_for_their_number() -> None:
 
 
 @pytest.mark.parametrize(("same", "name"), [(True, "s_key"), (False, "s_key.2")])
-def test_a_secrets_content_is_told_by_whoever_can(same: bool, name: str) -> None:
+def test_a_callback_decides_whether_a_secrets_content_has_changed(same: bool, name: str) -> None:
     stored = Secret()
     stored.spec.annotations.name = "s_key"
     spec = SecretSpec(data=b"x")
@@ -66,7 +66,7 @@ def test_a_secrets_content_is_told_by_whoever_can(same: bool, name: str) -> None
     assert choose_secret(spec, {"s_key": stored}, lambda secret, wanted: same).name == name
 
 
-def test_services_name_the_version() -> None:
+def test_service_references_are_rewritten_to_the_chosen_version() -> None:
     spec = ServiceSpec()
     spec.task.container.secrets.add(secret_name="s_key").file.name = "key"
     spec.task.container.configs.add(config_name="s_page").file.name = "/page"

@@ -1,4 +1,4 @@
-"""Compose files nobody wrote: made by hypothesis from our schema, mostly well-formed, sometimes not at all."""
+"""Hypothesis strategies that generate Compose files from flota's schema, both valid and malformed."""
 
 from typing import Any
 
@@ -31,7 +31,7 @@ ANYTHING = st.recursive(
 
 
 def of_schema(schema: dict[str, Any], depth: int = 0) -> st.SearchStrategy[Any]:
-    """Values that fit a schema, or nearly."""
+    """Return a strategy for values that match the schema's structure. The values may still be invalid."""
     if "$ref" in schema:
         schema = SCHEMA["$defs"][schema["$ref"].rpartition("/")[2]]
     if not schema or depth > 7:
@@ -73,14 +73,14 @@ def _mapping(schema: dict[str, Any], depth: int) -> st.SearchStrategy[Any]:
 
 
 def _with_junk(made: Any) -> st.SearchStrategy[Any]:
-    """Put something else in one place."""
+    """Replace the value of one key with an arbitrary value."""
     if not isinstance(made, dict) or not made:
         return st.just(made)
     return st.tuples(st.sampled_from(sorted(made)), ANYTHING).map(lambda change: made | {change[0]: change[1]})
 
 
 SERVICES = of_schema(SCHEMA["$defs"]["service"])
-# A whole file: services that have images, and things they might name.
+# A whole file: services with images, and top-level objects that they may refer to.
 DOCUMENTS = st.fixed_dictionaries(
     {
         "services": st.dictionaries(
@@ -96,7 +96,7 @@ DOCUMENTS = st.fixed_dictionaries(
     },
 )
 NEARLY = st.one_of(DOCUMENTS, DOCUMENTS.flatmap(_with_junk), ANYTHING)
-# Text that looks like YAML and is not.
+# Random text built from YAML tokens.
 NOISE = st.lists(
     st.one_of(
         st.sampled_from(

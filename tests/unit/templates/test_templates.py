@@ -1,4 +1,4 @@
-"""Go templates of --format: what people and scripts write, and what Go and Docker print for it."""
+"""Go templates for --format: the output must match Go's and Docker's."""
 
 from contextlib import nullcontext
 
@@ -65,7 +65,7 @@ DATA = {
         ("{{slice .Name 1 2}}", "e"),
     ],
 )  # fmt: skip
-def test_prints_what_go_prints(template: str, text: str) -> None:
+def test_output_matches_go(template: str, text: str) -> None:
     assert Template(template).render(DATA) == text
 
 
@@ -94,13 +94,13 @@ def test_prints_what_go_prints(template: str, text: str) -> None:
         ('{{printf "%s"}}', "printf: nothing is left for %s"),
     ],
 )
-def test_says_what_is_wrong(template: str, why: str) -> None:
+def test_invalid_templates_raise_specific_errors(template: str, why: str) -> None:
     with pytest.raises(TemplateError) as caught:
         Template(template).render(DATA)
     assert str(caught.value).startswith(why)
 
 
-def test_a_row_has_only_the_fields_it_has() -> None:
+def test_a_row_has_methods_and_refuses_unknown_fields() -> None:
     row = Row({"Name": "web", "Node": "m1"}, {"Label": {"tier": "front"}.get})
     assert Template('{{.Label "tier"}} {{(.Label "tier") | upper}}').render(row) == "front FRONT"
     assert Template("{{json .}}").render(row) == '{"Name":"web","Node":"m1"}'
@@ -108,7 +108,7 @@ def test_a_row_has_only_the_fields_it_has() -> None:
         Template("{{.Nmae}}").render(row)
 
 
-def test_a_label_that_is_not_there_is_empty() -> None:
+def test_a_missing_label_is_empty() -> None:
     data = {"Labels": Strings(tier="front")}
     assert Template('{{.Labels.tier}}|{{.Labels.nope}}|{{index .Labels "nope"}}').render(data) == "front||"
 
@@ -118,7 +118,7 @@ def test_a_literal_template_keeps_its_backslashes() -> None:
     assert Template(r"a\tb", literal=True).render({}) == r"a\tb"
 
 
-def test_whoever_renders_may_bring_functions() -> None:
+def test_the_caller_can_add_functions() -> None:
     assert Template('{{env "X" | upper}}').render({}, {"env": {"X": "value"}.__getitem__}) == "VALUE"
     with pytest.raises(TemplateError, match="function 'env' not defined"):
         Template('{{env "X"}}').render({})
@@ -138,6 +138,6 @@ def test_whoever_renders_may_bring_functions() -> None:
         ('{{printf "%1000000000d" 1}}', ""),
     ],
 )
-def test_no_template_takes_a_worker_its_time_or_memory(text: str, why: str) -> None:
+def test_time_and_memory_of_a_template_are_bounded(text: str, why: str) -> None:
     with pytest.raises(TemplateError, match=why) if why else nullcontext():
         assert len(Template(text, literal=True).render({})) < 1000

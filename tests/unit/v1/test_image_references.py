@@ -1,4 +1,4 @@
-"""Names of images, short and in full."""
+"""Image references in their familiar and fully qualified forms."""
 
 import pytest
 from hypothesis import given
@@ -26,7 +26,7 @@ DIGEST = "sha256:" + "0123456789abcdef" * 4
         (f"a.b/c:1@{DIGEST}", f"a.b/c:1@{DIGEST}", f"a.b/c:1@{DIGEST}"),
     ],
 )
-def test_what_is_left_out_is_filled_in(text: str, full: str, familiar: str) -> None:
+def test_the_default_registry_namespace_and_tag_are_filled_in(text: str, full: str, familiar: str) -> None:
     reference = ImageReference.parse(text).tagged()
     assert str(reference) == full
     assert reference.familiar == familiar
@@ -36,12 +36,12 @@ def test_what_is_left_out_is_filled_in(text: str, full: str, familiar: str) -> N
     "text",
     ["", "Busybox", "a//b", "a:", "a:b:c", "/a", "a/", "-a", "a@sha256:12", "a:" + "b" * 129, "a b", "a\n", "ä", "a@b"],
 )
-def test_what_is_no_name(text: str) -> None:
+def test_invalid_references_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"allowed is \[HOST"):
         ImageReference.parse(text)
 
 
-def test_names_have_a_longest() -> None:
+def test_names_are_limited_to_255_characters() -> None:
     ImageReference.parse("a/" * 127 + "a")
     with pytest.raises(ValueError, match="longer than 255"):
         ImageReference.parse("a/" * 128 + "a")

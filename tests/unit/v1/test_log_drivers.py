@@ -1,4 +1,4 @@
-"""One rule says which log drivers there are: managers, workers and Compose files ask it."""
+"""Validation of log drivers, shared by managers, workers and Compose files."""
 
 import pytest
 
@@ -22,7 +22,7 @@ from flota.v1.types_pb2 import Driver
         ("", {"max-size": "5m"}),
     ],
 )
-def test_what_docker_takes(name: str, options: dict[str, str]) -> None:
+def test_dockers_drivers_and_options_are_accepted(name: str, options: dict[str, str]) -> None:
     check(Driver(name=name, options=options))
 
 
@@ -70,14 +70,14 @@ def test_what_docker_takes(name: str, options: dict[str, str]) -> None:
         ("json-file", {"labels-regex": "("}, "labels-regex", "invalid labels-regex '(' of the log:"),
     ],
 )
-def test_what_nobody_takes(name: str, options: dict[str, str], option: str, said: str) -> None:
+def test_invalid_drivers_and_options_are_refused(name: str, options: dict[str, str], option: str, said: str) -> None:
     with pytest.raises(LogDriverError) as refused:
         check(Driver(name=name, options=options))
     assert str(refused.value).startswith(said)
     assert refused.value.option == option
 
 
-def test_where_collectors_are() -> None:
+def test_collector_addresses_and_facilities_are_parsed_with_defaults() -> None:
     assert syslog_address({}) == Address("unixgram", path="/dev/log")
     assert syslog_address({"syslog-address": "udp://[::1]"}) == Address("udp", "::1", 514)
     assert fluentd_address({}) == Address("tcp", "127.0.0.1", 24224)
