@@ -1,0 +1,87 @@
+"""With default settings no node sends traffic to a replacement task before it listens. The workers are real."""
+
+import asyncio
+
+import pytest
+
+from flota.v1.types_pb2 import NodeAvailability, UpdateConfig, UpdateStatus
+from tests.simulation.orchestration.machines import Kernel, Machine
+from tests.simulation.orchestration.weather import Weather
+from tests.unit.worker.node import virtual
+
+REPLICAS, LISTENS_AFTER = 4, 8.0
+
+
+class SlowKernel(Kernel):
+    """Programs listen on port 80 some seconds after their start, unless their image is `deaf`."""
+
+    def listens(self, task_id):
+        program = self.programs.get(task_id)
+        is_server = program is not None and program.task.spec.container.image != "deaf"
+        return is_server and self._world.clock.now() >= program.started + LISTENS_AFTER
+
+    async def listening_ports(self, task, pids):
+        return {80} if self.listens(task.id) else set()
+
+
+class SlowMachine(Machine):
+    kernel_kind = SlowKernel
+
+
+class SlowWeather(Weather):
+    machine_kind = SlowMachine
+
+    async def serving(self, order=UpdateConfig.ORDER_STOP_FIRST):
+        spec = self.spec("web", REPLICAS)
+        spec.update.order, spec.update.parallelism = order, 1
+        web = await self.create(spec)
+        await asyncio.sleep(2 * LISTENS_AFTER)
+        return web
+
+    def listening(self):
+        return {id for machine in self.machines for id in machine.kernel.programs if machine.kernel.listens(id)}
+
+    async def set_image(self, service_id, image):
+        await self.update(service_id, lambda spec: setattr(spec.task.container, "image", image))
+
+
+@pytest.mark.parametrize("order", [UpdateConfig.ORDER_STOP_FIRST, UpdateConfig.ORDER_START_FIRST])
+@pytest.mark.parametrize("change", ["update", "rollback", "drain", "new leader", "worker restart"])
+@virtual
+async def test_only_tasks_that_listen_get_traffic(change, order):
+    async with SlowWeather(1).alive(nodes=2) as world:
+        web = await world.serving(order)
+        first, before = world.machines[0], world.listening()
+        if change == "drain":
+            await world.set_availability(first.id, NodeAvailability.NODE_AVAILABILITY_DRAIN)
+        else:
+            await world.set_image(web, "app:2")
+        for tick in range(750):
+            if (tick, change) == (40, "rollback"):
+                await world.roll_back(web)
+            elif (tick, change) == (40, "new leader"):
+                world.stop_leader()
+                world.start_leader()
+            elif (tick, change) == (40, "worker restart"):
+                for machine in world.machines:
+                    await machine.stop(in_order=True)
+                    machine.start()
+            running = {program.task.id for program in world.programs(web)}
+            assert all(machine.balanced & running <= world.listening() for machine in world.machines)
+            assert len(world.listening()) >= REPLICAS - 1
+            await asyncio.sleep(0.1)
+        assert {task.id for task in world.up(web)} == world.listening() == world.machines[1].balanced
+        keeps_all_tasks = (change, order) == ("rollback", UpdateConfig.ORDER_START_FIRST)
+        assert (world.listening() == before) == keeps_all_tasks
+
+
+@virtual
+async def test_an_update_to_a_version_that_never_listens_completes_with_warnings():
+    async with SlowWeather(1).alive(nodes=2) as world:
+        web = await world.serving()
+        await world.set_image(web, "deaf")
+        await world.until(
+            lambda: world.store.services.get(web).update_status.state == UpdateStatus.STATE_COMPLETED, 1500
+        )
+        warning = "did not listen on port 80 within 300 s, unlike the task that it replaced"
+        assert [task.status.error for task in world.up(web)] == [warning] * REPLICAS
