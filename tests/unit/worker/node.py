@@ -1,4 +1,4 @@
-"""A node without a kernel for task controllers: every part does what it is told, notes it, and can be made to fail."""
+"""A fake node for task controller tests. It records every call, and can delay calls or make them fail."""
 
 import asyncio
 import signal
@@ -32,7 +32,7 @@ REMOVE = TaskState.TASK_STATE_REMOVE
 
 
 def virtual(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """The test runs on virtual time."""
+    """Run the decorated test on virtual time."""
 
     @wraps(test)
     def on_virtual_time(*args: Any, **kwargs: Any) -> None:
@@ -50,16 +50,16 @@ class FakeImage:
 
 @dataclass
 class Node:
-    """Images, containers and networks in one. Times in seconds of the (virtual) loop."""
+    """Fakes the image store, the container runtime and the networks. Times are in seconds of virtual time."""
 
     image: ImageConfig = field(default_factory=ImageConfig)
-    # What happened, in order.
+    # The recorded calls, in order.
     notes: list[str] = field(default_factory=list)
-    # Raised by the named call, one after the other.
+    # For each call name, the errors that its next invocations raise.
     failures: dict[str, list[Exception]] = field(default_factory=dict)
-    # How long the named call takes.
+    # The duration of each named call.
     delays: dict[str, float] = field(default_factory=dict)
-    # Signals that make a container end, and how long it takes then.
+    # The signals that stop a container, each with the time that the container takes to exit.
     obeys: dict[int, float] = field(default_factory=lambda: {signal.SIGTERM: 0.1})
     health: Callable[[], Completed] = lambda: Completed(0, "")
     ports: tuple[PortConfig, ...] = ()
@@ -67,9 +67,9 @@ class Node:
     exits: dict[str, "asyncio.Future[Exit]"] = field(default_factory=dict)
     held: dict[str, str] = field(default_factory=dict)
     attached: set[str] = field(default_factory=set)
-    # Whether its containers may live again: those without a service.
+    # Whether containers can be started again after they exit, as standalone containers can.
     again: bool = False
-    # The ports on which every program listens, and how often they were read.
+    # The ports on which every program listens. `polls` counts how often they were read.
     listening: set[int] = field(default_factory=set)
     polls: int = 0
 
@@ -108,7 +108,7 @@ class Node:
         return Sandbox(Path("/netns"), "", (), self.ports)
 
     async def close(self, task_id: str) -> None:
-        """Nothing to close."""
+        """Do nothing: the fake has no connections to close."""
 
     async def detach(self, task_id: str) -> None:
         await self._do("detach")
@@ -126,11 +126,11 @@ class Node:
     # Containers.
 
     def take(self, container_id: str) -> None:
-        """A container that an earlier worker made."""
+        """Register an existing container, such as one that a previous worker process created."""
         self.exits[container_id] = asyncio.get_running_loop().create_future()
 
     def warm_up(self) -> None:
-        """Nothing to get ready here."""
+        """Do nothing: the fake needs no warm-up."""
 
     async def create(self, container: Container) -> None:
         await self._do("create")
@@ -159,7 +159,7 @@ class Node:
             asyncio.get_running_loop().call_later(self.obeys[number], self.end, container_id, 0)
 
     def end(self, container_id: str, code: int) -> None:
-        """The program ends."""
+        """Make a container's program exit with `code`."""
         future = self.exits.get(container_id)
         if future is not None and not future.done():
             future.set_result(Exit(code))
@@ -176,10 +176,10 @@ class Node:
         return Completed(int(wanted.command[0] == "false"), "")
 
     async def share_lease(self, holder_id: str, container_id: str) -> None:
-        """There are no watchdogs here."""
+        """Do nothing: the fake has no watchdogs."""
 
     async def append_log(self, source_id: str, container_id: str) -> None:
-        """There are no logs here."""
+        """Do nothing: the fake has no logs."""
 
     async def remove(self, container_id: str, *, keep_log: bool = False, keep_files: bool = False) -> None:
         await self._do("remove", "remove but log" if keep_log else "remove")
@@ -188,7 +188,7 @@ class Node:
 
 
 class StuckStepNode(Node):
-    """A step survives SIGKILL."""
+    """A node on which the container of a pre_start step survives SIGKILL."""
 
     async def remove(self, container_id: str, **options: bool) -> None:
         if container_id.endswith(STEP_SUFFIX) and self.is_alive(container_id):
@@ -208,7 +208,7 @@ def task(**spec: object) -> Task:
 
 
 class Life:
-    """A controller that lives, and what was observed of it: (time, state, error)."""
+    """A running controller. `seen` records its status changes as (time, state, error)."""
 
     def __init__(self, node: Node, task: Task, **former: object) -> None:
         self.seen: list[tuple[float, str, str]] = []
@@ -227,21 +227,21 @@ class Life:
         return [state for _, state, _ in self.seen]
 
     async def until(self, state: str) -> tuple[float, str, str]:
-        """Wait until it is in `state`; what was observed then."""
+        """Wait until the task is in `state`, and return that observation."""
         while not self.seen or self.seen[-1][1] != state:
             self._news.clear()
             await self._news.wait()
         return self.seen[-1]
 
     def want(self, state: "TaskState.ValueType") -> None:
-        """Change what is wanted."""
+        """Change the task's desired state."""
         changed = Task()
         changed.CopyFrom(self.controller.task)
         changed.desired_state = state
         self.controller.assign(changed)
 
     async def gone(self) -> None:
-        """The managers forget the task; wait until nothing of it is left."""
+        """Unassign the task and wait until its controller has cleaned up."""
         self.controller.remove()
         await self.running
 

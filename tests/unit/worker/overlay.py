@@ -18,7 +18,7 @@ class Overlay:
         self.events: list[str] = []
         self.model = Model()
         self.refuses = False
-        # Lets a test hold up a change.
+        # A test can clear this event to block `change`.
         self.gate = asyncio.Event()
         self.gate.set()
         self.changing = asyncio.Event()

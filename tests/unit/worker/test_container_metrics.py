@@ -1,4 +1,4 @@
-"""Series and labels of cAdvisor."""
+"""Container metrics with cAdvisor's series names and labels."""
 
 import re
 
@@ -22,14 +22,14 @@ def running(**labels: str) -> Running:
 
 
 def lines(*found: Running) -> dict[str, str]:
-    """Value by series and further labels; without those that all have."""
+    """Return the values by series name and labels, omitting the labels that all series share."""
     written = [line for family in ContainerMetrics(lambda: found).collect() for line in family.lines]
     return dict(
         re.sub(r'(?:id|name|image|container_label_\w+)="(?:[^"\\]|\\.)*",?', "", line).split() for line in written
     )
 
 
-def test_labels_are_cadvisors() -> None:
+def test_labels_match_cadvisors() -> None:
     labels = labels_of(running(**{"com.docker.stack.namespace": "shop", "a-b": "c"}).task)
     assert re.fullmatch("/docker/[0-9a-f]{64}", labels.pop("id"))
     assert labels == {
@@ -45,7 +45,7 @@ def test_labels_are_cadvisors() -> None:
     }
 
 
-def test_values() -> None:
+def test_task_statistics_map_to_cadvisors_series() -> None:
     found = lines(running())
     assert found['container_cpu_usage_seconds_total{cpu="total"}'] == "1.5"
     assert found["container_memory_usage_bytes{}"] == "4096"
@@ -56,7 +56,7 @@ def test_values() -> None:
     assert "container_spec_cpu_quota{}" not in found
 
 
-def test_a_label_cannot_write_lines() -> None:
+def test_a_label_value_cannot_inject_lines() -> None:
     (family, *_) = ContainerMetrics(lambda: [running(x='"} 1\nother{a="\\')]).collect()
     assert len(family.lines) == 1
     assert r'container_label_x="\"} 1\nother{a=\"\\"' in family.lines[0]

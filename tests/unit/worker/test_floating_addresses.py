@@ -1,4 +1,4 @@
-"""A node holds what managers grant it, as long as they do, and says when it has given something up."""
+"""A node holds a floating address only while the managers grant it, and reports when it has released one."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -18,7 +18,7 @@ A = FloatingAddress(address="10.0.0.9/24", node_id="n1", grant=1)
 
 
 class News:
-    """Something happened, on any thread."""
+    """Wakes up a waiting test. `tell` may be called from any thread."""
 
     def __init__(self) -> None:
         self._loop, self._event = asyncio.get_running_loop(), asyncio.Event()
@@ -34,7 +34,7 @@ class News:
 
 
 class Manager(FloatingAddressesServicer):
-    """Grants what a test wants it to."""
+    """A fake manager that grants the addresses in `held`."""
 
     def __init__(self, news: News) -> None:
         self.news = news
@@ -48,7 +48,7 @@ class Manager(FloatingAddressesServicer):
 
 
 class Kernel:
-    """Interfaces that are none."""
+    """Fake network interfaces."""
 
     def __init__(self, news: News) -> None:
         self.news = news
@@ -80,7 +80,7 @@ async def manager() -> AsyncIterator[tuple[Manager, str, grpc.aio.Server]]:
 
 @pytest.fixture
 def kernel(manager: tuple[Manager, str, grpc.aio.Server], monkeypatch: pytest.MonkeyPatch) -> Kernel:
-    """In the place of everything that touches this machine's interfaces."""
+    """Replace every function that would touch this machine's interfaces."""
     fake = Kernel(manager[0].news)
     monkeypatch.setattr(floating_addresses, "kernel", fake)
     monkeypatch.setattr(floating_addresses, "announce", fake.announce)
@@ -88,7 +88,9 @@ def kernel(manager: tuple[Manager, str, grpc.aio.Server], monkeypatch: pytest.Mo
     return fake
 
 
-async def test_a_node_follows_the_managers(manager: tuple[Manager, str, grpc.aio.Server], kernel: Kernel) -> None:
+async def test_a_node_holds_an_address_only_while_it_is_granted(
+    manager: tuple[Manager, str, grpc.aio.Server], kernel: Kernel
+) -> None:
     leader, address, server = manager
     holder = AddressHolder(None, lambda: None)  # type: ignore[arg-type]
     running = asyncio.create_task(holder.run())
@@ -116,14 +118,14 @@ async def test_a_node_follows_the_managers(manager: tuple[Manager, str, grpc.aio
     await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_a_successor_asks_although_it_has_none(
+async def test_a_standby_node_polls_for_addresses_although_it_holds_none(
     manager: tuple[Manager, str, grpc.aio.Server], kernel: Kernel
 ) -> None:
     leader, address, _ = manager
     holder = AddressHolder(None, lambda: None)  # type: ignore[arg-type]
     running = asyncio.create_task(holder.run())
     holder.on_message(SessionMessage(succeeds_to_floating_addresses=True, managers=[Peer(address=address)]))
-    # Its session says nothing more: the leader was lost.
+    # The session sends no further message, as after the loss of the leader.
     leader.held = [A]
     await leader.news.until(lambda: kernel.has == [A.address])
     running.cancel()

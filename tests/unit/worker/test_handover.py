@@ -1,4 +1,4 @@
-"""Before a shutdown: who takes over, who is stopped here, and what a worker that starts again still knows."""
+"""Handing over a node's tasks before a shutdown, and the state that survives a worker restart."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -14,7 +14,7 @@ SHUTDOWN = TaskState.TASK_STATE_SHUTDOWN
 
 
 class Managers:
-    """Whether one listens, and what it has been told."""
+    """Fake managers. `listen` says whether one is connected. `on_message` records the announcements."""
 
     def __init__(self, listen: bool = True) -> None:
         self.listen = listen
@@ -22,13 +22,13 @@ class Managers:
 
 
 class NoContainers:
-    """Of those without a service."""
+    """A node without standalone containers."""
 
     def shut_down(self) -> list[Coroutine[Any, Any, bool]]:
         return []
 
     def cancel_shutdown(self) -> None:
-        """None does."""
+        """Do nothing: there are no containers."""
 
 
 def handing_over(path: Path, worker: Worker, managers: Managers) -> Handover:
@@ -47,7 +47,7 @@ async def running(path: Path, *names: str) -> Worker:
 
 
 @virtual
-async def test_tasks_run_on_until_managers_take_them_away(tmp_path: Path) -> None:
+async def test_tasks_keep_running_until_the_managers_stop_them(tmp_path: Path) -> None:
     worker, managers = await running(tmp_path, "a", "b"), Managers()
     handing = asyncio.create_task(handing_over(tmp_path, worker, managers).begin(60))
     await asyncio.sleep(30)
@@ -63,7 +63,7 @@ async def test_tasks_run_on_until_managers_take_them_away(tmp_path: Path) -> Non
 
 
 @virtual
-async def test_without_managers_tasks_are_soon_stopped_here_each_with_its_own_grace(tmp_path: Path) -> None:
+async def test_without_managers_tasks_are_soon_stopped_gracefully(tmp_path: Path) -> None:
     worker, loop = await running(tmp_path, "a", "b"), asyncio.get_running_loop()
     began = loop.time()
     assert await handing_over(tmp_path, worker, Managers(listen=False)).begin(60) == (2, 2)
@@ -74,7 +74,7 @@ async def test_without_managers_tasks_are_soon_stopped_here_each_with_its_own_gr
 
 
 @virtual
-async def test_a_handover_times_out_when_the_managers_find_no_room(tmp_path: Path) -> None:
+async def test_a_handover_times_out_if_the_managers_do_not_move_the_tasks(tmp_path: Path) -> None:
     worker, loop = await running(tmp_path, "a"), asyncio.get_running_loop()
     began = loop.time()
     assert await handing_over(tmp_path, worker, Managers()).begin(20) == (1, 1)
@@ -82,7 +82,7 @@ async def test_a_handover_times_out_when_the_managers_find_no_room(tmp_path: Pat
 
 
 @virtual
-async def test_a_worker_that_starts_again_meanwhile_still_says_so_until_it_is_taken_back(tmp_path: Path) -> None:
+async def test_an_announced_shutdown_survives_a_worker_restart_until_it_is_cancelled(tmp_path: Path) -> None:
     worker, managers = await running(tmp_path), Managers()
     assert await handing_over(tmp_path, worker, managers).begin() == (0, 0)
     again = handing_over(tmp_path, worker, managers)

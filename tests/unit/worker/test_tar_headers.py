@@ -24,7 +24,7 @@ def first_entry(reader: type[tarfile.TarFile], data: bytes) -> object:
     st.dictionaries(st.integers(100, 155) | st.integers(157, 511), ODD_BYTES, max_size=4),
     st.booleans(),
 )
-def test_headers_with_odd_bytes(name: str, damage: dict[int, int], has_checksum: bool) -> None:
+def test_headers_with_odd_bytes_parse_as_in_tarfile(name: str, damage: dict[int, int], has_checksum: bool) -> None:
     entry = tarfile.TarInfo(name)
     entry.mode, entry.uid, entry.gid, entry.size, entry.mtime = 0o4751, 7, 9, 3, 1_700_000_000
     entry.uname, entry.gname = "ann", "staff"

@@ -267,7 +267,7 @@ async def test_gelf_messages_have_the_fields_of_dockers_driver(node: Node) -> No
         "labels-regex": "^(team|maker)$",
     }
     conmon = await node.container("one", order("gelf", **options, **{"gelf-compression-type": "none"}))
-    # Larger than a datagram: it comes in chunks.
+    # The line is larger than a datagram, so it is sent in chunks.
     conmon.write("y" * 9000, stream="stderr")
     (message,) = await until(collector, 1)
     assert message.pop("short_message") == "y" * 9000
@@ -281,7 +281,7 @@ async def test_gelf_messages_have_the_fields_of_dockers_driver(node: Node) -> No
     await asyncio.to_thread(collector.close)
 
 
-async def test_fluentd_and_loki_know_whose_a_line_is(node: Node) -> None:
+async def test_fluentd_and_loki_messages_identify_their_container(node: Node) -> None:
     fluentd, loki = collectors.Fluentd(), collectors.Loki()
     await asyncio.to_thread(fluentd.open)
     await asyncio.to_thread(loki.open)
@@ -310,7 +310,7 @@ async def test_fluentd_and_loki_know_whose_a_line_is(node: Node) -> None:
     await asyncio.to_thread(loki.close)
 
 
-def test_parts_of_lines_are_put_together(tmp_path: Path) -> None:
+def test_partial_lines_are_joined_across_a_restart(tmp_path: Path) -> None:
     conmon = Conmon(tmp_path / "log")
     conmon.write("par", mark="P")
     conmon.write("other", stream="stderr")

@@ -20,7 +20,7 @@ from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volumes
 
 
-def test_the_task_of_a_test_reaches_nothing_of_the_live_service(tmp_path, monkeypatch):
+def test_a_restore_tests_task_is_isolated_from_the_live_service(tmp_path, monkeypatch):
     for name in ("conf", "run", "uploads"):
         (tmp_path / name).mkdir()
     (tmp_path / "conf/file").touch()

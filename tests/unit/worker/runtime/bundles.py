@@ -1,4 +1,4 @@
-"""Containers and their OCI configurations."""
+"""Helpers that build containers and their OCI configurations."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""The profile that containers have by default: who gets it, and what it allows, as Debian's parser reads it."""
+"""The default AppArmor profile: which containers get it, and what it allows according to Debian's parser."""
 
 import re
 import subprocess
@@ -26,7 +26,9 @@ EXECUTE, WRITE, READ, LINK, LOCK = 1, 2, 4, 16, 32
         ("mine", False, "mine"),
     ],
 )
-def test_who_has_which_profile(wanted: str, loaded: bool, has: str | None) -> None:
+def test_the_profile_depends_on_the_spec_and_on_whether_the_default_is_loaded(
+    wanted: str, loaded: bool, has: str | None
+) -> None:
     machine = replace(MACHINE, apparmor=True, apparmor_profile=loaded)
     process = configuration(container(command=["x"], apparmor=wanted), machine)["process"]
     assert process.get("apparmorProfile") == has
@@ -34,7 +36,7 @@ def test_who_has_which_profile(wanted: str, loaded: bool, has: str | None) -> No
 
 @pytest.fixture(scope="module")
 def rules() -> list[tuple[re.Pattern[str], int, bool]]:
-    """Expression for a path, what it is about, whether that is refused."""
+    """The profile's file rules as (path pattern, permission bits, whether the rule denies)."""
     require("apparmor_parser")
     command = [PARSER, "--skip-kernel-load", "--skip-cache", "--config-file=/dev/null", "--dump=rule-exprs"]
     done = subprocess.run(command, input=apparmor.profile(), capture_output=True, text=True, errors="replace")
@@ -63,7 +65,7 @@ def rules() -> list[tuple[re.Pattern[str], int, bool]]:
         ("/sys/devices/virtual/powercap/intel-rapl/energy_uj", 0, READ | WRITE),
     ],
 )
-def test_what_may_be_done_with_files(
+def test_the_profile_allows_and_denies_the_expected_file_access(
     rules: list[tuple[re.Pattern[str], int, bool]], path: str, allowed: int, refused: int
 ) -> None:
     may = may_not = 0
@@ -73,7 +75,7 @@ def test_what_may_be_done_with_files(
     assert may & ~may_not & (allowed | refused) == allowed
 
 
-def test_mounts_are_refused_and_signals_come_from_the_node() -> None:
+def test_the_profile_denies_mounts_and_allows_signals_from_the_daemon() -> None:
     text = apparmor.profile("flotad")
     assert not re.search(r"^ *(re)?mount\b", text, re.MULTILINE)
     assert 'signal (receive) peer="flotad",' in text

@@ -41,12 +41,12 @@ def test_the_specs_command_replaces_the_images(spec: dict[str, list[str]], expec
     assert bundle.arguments(container(image, **spec)) == expected
 
 
-def test_without_any_command_there_is_nothing_to_run() -> None:
+def test_a_container_without_a_command_is_refused() -> None:
     with pytest.raises(BadContainer, match="no command"):
         bundle.arguments(container())
 
 
-def test_environment_of_image_and_spec() -> None:
+def test_the_specs_environment_overrides_the_images() -> None:
     image = ImageConfig(env=("A=1", "B=2", "PATH=/image"))
     values = bundle.environment(container(image, env=["B=3", "A", "C="], tty=True))
     assert values == ["PATH=/image", "HOSTNAME=host", "TERM=xterm", "B=3", "C="]
@@ -69,19 +69,19 @@ def test_the_working_directory_is_absolute() -> None:
         ("5000:5001", [], Account(5000, 5001, (5001,), "/")),
     ],
 )
-def test_accounts(wanted: str, groups: list[str], expected: Account) -> None:
+def test_users_and_groups_are_resolved_from_the_image(wanted: str, groups: list[str], expected: Account) -> None:
     assert users.resolve(wanted, groups, PASSWD, GROUP) == expected
 
 
 @pytest.mark.parametrize(
     ("wanted", "groups"), [("nobody", []), ("web:none", []), ("web", ["none"]), (str(1 << 33), [])]
 )
-def test_unknown_accounts(wanted: str, groups: list[str]) -> None:
+def test_unknown_users_and_groups_are_refused(wanted: str, groups: list[str]) -> None:
     with pytest.raises(users.UnknownAccount, match="is not in the image's /etc/"):
         users.resolve(wanted, groups, PASSWD, GROUP)
 
 
-def test_only_root_begins_with_capabilities() -> None:
+def test_only_root_starts_with_effective_capabilities() -> None:
     made = container(command=["x"])
     for account, held in ((ROOT, 14), (Account(1, 1, (), "/"), 0)):
         sets = bundle.process(made, account, ["x"], MACHINE)["capabilities"]
@@ -100,7 +100,7 @@ def test_capabilities_added_and_dropped() -> None:
         capabilities.effective(["FLY"], [], everything)
 
 
-def test_no_capability_that_the_node_does_not_have() -> None:
+def test_capabilities_are_limited_to_those_of_the_node() -> None:
     few = frozenset({"CAP_CHOWN", "CAP_BPF"})
     assert capabilities.effective([], [], few) == ["CAP_CHOWN"]
     assert capabilities.effective(["ALL"], [], few) == ["CAP_BPF", "CAP_CHOWN"]
@@ -113,7 +113,7 @@ def test_capabilities_of_a_mask() -> None:
     assert capabilities.from_mask(1 << 40) == {"CAP_CHECKPOINT_RESTORE"}
 
 
-def test_limits_of_memory_processor_and_processes() -> None:
+def test_memory_cpu_and_pids_limits() -> None:
     wanted = ResourceRequirements(
         limits=Resources(memory_bytes=64 << 20, nano_cpus=1_500_000_000),
         reservations=Resources(memory_bytes=32 << 20),
@@ -129,7 +129,7 @@ def test_limits_of_memory_processor_and_processes() -> None:
     assert limits.resources(wanted, limits.Ability())["memory"]["swap"] == -1
 
 
-def test_shares_and_sets_of_processors() -> None:
+def test_cpu_shares_and_cpusets() -> None:
     machine = limits.Ability(cpus="0-3,8", memory_nodes="0")
     wanted = ResourceRequirements(cpu_shares=512, cpuset_cpus="1,2-3", cpuset_mems="0")
     assert limits.resources(wanted, machine)["cpu"] == {"shares": 512, "cpus": "1,2-3", "mems": "0"}
@@ -143,8 +143,8 @@ def test_shares_and_sets_of_processors() -> None:
             limits.resources(ResourceRequirements(cpuset_cpus=said), machine)
 
 
-def test_what_only_cgroup_v1_can_do_is_dropped_with_v2() -> None:
-    """crun refuses it there; Docker drops it."""
+def test_swappiness_is_dropped_on_cgroup_v2() -> None:
+    """crun refuses swappiness on cgroup v2, and Docker drops it too."""
     wanted = ResourceRequirements(limits=Resources(memory_bytes=64 << 20), memory_swappiness=10)
 
     def memory(machine: Machine) -> dict[str, int]:
@@ -167,12 +167,12 @@ def test_what_only_cgroup_v1_can_do_is_dropped_with_v2() -> None:
         ),
     ],
 )
-def test_limits_that_cannot_be(wanted: ResourceRequirements, message: str) -> None:
+def test_invalid_resource_limits_are_refused(wanted: ResourceRequirements, message: str) -> None:
     with pytest.raises(BadContainer, match=message):
         configuration(container(command=["x"], resources=wanted))
 
 
-def test_ulimits_and_what_the_node_can_give() -> None:
+def test_ulimits_are_validated_against_the_nodes_limits() -> None:
     def rlimits(*ulimits: Ulimit, machine: Machine = MACHINE) -> dict[str, tuple[int, int]]:
         made = bundle.process(container(ulimits=ulimits), ROOT, ["x"], machine)["rlimits"]
         return {one["type"]: (one["soft"], one["hard"]) for one in made}
@@ -192,24 +192,24 @@ def test_ulimits_and_what_the_node_can_give() -> None:
             rlimits(wrong, machine=OLD_MACHINE)
 
 
-def test_what_spares_the_daemon_from_the_kernel_is_not_inherited() -> None:
+def test_a_container_does_not_inherit_the_daemons_oom_score() -> None:
     assert configuration(container(command=["true"]))["process"]["oomScoreAdj"] == 1000
     assert configuration(container(command=["true"], oom_score_adj=1))["process"]["oomScoreAdj"] == 1000
     reserved = ResourceRequirements(reservations={"memory_bytes": 1 << 30})
     writer = container(resources=reserved, command=["true"], mounts=[{"type": "TYPE_VOLUME", "source": "data"}])
     assert configuration(writer)["process"]["oomScoreAdj"] == 0
-    # A node that may not lower it leaves it as it is.
+    # A node that lacks the permission to lower the score uses the lowest score that it may set.
     assert configuration(writer, replace(OLD_MACHINE, lowest_oom_score=200))["process"]["oomScoreAdj"] == 200
 
 
 @pytest.mark.parametrize(("asked", "size"), [(0, 64 << 20), (1 << 30, 1 << 30)])
-def test_shared_memory_has_docker_s_size_or_the_one_asked_for(asked: int, size: int) -> None:
+def test_shm_has_dockers_default_size_or_the_requested_size(asked: int, size: int) -> None:
     mounts = configuration(container(command=["true"], shm_size_bytes=asked))["mounts"]
     [shared] = [mount for mount in mounts if mount["destination"] == "/dev/shm"]
     assert f"size={size}" in shared["options"]
 
 
-def test_a_container_may_be_in_namespaces_of_its_node() -> None:
+def test_a_container_can_share_the_hosts_pid_ipc_and_uts_namespaces() -> None:
     def kinds(**spec: str) -> list[str]:
         return [one["type"] for one in configuration(container(command=["true"], **spec))["linux"]["namespaces"]]
 
@@ -233,7 +233,7 @@ def test_the_whole_configuration() -> None:
     assert config["process"]["args"] == ["/x", "y"]
     assert config["process"]["oomScoreAdj"] == -100
     assert config["root"] == {"path": "/rootfs", "readonly": True}
-    # crun takes orders from them, and an image's author is not to give any.
+    # Labels must not become annotations: crun acts on annotations, so an image's author could control it.
     assert "annotations" not in config
     linux = config["linux"]
     assert linux["cgroupsPath"] == "/flota/t1"
@@ -255,13 +255,13 @@ def test_init_runs_the_command_if_the_node_has_one() -> None:
 
 
 @pytest.mark.parametrize(("option", "expected"), [("rshared", "rshared"), ("slave", "rslave")])
-def test_propagation_needs_the_root_to_let_it_through(option: str, expected: str) -> None:
+def test_mount_propagation_sets_the_rootfs_propagation(option: str, expected: str) -> None:
     mounts = [HostMount("/m", "bind", "/h", ("rbind", option))]
     assert configuration(container(command=["x"]), mounts=mounts)["linux"]["rootfsPropagation"] == expected
 
 
 def outcome(call: str, *held: str, argument: int = 0) -> str:
-    """What a container with these capabilities gets when it makes a call with this first argument."""
+    """Return "allowed" or the errno name for a system call, given the capabilities and the first argument."""
     profile = seccomp.profile(held, "x86_64")
     fits: dict[str, Callable[[dict[str, int]], bool]] = {
         "SCMP_CMP_LT": lambda one: argument < one["value"],
@@ -299,14 +299,14 @@ def outcome(call: str, *held: str, argument: int = 0) -> str:
         ("personality", 0x0040000, "SYS_ADMIN", "ENOSYS", "ENOSYS"),
     ],
 )
-def test_system_calls_follow_the_capabilities(
+def test_allowed_system_calls_depend_on_the_capabilities(
     call: str, argument: int, capability: str, without: str, having: str
 ) -> None:
     assert outcome(call, argument=argument) == without
     assert outcome(call, f"CAP_{capability}", argument=argument) == having
 
 
-def test_a_privileged_container_has_what_its_node_has() -> None:
+def test_a_privileged_container_gets_all_capabilities_and_devices() -> None:
     made = configuration(container(args=["a"], privileged=True, capability_drop=["ALL"], user="5"))
     linux = made["linux"]
     assert made["process"]["capabilities"]["bounding"] == sorted(capabilities.KNOWN)
@@ -319,7 +319,7 @@ def test_a_privileged_container_has_what_its_node_has() -> None:
     assert own["linux"]["seccomp"]["defaultAction"] == "SCMP_ACT_ALLOW"
 
 
-def test_all_devices_but_those_that_each_container_has_of_its_own() -> None:
+def test_all_devices_excludes_the_per_container_devices() -> None:
     found = {one.node["path"] for one in devices.everything()}
     assert "/dev/null" in found
     assert not {path for path in found if path.startswith(("/dev/pts", "/dev/shm", "/dev/console", "/dev/ptmx"))}

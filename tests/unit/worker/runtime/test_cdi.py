@@ -1,4 +1,4 @@
-"""GPUs and other devices as files of the Container Device Interface describe them."""
+"""GPUs and other devices from Container Device Interface (CDI) files."""
 
 import json
 from pathlib import Path
@@ -10,7 +10,7 @@ from flota.v1.types_pb2 import GenericResource
 from flota.worker.runtime import cdi
 from flota.worker.runtime.container import BadContainer
 
-# As `nvidia-ctk cdi generate` writes it, in short; /dev/null and /dev/zero stand for two GPUs.
+# Shortened output of `nvidia-ctk cdi generate`. /dev/null and /dev/zero represent two GPUs.
 NVIDIA = """
 cdiVersion: 0.5.0
 kind: nvidia.com/gpu
@@ -51,14 +51,14 @@ def config() -> dict[str, Any]:
     return {"process": process, "mounts": [], "linux": {"resources": {"devices": []}}}
 
 
-def test_each_gpu_is_a_resource_of_the_node_once(reader: cdi.Reader) -> None:
+def test_each_gpu_is_offered_as_one_node_resource(reader: cdi.Reader) -> None:
     assert [(one.kind, one.name) for one in cdi.offered(reader.read())] == [
         ("gpu", "nvidia.com/gpu=0"),
         ("gpu", "nvidia.com/gpu=1"),
     ]
 
 
-def test_a_container_gets_what_the_description_asks_for(reader: cdi.Reader) -> None:
+def test_a_container_gets_the_edits_of_its_cdi_devices(reader: cdi.Reader) -> None:
     made, catalogue = config(), reader.read()
     names = cdi.chosen(catalogue, gpus(0, "nvidia.com/gpu=0", "nvidia.com/gpu=1"), of_service=True)
     cdi.add(made, catalogue, names)
@@ -72,7 +72,7 @@ def test_a_container_gets_what_the_description_asks_for(reader: cdi.Reader) -> N
     assert len(made["hooks"]["createContainer"]) == 1, "what the file has for all its devices counts once"
 
 
-def test_without_a_service_the_node_chooses(reader: cdi.Reader) -> None:
+def test_the_node_chooses_the_gpus_of_a_standalone_container(reader: cdi.Reader) -> None:
     catalogue = reader.read()
     assert cdi.chosen(catalogue, gpus(-1), of_service=False) == ["nvidia.com/gpu=0", "nvidia.com/gpu=1"]
     assert cdi.chosen(catalogue, gpus(1), of_service=False) == ["nvidia.com/gpu=0"]
@@ -86,14 +86,14 @@ def test_without_a_service_the_node_chooses(reader: cdi.Reader) -> None:
         cdi.chosen(catalogue, gpus(0, "7"), of_service=False)
 
 
-def test_resources_that_a_person_named_need_no_description(reader: cdi.Reader) -> None:
+def test_manually_configured_resources_need_no_cdi_file(reader: cdi.Reader) -> None:
     assert cdi.chosen({}, [*gpus(0, "UUID1"), *gpus(2)], of_service=True) == []
     assert cdi.chosen(reader.read(), gpus(0, "GPU-5f1c"), of_service=True) == ["nvidia.com/gpu=GPU-5f1c"]
     with pytest.raises(BadContainer, match="is not on this node"):
         cdi.chosen({}, gpus(0, "nvidia.com/gpu=0"), of_service=True)
 
 
-def test_files_are_read_again_when_they_change_and_bad_ones_are_left_out(reader: cdi.Reader, tmp_path: Path) -> None:
+def test_changed_files_are_reloaded_and_invalid_ones_are_skipped(reader: cdi.Reader, tmp_path: Path) -> None:
     assert len(reader.read()) == 4
     assert not reader.changed()
     device = {"name": "x", "containerEdits": {"netDevices": [{"hostInterfaceName": "a", "name": "b"}]}}

@@ -1,4 +1,4 @@
-"""Control groups of cgroup v2 and v1, on trees of plain files where directories come with a kernel's files."""
+"""cgroup v1 and v2 handling, on a simulated tree of plain files."""
 
 import os
 import signal
@@ -35,7 +35,7 @@ FILES = {
 
 @pytest.fixture
 def kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """/sys/fs/cgroup: what is made below it has the files of a group, and they go with it."""
+    """A fake /sys/fs/cgroup. mkdir creates a group's control files, and rmdir removes them."""
     mkdir, rmdir = Path.mkdir, os.rmdir
 
     def made(self: Path, mode: int = 0o777, parents: bool = False, exist_ok: bool = False) -> None:
@@ -59,7 +59,7 @@ def kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def group(kernel: Path) -> Callable[[str], Path]:
-    """Makes a container's group, as crun does."""
+    """A function that creates a container's cgroup, as crun does."""
 
     def make(place: str) -> Path:
         (kernel / place).mkdir(parents=True)
@@ -68,7 +68,7 @@ def group(kernel: Path) -> Callable[[str], Path]:
     return make
 
 
-def test_the_parent_group_passes_all_controllers_on_so_that_nobody_takes_one_back(
+def test_prepare_enables_all_controllers_down_to_the_parent_group(
     kernel: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given: list[tuple[str, str]] = []
@@ -86,14 +86,15 @@ def test_the_parent_group_passes_all_controllers_on_so_that_nobody_takes_one_bac
     assert given == [(group, word) for group in (".", "machine", "machine/flota") for word in words]
 
 
-def test_all_containers_of_v2_weigh_half_as_much_as_others(kernel: Path) -> None:
+def test_containers_get_half_the_default_weight_on_v2(kernel: Path) -> None:
     (kernel / "machine").mkdir()
     (kernel / "machine/cgroup.controllers").write_text("cpu io\n")
     cgroups = Cgroups(V2, kernel)
     cgroups.prepare()
     parent = kernel / "machine/flota"
     assert ((parent / "cpu.weight").read_text(), (parent / "io.weight").read_text()) == ("50", "default 50")
-    # One write each, for the kernel takes a list wholly or not at all. The last one is on top here.
+    # Controllers are enabled one per write, because the kernel applies a list all or nothing. The fake file shows the
+    # last write.
     assert (kernel / "machine/cgroup.subtree_control").read_text().startswith("+io")
     assert (kernel / "machine/flota-monitors/cpu.weight").read_text() == "50"
     (parent / "cpu.weight").write_text("700")
@@ -103,7 +104,7 @@ def test_all_containers_of_v2_weigh_half_as_much_as_others(kernel: Path) -> None
     assert not parent.exists()
 
 
-def test_all_containers_of_v1_weigh_half_as_much_as_others(kernel: Path) -> None:
+def test_containers_get_half_the_default_weight_on_v1(kernel: Path) -> None:
     for hierarchy in FILES:
         if hierarchy:
             (kernel / hierarchy).mkdir()
@@ -112,14 +113,15 @@ def test_all_containers_of_v1_weigh_half_as_much_as_others(kernel: Path) -> None
     assert (kernel / "cpu/machine/flota/cpu.shares").read_text() == "512"
     assert (kernel / "blkio/machine/flota/blkio.bfq.weight").read_text() == "50"
     monitors = {path.resolve().relative_to(kernel).parts[0] for path in kernel.glob("*/machine/flota/monitors")}
-    # The daemon's own limits and processors are not the monitors', and systemd does not end them with its service.
+    # Monitors have their own groups, so the daemon's limits do not apply and systemd does not stop them with the
+    # daemon.
     assert sorted(monitors) == ["cpu,cpuacct", "pids", "systemd"]
-    # Nor does the containers' limit apply to them.
+    # The containers' memory limit does not apply to the monitors either.
     assert (kernel / "memory/machine/flota-monitors").is_dir()
     assert (kernel / "memory/machine/flota").is_dir()
 
 
-def test_monitors_of_an_earlier_release_leave_the_group_that_gets_the_limit(
+def test_monitors_of_an_earlier_release_move_out_of_the_limited_group(
     kernel: Path, group: Callable[[str], Path]
 ) -> None:
     (group("machine/flota/monitors") / "cgroup.procs").write_text("77\n")
@@ -128,7 +130,7 @@ def test_monitors_of_an_earlier_release_leave_the_group_that_gets_the_limit(
     assert not (kernel / "machine/flota/monitors").exists()
 
 
-def test_members_are_those_of_inner_groups_too(kernel: Path, group: Callable[[str], Path]) -> None:
+def test_members_includes_the_processes_of_nested_groups(kernel: Path, group: Callable[[str], Path]) -> None:
     (group("machine/flota/c") / "cgroup.procs").write_text("1\n2\n")
     (group("machine/flota/c/inner") / "cgroup.procs").write_text("3\n")
     (group("machine/flota/other") / "cgroup.procs").write_text("4\n")
@@ -136,7 +138,7 @@ def test_members_are_those_of_inner_groups_too(kernel: Path, group: Callable[[st
     assert Cgroups(V2, kernel).members("gone") == set()
 
 
-def test_v2_kills_by_one_word_and_older_kernels_one_by_one(kernel: Path, group: Callable[[str], Path]) -> None:
+def test_kill_uses_cgroup_kill_or_else_signals_each_process(kernel: Path, group: Callable[[str], Path]) -> None:
     there = group("machine/flota/c")
     cgroups = Cgroups(V2, kernel)
     with subprocess.Popen(["sleep", "1000"]) as process:
@@ -150,7 +152,7 @@ def test_v2_kills_by_one_word_and_older_kernels_one_by_one(kernel: Path, group: 
     cgroups.kill("gone")
 
 
-def test_a_group_goes_with_those_that_its_container_made(kernel: Path, group: Callable[[str], Path]) -> None:
+def test_remove_also_removes_nested_groups(kernel: Path, group: Callable[[str], Path]) -> None:
     group("machine/flota/c/one/two")
     cgroups = Cgroups(V2, kernel)
     assert cgroups.remove("gone")
@@ -158,8 +160,8 @@ def test_a_group_goes_with_those_that_its_container_made(kernel: Path, group: Ca
     assert not (kernel / "machine/flota/c").exists()
 
 
-def test_swap_is_limited_also_where_no_other_group_is(kernel: Path) -> None:
-    """v2's top has no limits to look at, and without systemd there may be no group but ours."""
+def test_swap_accounting_is_detected_from_flotas_own_group(kernel: Path) -> None:
+    """The v2 root group has no limit files, and without systemd flota's group may be the only other group."""
     fresh = replace(V2, swap_accounting=False)
     assert not with_swap_known(fresh, kernel).swap_accounting
     (kernel / "machine/flota").mkdir(parents=True)

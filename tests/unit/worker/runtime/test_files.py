@@ -1,4 +1,4 @@
-"""Paths inside images, programs that can be run, mounts as config.json wants them."""
+"""Path resolution inside images, entrypoint checks, and mounts for config.json."""
 
 import os
 import platform
@@ -39,16 +39,16 @@ def root(tmp_path: Path) -> Path:
         ("/a/b/file/below", "a/b/file/below"),
     ],
 )
-def test_no_link_leads_out_of_a_root(root: Path, path: str, expected: str) -> None:
+def test_symlinks_resolve_inside_the_root(root: Path, path: str, expected: str) -> None:
     assert rootfs_paths.resolve(root, path) == root / expected
 
 
-def test_a_loop_of_links_is_an_error(root: Path) -> None:
+def test_a_symlink_loop_is_an_error(root: Path) -> None:
     with pytest.raises(OSError, match="loop"):
         rootfs_paths.resolve(root, "/loop/x")
 
 
-def test_text_of_what_is_no_file_is_empty(root: Path) -> None:
+def test_read_text_is_empty_for_anything_but_a_regular_file(root: Path) -> None:
     assert rootfs_paths.read_text(root, "/chain/file") == "text"
     assert rootfs_paths.read_text(root, "/a") == ""
     assert rootfs_paths.read_text(root, "/nothing") == ""
@@ -56,7 +56,7 @@ def test_text_of_what_is_no_file_is_empty(root: Path) -> None:
     assert rootfs_paths.read_text(root, "/fifo") == ""
 
 
-def test_a_link_upwards_is_followed_while_files_are_renamed_elsewhere(root: Path, tmp_path: Path) -> None:
+def test_a_symlink_to_a_parent_resolves_during_concurrent_renames(root: Path, tmp_path: Path) -> None:
     (tmp_path / "a").touch()
     renames = "import os\nprint(flush=True)\nwhile True: os.rename('a', 'b'); os.rename('b', 'a')"
     with subprocess.Popen([sys.executable, "-c", renames], cwd=tmp_path, stdout=subprocess.PIPE) as renaming:
@@ -67,7 +67,7 @@ def test_a_link_upwards_is_followed_while_files_are_renamed_elsewhere(root: Path
             renaming.kill()
 
 
-def test_a_file_of_a_container_has_a_limit(root: Path) -> None:
+def test_read_text_refuses_a_file_above_1_mib(root: Path) -> None:
     (root / "etc").mkdir()
     (root / "etc/passwd").write_bytes(b"x" * (1 << 20))
     assert len(rootfs_paths.read_text(root, "/etc/passwd")) == 1 << 20
@@ -78,7 +78,7 @@ def test_a_file_of_a_container_has_a_limit(root: Path) -> None:
 
 
 def elf(machine: int, loader: bytes = b"", *, wide: bool = True, order: str = "<") -> bytes:
-    """A program's head with one segment that names a loader (or none)."""
+    """Return an ELF header with one segment, which names `loader` if that is given."""
     ident = b"\x7fELF" + bytes([2 if wide else 1, 1 if order == "<" else 2]) + bytes(10)
     if wide:
         header = struct.pack(f"{order}HHIQQQIHHHHHH", 2, machine, 1, 0, 64, 0, 0, 64, 56, 1, 0, 0, 0)
@@ -108,7 +108,9 @@ LOADER = b"/lib/ld.so\0"
         (b"", "is neither a program nor a script"),
     ],
 )
-def test_what_a_program_needs(root: Path, content: bytes, message: str | None) -> None:
+def test_an_entrypoint_needs_a_matching_architecture_and_its_interpreter(
+    root: Path, content: bytes, message: str | None
+) -> None:
     (root / "bin").mkdir()
     (root / "bin/p").write_bytes(content)
     (root / "bin/p").chmod(0o755)
@@ -119,7 +121,7 @@ def test_what_a_program_needs(root: Path, content: bytes, message: str | None) -
         entrypoint.check(root, "p", "/", ["/sbin", "/bin"], lambda _: False)
 
 
-def test_a_32_bit_program_on_its_64_bit_machine(root: Path) -> None:
+def test_a_32_bit_program_passes_the_architecture_check_on_a_64_bit_machine(root: Path) -> None:
     narrow = {"x86_64": 3, "aarch64": 40}[platform.machine()]
     (root / "p").write_bytes(elf(narrow, LOADER, wide=False))
     (root / "p").chmod(0o755)
@@ -127,7 +129,7 @@ def test_a_32_bit_program_on_its_64_bit_machine(root: Path) -> None:
         entrypoint.check(root, "./p", "/", [], lambda _: False)
 
 
-def test_what_is_on_a_mount_is_not_judged(root: Path) -> None:
+def test_a_program_or_interpreter_on_a_mount_is_not_checked(root: Path) -> None:
     entrypoint.check(root, "/bin/none", "/", [], lambda path: path.startswith("/bin"))
     entrypoint.check(root, "none", "/", ["/bin"], lambda path: path.startswith("/bin"))
     (root / "p").write_text("#!/bin/none\n")
@@ -135,7 +137,7 @@ def test_what_is_on_a_mount_is_not_judged(root: Path) -> None:
     entrypoint.check(root, "p/../p", "/", [], lambda path: path.startswith("/bin"))
 
 
-def test_a_program_is_looked_for_from_the_working_directory(root: Path) -> None:
+def test_a_relative_program_path_is_resolved_from_the_working_directory(root: Path) -> None:
     (root / "a/b/run").write_text("#!/a/b/file\n")
     (root / "a/b/run").chmod(0o755)
     entrypoint.check(root, "b/run", "/a", [], lambda _: False)
@@ -143,7 +145,7 @@ def test_a_program_is_looked_for_from_the_working_directory(root: Path) -> None:
         entrypoint.check(root, "b/run", "/", [], lambda _: False)
 
 
-def test_deeper_mounts_come_later_and_ours_give_way() -> None:
+def test_mounts_are_ordered_by_depth_and_user_mounts_override_flotas() -> None:
     wanted = [mount_config.tmpfs(Mount(target=path)) for path in ("/a/b/c", "/a", "/etc/hosts")]
     own = [mount_config.file(f"/etc/{name}", Path("/run") / name, read_only=True) for name in ("hosts", "hostname")]
     arranged = mount_config.arrange(wanted, own)
@@ -156,7 +158,7 @@ def test_deeper_mounts_come_later_and_ours_give_way() -> None:
 
 
 @pytest.mark.parametrize(("path", "expected"), [("/a/../b//c/", "/b/c"), ("//x", "/x"), ("/../x", "/x")])
-def test_targets_in_their_shortest_form(path: str, expected: str) -> None:
+def test_mount_targets_are_normalized(path: str, expected: str) -> None:
     assert mount_config.target(path) == expected
 
 
@@ -175,7 +177,7 @@ def test_options_of_a_bind(tmp_path: Path) -> None:
     assert mount_config.bind(mount).options == ("bind", "slave", "ro")
 
 
-def test_what_is_below_a_read_only_bind_is_read_only_unless_it_shall_not(tmp_path: Path) -> None:
+def test_a_read_only_bind_is_recursively_read_only_by_default(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.touch()
     options = ("rbind", "rprivate", "ro")
@@ -199,7 +201,7 @@ def test_mounts_below_a_directory() -> None:
         ("", BadContainer),
     ],
 )
-def test_what_the_runtime_refuses(output: str, kind: type[ContainerError]) -> None:
+def test_runtime_errors_are_classified_as_permanent_or_temporary(output: str, kind: type[ContainerError]) -> None:
     error = oci.error_from(output)
     assert type(error) is kind
     assert "warning" not in str(error)
@@ -221,7 +223,7 @@ def test_what_the_runtime_refuses(output: str, kind: type[ContainerError]) -> No
         (Exit(None, by_reboot=True), "the machine went down, and the container with it"),
     ],
 )
-def test_how_a_container_ended(end: Exit, text: str) -> None:
+def test_an_exit_is_described_with_its_code_and_cause(end: Exit, text: str) -> None:
     assert end.describe() == text
 
 
@@ -233,13 +235,13 @@ def test_signals_by_name(name: str, number: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["SIGNOTHING", "0", "65", "-1", "TERM+1"])
-def test_unknown_signals(name: str) -> None:
+def test_unknown_signals_are_refused(name: str) -> None:
     with pytest.raises(ValueError, match=f"unknown signal {name!r}".replace("+", r"\+")):
         signal_number(name)
 
 
-def test_a_file_of_the_node_is_bound_as_it_is(tmp_path: Path) -> None:
-    """`docker run -v` makes a directory of what is not there, and of nothing else."""
+def test_bind_create_source_keeps_an_existing_file(tmp_path: Path) -> None:
+    """`docker run -v` creates a directory only if the source does not exist."""
     (tmp_path / "localtime").write_text("now")
     for name in ("localtime", "made"):
         mount = Mount(type=Mount.TYPE_BIND, source=str(tmp_path / name), target="/x", bind_create_source=True)

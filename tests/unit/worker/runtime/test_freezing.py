@@ -1,4 +1,4 @@
-"""Pausing on cgroup v2, where the kernel says later than crun that everything stands still."""
+"""Pausing on cgroup v2, where crun returns before the kernel has frozen all processes."""
 
 import asyncio
 from pathlib import Path
@@ -16,7 +16,7 @@ V2 = Machine("/flota", True, True, "", frozenset(), {}, True)
 
 
 class Told(Program):
-    """A runtime that writes down what it is told, and says at once that it is done."""
+    """A fake OCI runtime that records its arguments and succeeds immediately."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -31,7 +31,7 @@ class Told(Program):
 
 
 class Kernel:
-    """What the kernel says of container c."""
+    """The cgroup.events file of container c."""
 
     def __init__(self, directory: Path) -> None:
         self._events = directory / "cgroup/flota/c/cgroup.events"
@@ -60,7 +60,7 @@ def freezer(told: Told, tmp_path: Path) -> Freezer:
     return Freezer(told, Cgroups(V2, tmp_path / "cgroup"))
 
 
-async def test_it_is_paused_when_the_kernel_says_so(freezer: Freezer, kernel: Kernel, told: Told) -> None:
+async def test_freeze_returns_only_when_the_kernel_reports_frozen(freezer: Freezer, kernel: Kernel, told: Told) -> None:
     pausing = asyncio.create_task(freezer.freeze("c"))
     async with asyncio.timeout(60):
         while True:
@@ -73,7 +73,7 @@ async def test_it_is_paused_when_the_kernel_says_so(freezer: Freezer, kernel: Ke
     assert freezer.is_frozen("c")
 
 
-async def test_what_does_not_stop_goes_on_and_whoever_asked_is_told(
+async def test_a_freeze_that_times_out_resumes_the_container_and_fails(
     freezer: Freezer, kernel: Kernel, told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pause, "_STOP_LIMIT", 0.05)
@@ -88,7 +88,7 @@ async def test_a_container_that_ends_meanwhile_is_not_waited_for(freezer: Freeze
     await asyncio.wait_for(freezer.freeze("c"), 60)
 
 
-async def test_a_runtime_that_hangs_is_an_error_of_the_container(
+async def test_a_hanging_runtime_raises_a_container_error(
     freezer: Freezer, kernel: Kernel, told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kernel.says("frozen 1")

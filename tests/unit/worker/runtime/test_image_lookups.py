@@ -1,4 +1,4 @@
-"""Which containers share what was looked up in a root, and which do not."""
+"""Which containers share cached lookups of accounts and programs in an image."""
 
 import errno
 from dataclasses import replace
@@ -21,7 +21,7 @@ def root(tmp_path):
     return tmp_path
 
 
-def test_only_replicas_share_an_account(root):
+def test_only_replicas_share_a_cached_account(root):
     lookups, web = ImageLookups(), container(user="web")
     assert lookups.account(web, root).uid == 33
     (root / "etc/passwd").write_text(PASSWD.replace("33", "44"))
@@ -41,7 +41,7 @@ def test_only_replicas_share_an_account(root):
         ({"command": ["/opt/app"]}, [HostMount("/opt", "bind", "/opt", ())], {"command": ["/opt/app"]}),
     ],
 )
-def test_a_program_that_was_found_says_nothing_about_other_specs(root, good, mounted, bad):
+def test_a_cached_program_check_does_not_apply_to_other_specs(root, good, mounted, bad):
     lookups = ImageLookups()
     lookups.check_program(container(**good), root, mounted)
     for _ in range(2):
@@ -49,7 +49,7 @@ def test_a_program_that_was_found_says_nothing_about_other_specs(root, good, mou
             lookups.check_program(container(**bad), root, [])
 
 
-def test_a_file_that_could_not_be_opened_is_not_taken_for_missing(root, monkeypatch):
+def test_a_file_that_could_not_be_opened_is_not_treated_as_missing(root, monkeypatch):
     def refuse(*_):
         raise OSError(errno.EMFILE, "Too many open files")
 

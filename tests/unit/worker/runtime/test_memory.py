@@ -83,7 +83,7 @@ def test_the_limit_follows_the_role_and_reservations_are_protected(
         assert not (kernel.parent / "memory.low").exists()
 
 
-def test_no_limit_is_set_below_what_containers_use(kernel: Kernel) -> None:
+def test_no_limit_is_set_below_the_containers_current_usage(kernel: Kernel) -> None:
     for anonymous, dirty in ((2 * GIB, 0), (GIB - MIB, 0), (100 * MIB, GIB)):
         kernel.use("", anonymous, cache=GIB, dirty=dirty)
         assert not kernel.groups.limit_all(GIB)
@@ -93,7 +93,7 @@ def test_no_limit_is_set_below_what_containers_use(kernel: Kernel) -> None:
     assert kernel.limit == GIB
 
 
-def test_a_lower_limit_of_an_administrator_stays(kernel: Kernel) -> None:
+def test_an_administrators_lower_limit_is_kept(kernel: Kernel) -> None:
     kernel.groups.limit_all(GIB)
     (kernel.parent / kernel.limit_file).write_text(str(300 * MIB))
     kernel.groups.limit_all(GIB)
@@ -125,7 +125,9 @@ def test_containers_near_their_common_limit_are_memory_pressure(kernel: Kernel) 
         (2, 0, False, Shortage.NODE),
     ],
 )
-def test_which_memory_ran_out(kernel: Kernel, kills: int, limit: int, reached: bool, shortage: Shortage | None) -> None:
+def test_an_oom_kill_is_attributed_to_the_containers_limit_or_the_node(
+    kernel: Kernel, kills: int, limit: int, reached: bool, shortage: Shortage | None
+) -> None:
     group = kernel.use("c", 0)
     if limit:
         (group / kernel.limit_file).write_text(f"{limit}\n")
@@ -147,7 +149,7 @@ def process() -> Iterator[int]:
         child.kill()
 
 
-def test_a_container_is_ranked_by_what_it_uses_now(kernel: Kernel, process: int) -> None:
+def test_the_oom_score_follows_a_containers_current_usage(kernel: Kernel, process: int) -> None:
     guard = MemoryGuard(kernel.groups, list, bool)
 
     def score(used: int, *tasks: Task, cache: int = 0) -> int:

@@ -1,4 +1,4 @@
-"""When moves between control groups are made to hold up nobody, and which options the tree keeps."""
+"""When the cgroup option favordynmods is enabled, and which other mount options are preserved."""
 
 import os
 from collections.abc import Callable
@@ -14,7 +14,7 @@ SYSTEMD = "rw,seclabel,nsdelegate,memory_recursiveprot"
 
 @pytest.fixture
 def sets(monkeypatch: pytest.MonkeyPatch) -> list[set[str]]:
-    """What the kernel is told."""
+    """The option sets that were passed to the kernel."""
     told: list[set[str]] = []
     monkeypatch.setattr(cgroup_tuning, "_set", lambda options: told.append(set(options)))
     monkeypatch.setattr(cgroup_tuning, "_FIRST_CGROUP_NAMESPACE", -1)
@@ -23,7 +23,7 @@ def sets(monkeypatch: pytest.MonkeyPatch) -> list[set[str]]:
 
 @pytest.fixture
 def proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Path]:
-    """/proc of a process in the first cgroup namespace, unless it is `inside` another."""
+    """A function that builds a fake /proc. The process is in the initial cgroup namespace unless `inside` is true."""
 
     def make(release: str, here: str | None, first: str | None = None, *, inside: bool = False) -> Path:
         for process, options in (("self", here), ("1", first)):
@@ -44,39 +44,45 @@ def proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Path]
 
 
 @pytest.mark.parametrize("release", ["6.18.0", "6.18.44-fc-v769", "7.0-rc1", "10.2.1"])
-def test_it_is_set_beside_what_is_set(sets: list[set[str]], proc: Callable[..., Path], release: str) -> None:
+def test_favordynmods_is_added_to_the_existing_options(
+    sets: list[set[str]], proc: Callable[..., Path], release: str
+) -> None:
     assert cgroup_tuning.free(proc(release, SYSTEMD))
     assert sets == [{"nsdelegate", "memory_recursiveprot", "favordynmods"}]
 
 
 @pytest.mark.parametrize("release", ["6.17.9", "6.1.0-56-cloud-amd64", "5.10.0", "unknown"])
-def test_a_kernel_where_it_means_something_else(sets: list[set[str]], proc: Callable[..., Path], release: str) -> None:
+def test_favordynmods_is_not_set_before_kernel_6_18(
+    sets: list[set[str]], proc: Callable[..., Path], release: str
+) -> None:
     assert not cgroup_tuning.free(proc(release, SYSTEMD))
     assert sets == []
 
 
-def test_it_is_set_already(sets: list[set[str]], proc: Callable[..., Path]) -> None:
+def test_nothing_changes_if_favordynmods_is_already_set(sets: list[set[str]], proc: Callable[..., Path]) -> None:
     assert cgroup_tuning.free(proc("6.1.0", SYSTEMD + ",favordynmods"))
     assert sets == []
 
 
-def test_the_tree_is_mounted_elsewhere_or_nowhere(sets: list[set[str]], proc: Callable[..., Path]) -> None:
-    """The daemon was started where it is unmounted, beside v1."""
+def test_options_are_read_from_pid_1_if_the_daemon_has_no_cgroup2_mount(
+    sets: list[set[str]], proc: Callable[..., Path]
+) -> None:
+    """The daemon runs with cgroup v1, in a mount namespace without the v2 tree."""
     assert cgroup_tuning.free(proc("6.18.1", None, "rw,nsdelegate"))
     assert sets == [{"nsdelegate", "favordynmods"}]
 
 
-def test_a_machine_of_v1_alone(sets: list[set[str]], proc: Callable[..., Path]) -> None:
+def test_favordynmods_is_set_on_a_machine_with_only_cgroup_v1(sets: list[set[str]], proc: Callable[..., Path]) -> None:
     assert cgroup_tuning.free(proc("6.18.1", None))
     assert sets == [{"favordynmods"}]
 
 
-def test_a_namespace_that_may_not(sets: list[set[str]], proc: Callable[..., Path]) -> None:
+def test_nothing_is_set_from_a_nested_cgroup_namespace(sets: list[set[str]], proc: Callable[..., Path]) -> None:
     assert not cgroup_tuning.free(proc("6.18.1", SYSTEMD, inside=True))
     assert sets == []
 
 
-def test_the_kernel_refuses(proc: Callable[..., Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_refusal_by_the_kernel_is_logged(proc: Callable[..., Path], monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(options: set[str]) -> None:
         raise PermissionError(1, "Operation not permitted")
 

@@ -7,7 +7,7 @@ from flota.base.background import cancel
 from flota.worker.runtime import network_shares
 
 
-async def test_a_share_that_hangs_takes_one_thread_and_holds_up_no_other() -> None:
+async def test_a_hanging_share_uses_one_thread_and_blocks_no_other_share() -> None:
     answers, begun = threading.Event(), []
 
     def hang() -> None:

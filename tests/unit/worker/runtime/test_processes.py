@@ -1,4 +1,4 @@
-"""Short commands: their output, their limit, their end."""
+"""Running short commands: output, timeouts and cancellation."""
 
 import asyncio
 import os
@@ -17,7 +17,7 @@ def kill(pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
 
 
-async def test_output_and_code() -> None:
+async def test_run_returns_the_output_and_exit_code() -> None:
     assert await processes.run(["/bin/sh", "-c", "echo out; echo err >&2; exit 3"]) == processes.Completed(
         3, "out\nerr"
     )
@@ -26,7 +26,7 @@ async def test_output_and_code() -> None:
     assert (await processes.run(["/bin/sh", "-c", "kill -9 $$"])).code == -9
 
 
-async def test_a_command_that_is_not_there() -> None:
+async def test_a_missing_command_raises_and_leaks_no_descriptor() -> None:
     with pytest.raises(FileNotFoundError):
         await processes.run(["/bin/nothing-like-it"])
     before = len(os.listdir("/proc/self/fd"))
@@ -35,14 +35,14 @@ async def test_a_command_that_is_not_there() -> None:
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-async def test_the_limit_kills() -> None:
+async def test_a_command_times_out_at_its_limit() -> None:
     with pytest.raises(TimeoutError):
         await processes.run(ENDLESS, limit=0.1)
     with pytest.raises(TimeoutError):
         await processes.run_users(ENDLESS, limit=0.1, end=kill)
 
 
-async def test_of_much_output_the_beginning_is_kept() -> None:
+async def test_long_output_is_truncated_to_its_first_64_kib() -> None:
     script = "echo first; dd if=/dev/zero bs=64k count=50 2>/dev/null | tr '\\0' x; echo last"
     done = await processes.run_users(["/bin/sh", "-c", script], limit=10, end=kill)
     assert done.code == 0
@@ -50,12 +50,12 @@ async def test_of_much_output_the_beginning_is_kept() -> None:
     assert len(done.output) == 64 << 10
 
 
-async def test_what_goes_on_behind_a_command_holds_nothing_up() -> None:
+async def test_a_background_child_does_not_delay_the_result() -> None:
     done = await processes.run_users(["/bin/sh", "-c", "sleep 5 & echo done"], limit=3, end=kill)
     assert done == processes.Completed(0, "done")
 
 
-async def test_cancelling_ends_the_command() -> None:
+async def test_cancellation_kills_the_command() -> None:
     ended = []
 
     def end(pid: int) -> None:
@@ -77,11 +77,11 @@ async def test_a_command_that_survives_sigkill_does_not_block_the_loop(monkeypat
     pids: list[int] = []
     with pytest.raises(TimeoutError):
         await processes.run_users(["sleep", "10"], limit=0.01, end=pids.append)
-    # It still runs, so nobody has waited for it.
+    # The process is still running, which proves that the call did not wait for it.
     kill(pids[0])
 
 
-async def test_work_that_is_done_to_its_end() -> None:
+async def test_to_the_end_finishes_its_work_despite_cancellation() -> None:
     go = asyncio.Event()
     steps = []
 
@@ -103,7 +103,7 @@ async def test_work_that_is_done_to_its_end() -> None:
     assert await to_the_end(work()) == "result"
 
 
-async def test_an_error_of_work_done_to_its_end() -> None:
+async def test_to_the_end_propagates_the_works_error() -> None:
     async def work() -> None:
         raise ValueError("no")
 

@@ -1,4 +1,4 @@
-"""Compiled seccomp profiles are used again, each for its own profile only."""
+"""A compiled seccomp filter is reused, but only for the same profile."""
 
 import base64
 import json
@@ -18,7 +18,7 @@ def test_a_filter_is_used_again_for_the_same_profile(tmp_path: Path) -> None:
     (tmp_path / "c1").mkdir()
     (tmp_path / "c1/seccomp.bpf").write_bytes(b"compiled")
     filters.learn(config("one"), "c1")
-    # Of runc, or of a container that ended at once.
+    # No filter file exists with runc, or if the container exited immediately.
     filters.learn(config("two"), "gone")
     for profile, expected in (
         ("one", {"run.oci.seccomp_bpf_data": base64.b64encode(b"compiled").decode()}),

@@ -1,4 +1,4 @@
-"""Profiles of people's own: what counts for a container, and what is wrong with one."""
+"""Custom seccomp profiles: which rules apply to a container, and validation."""
 
 import json
 from dataclasses import replace
@@ -32,7 +32,7 @@ def names(*capabilities: str, architecture: str = "x86_64") -> list[str]:
     return [name for rule in profile["syscalls"] for name in rule["names"]]
 
 
-def test_rules_count_where_they_say() -> None:
+def test_rules_apply_by_capability_architecture_and_kernel_version() -> None:
     assert names() == ["read", "write", "old", "ptrace", "clone3"]
     assert names("CAP_SYS_ADMIN") == ["read", "write", "old", "ptrace", "mount"]
     assert names(architecture="aarch64")[-1] == "cacheflush"
@@ -53,12 +53,12 @@ def test_rules_count_where_they_say() -> None:
         (json.dumps({"defaultAction": ERRNO, "syscalls": [{"names": [7], "action": ALLOW}]}), r"invalid names \[7\]"),
     ],
 )
-def test_a_bad_profile_is_refused_by_name(text: str, why: str) -> None:
+def test_an_invalid_profile_is_refused_with_the_reason(text: str, why: str) -> None:
     with pytest.raises(BadProfile, match=why):
         chosen(text, (), "x86_64", "6.1.0")
 
 
-def test_a_container_has_its_own_profiles() -> None:
+def test_a_container_can_have_custom_seccomp_and_apparmor_profiles() -> None:
     config = configuration(container(command=["x"], seccomp_profile=json.dumps(PROFILE)))
     assert config["linux"]["seccomp"]["syscalls"][0]["names"] == ["read", "write"]
     with pytest.raises(BadContainer, match="invalid seccomp profile: it is no JSON"):

@@ -1,4 +1,4 @@
-"""Starting a created container of crun's: its first process waits for a byte in a FIFO."""
+"""Starting a container that crun has created: its first process waits for a byte in a FIFO."""
 
 import os
 from pathlib import Path
@@ -18,19 +18,21 @@ def program(tmp_path: Path) -> Program:
     return made
 
 
-async def test_it_starts(program: Program) -> None:
+async def test_start_writes_one_byte_to_the_fifo(program: Program) -> None:
     waits = os.open(program.state_root / "c/exec.fifo", os.O_RDONLY | os.O_NONBLOCK)
     await program.start("c")
     assert os.read(waits, 9) == b"\0"
     os.close(waits)
 
 
-async def test_it_ended_before(program: Program) -> None:
+async def test_start_fails_if_the_process_has_already_exited(program: Program) -> None:
     with pytest.raises(ContainerError, match="ended before it was started"):
         await program.start("c")
 
 
-async def test_it_ends_in_that_moment(program: Program, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_start_fails_if_the_process_exits_just_before_the_write(
+    program: Program, monkeypatch: pytest.MonkeyPatch
+) -> None:
     waits = os.open(program.state_root / "c/exec.fifo", os.O_RDONLY | os.O_NONBLOCK)
     unlink = os.unlink
     monkeypatch.setattr(os, "unlink", lambda path: (unlink(path), os.close(waits)))

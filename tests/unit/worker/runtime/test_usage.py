@@ -1,4 +1,4 @@
-"""Figures of containers, from files as kernels with cgroup v1 and v2 write them."""
+"""Container statistics, read from files in the formats of cgroup v1 and v2."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -52,7 +52,7 @@ def write(root: Path, files: dict[str, str]) -> Path:
 
 
 @pytest.mark.parametrize(("unified", "files"), [(True, V2), (False, V1)])
-def test_the_same_figures_from_both(tmp_path: Path, unified: bool, files: dict[str, str]) -> None:
+def test_cgroup_v1_and_v2_yield_the_same_statistics(tmp_path: Path, unified: bool, files: dict[str, str]) -> None:
     machine = replace(MACHINE, unified_cgroups=unified)
     gauges = Gauges(machine, write(tmp_path / "cgroup", files), write(tmp_path / "proc", PROC))
     assert gauges.read({"gone": 78}) == {}
@@ -71,7 +71,7 @@ def test_the_same_figures_from_both(tmp_path: Path, unified: bool, files: dict[s
     assert (network.sent_bytes, network.sent_errors) == (200, 6)
 
 
-def test_no_limit_is_what_the_machine_has(tmp_path: Path) -> None:
+def test_without_a_memory_limit_the_machines_memory_is_reported(tmp_path: Path) -> None:
     files = V1 | {"memory/flota/c1/memory.limit_in_bytes": "9223372036854771712\n"}
     gauges = Gauges(replace(MACHINE, unified_cgroups=False), write(tmp_path, files), write(tmp_path / "proc", PROC))
     assert 64 << 20 < gauges.read({"c1": 77})["c1"].memory.limit < 1 << 50

@@ -1,4 +1,4 @@
-"""Files copied in and out of a container: nothing of the container's is loaded or opened for it. Needs root."""
+"""Copying files into and out of a container, without loading its code or opening its devices. Needs root."""
 
 import io
 import json
@@ -50,8 +50,8 @@ def test_names_of_users_are_not_looked_up_in_the_container(root: Path, work: str
 
 
 @pytest.mark.parametrize(("path", "top"), [("/etc", "etc"), ("/etc/", "etc"), ("/etc/.", "."), ("/", ".")])
-def test_a_path_that_ends_with_a_dot_means_what_is_in_it(root: Path, path: str, top: str) -> None:
-    """`docker cp web:/etc/. here`"""
+def test_a_path_that_ends_with_a_dot_copies_the_directorys_content(root: Path, path: str, top: str) -> None:
+    """As in `docker cp web:/etc/. here`."""
     told, _, data = run(root, "read", path).stdout.partition(b"\n")
     assert json.loads(told)["name"] == (top if path != "/" else "/")
     with tarfile.open(fileobj=io.BytesIO(data)) as archive:
@@ -60,7 +60,7 @@ def test_a_path_that_ends_with_a_dot_means_what_is_in_it(root: Path, path: str, 
     assert all(name.startswith(top) for name in names)
 
 
-def test_no_module_comes_from_the_container(root: Path) -> None:
+def test_no_python_module_is_imported_from_the_container(root: Path) -> None:
     library = Path(os.__file__).parent
     there = root / library.relative_to("/")
     there.mkdir(parents=True)
@@ -71,7 +71,7 @@ def test_no_module_comes_from_the_container(root: Path) -> None:
     assert "No module named 'colorsys'" in done.stderr
 
 
-def test_a_file_takes_the_place_of_a_device_a_pipe_or_a_link(root: Path) -> None:
+def test_a_written_file_replaces_a_device_fifo_or_symlink(root: Path) -> None:
     os.mknod(root / "disk", 0o60600, os.makedev(7, 250))
     os.mkfifo(root / "pipe")
     names = ("disk", "pipe", "to-passwd", "new")
@@ -84,7 +84,7 @@ def test_a_file_takes_the_place_of_a_device_a_pipe_or_a_link(root: Path) -> None
     assert "container" in (root / "etc/passwd").read_text()
 
 
-def test_what_is_written_belongs_to_who_is_named(root: Path) -> None:
+def test_written_files_get_the_requested_owner(root: Path) -> None:
     (root / "etc/passwd").write_text("web:x:1000:33::/:/bin/sh\n")
     for owner, expected in (("web", (1000, 33)), ("7:8", (7, 8)), ("", (5, 6))):
         member = tarfile.TarInfo("file")

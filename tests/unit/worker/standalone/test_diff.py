@@ -1,4 +1,4 @@
-"""What a container changed, read from the writable layer."""
+"""A container's file changes, read from its writable layer."""
 
 import os
 import stat
@@ -11,7 +11,7 @@ from flota.worker.standalone.diff import ADDED, DELETED, MODIFIED, changes
 
 @pytest.fixture
 def layers(tmp_path: Path) -> tuple[Path, Path]:
-    """The writable one, and what the image shows."""
+    """The writable layer and the image's file system."""
     upper, lower = tmp_path / "upper", tmp_path / "lower"
     for path in ("etc/passwd", "bin/vi", "home/user/file", "srv/old/a", "srv/old/b"):
         (lower / path).parent.mkdir(parents=True, exist_ok=True)
@@ -29,7 +29,7 @@ def whiteout(path: Path) -> None:
     os.mknod(path, stat.S_IFCHR, 0)
 
 
-def test_additions_changes_and_deletions_are_told_with_the_directories_they_are_in(layers: tuple[Path, Path]) -> None:
+def test_added_modified_and_deleted_files_are_listed_with_their_parent_directories(layers: tuple[Path, Path]) -> None:
     upper, _ = layers
     (upper / "etc").mkdir()
     (upper / "etc/passwd").write_text("other")
@@ -50,7 +50,7 @@ def test_additions_changes_and_deletions_are_told_with_the_directories_they_are_
     }
 
 
-def test_a_directory_that_was_only_copied_is_as_it_was(layers: tuple[Path, Path]) -> None:
+def test_a_directory_that_was_only_copied_up_is_unchanged(layers: tuple[Path, Path]) -> None:
     upper, lower = layers
     (upper / "etc").mkdir()
     status = (lower / "etc").stat()
@@ -61,7 +61,7 @@ def test_a_directory_that_was_only_copied_is_as_it_was(layers: tuple[Path, Path]
 
 
 @pytest.mark.needs("root")
-def test_a_directory_that_was_made_anew_hides_what_was_in_the_old_one(layers: tuple[Path, Path]) -> None:
+def test_an_opaque_directory_reports_its_former_files_as_deleted(layers: tuple[Path, Path]) -> None:
     upper, _ = layers
     (upper / "srv/old").mkdir(parents=True)
     (upper / "srv/old/a").write_text("again")
@@ -69,7 +69,7 @@ def test_a_directory_that_was_made_anew_hides_what_was_in_the_old_one(layers: tu
     assert found(layers) == {"/srv": MODIFIED, "/srv/old": MODIFIED, "/srv/old/a": MODIFIED, "/srv/old/b": DELETED}
 
 
-def test_no_link_leads_out_of_the_layers(layers: tuple[Path, Path], tmp_path: Path) -> None:
+def test_symlinks_are_not_followed_out_of_the_layers(layers: tuple[Path, Path], tmp_path: Path) -> None:
     upper, lower = layers
     (tmp_path / "outside").mkdir()
     (tmp_path / "outside/secret").write_text("")

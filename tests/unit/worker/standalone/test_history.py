@@ -1,4 +1,4 @@
-"""What happens to containers, as `docker events` tells it."""
+"""Container events, as `docker events` shows them."""
 
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -28,16 +28,16 @@ def seen(state: "TaskState.ValueType", pid: int = 0, *, unready: bool = False) -
         (seen(RUNNING, 7), seen(RUNNING, 7, unready=True), ["health_status: unhealthy"]),
         (seen(RUNNING, 7, unready=True), seen(RUNNING, 7), ["health_status: healthy"]),
         (seen(RUNNING, 7), seen(FAILED), ["die"]),
-        # Never made: its image was not there.
+        # The container was never created, because its image was missing.
         (seen(PREPARING), TaskStatus(state=FAILED), []),
         (seen(FAILED), seen(FAILED), []),
     ],
 )
-def test_a_status_tells_what_has_happened(before: TaskStatus, now: TaskStatus, told: list[str]) -> None:
+def test_a_status_change_maps_to_event_actions(before: TaskStatus, now: TaskStatus, told: list[str]) -> None:
     assert actions(before, now) == told
 
 
-async def test_what_happened_comes_first_then_what_happens() -> None:
+async def test_past_events_are_followed_by_live_events() -> None:
     history = History()
     task = Task(id="t1")
     history.observed(task, seen(READY))
@@ -55,7 +55,7 @@ async def test_what_happened_comes_first_then_what_happens() -> None:
     assert [(await anext(events)).action for _ in range(2)] == ["destroy", ""]
 
 
-async def test_only_so_much_is_remembered_and_no_credentials() -> None:
+async def test_the_history_is_limited_and_contains_no_credentials() -> None:
     history = History()
     container = PlainContainer()
     container.task.spec.container.registry_auth = "secret"
@@ -72,7 +72,7 @@ async def test_only_so_much_is_remembered_and_no_credentials() -> None:
     assert not any(event.container.task.spec.container.registry_auth for event in past)
 
 
-async def test_images_and_volumes_have_their_place_in_it() -> None:
+async def test_the_history_includes_events_of_other_objects() -> None:
     history = History()
     history.record_object("volume", "create", "data", driver="local")
     event = await anext(history.events(Timestamp()))

@@ -1,4 +1,4 @@
-"""Networks of one node alone, of any driver: which addresses its containers get there."""
+"""Node-local networks of any driver, and the addresses that their containers get."""
 
 from ipaddress import ip_address
 from pathlib import Path
@@ -41,7 +41,7 @@ def lan(driver: str = "macvlan", *ipam: IpamConfig, **options: str) -> NetworkSp
 
 
 @pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
-def test_a_machine_has_its_own_network_in_the_lan(networks: Bridges, driver: str, tmp_path: Path) -> None:
+def test_a_node_can_have_a_local_macvlan_or_ipvlan_network(networks: Bridges, driver: str, tmp_path: Path) -> None:
     made = networks.create(lan(driver, SUBNET, SUBNET_IPV6))
     assert made.local
     assert [one.gateway for one in made.ipam] == ["192.168.1.1", "2001:db8::1"]
@@ -54,7 +54,7 @@ def test_a_machine_has_its_own_network_in_the_lan(networks: Bridges, driver: str
     assert reached_from_outside([interface]) == frozenset(), "its node does not reach it, so it publishes no ports"
 
 
-def test_what_makes_no_network_in_the_lan_is_refused(networks: Bridges) -> None:
+def test_invalid_or_overlapping_macvlan_networks_are_refused(networks: Bridges) -> None:
     with pytest.raises(InvalidArgument, match="a macvlan network needs the option parent"):
         networks.create(NetworkSpec(driver={"name": "macvlan"}, annotations={"name": "lan"}, ipam=[SUBNET]))
     with pytest.raises(InvalidArgument, match="invalid network option macvlan_mode 'passthru'"):
@@ -66,7 +66,7 @@ def test_what_makes_no_network_in_the_lan_is_refused(networks: Bridges) -> None:
         networks.create(other)
 
 
-def test_an_address_is_given_once() -> None:
+def test_an_address_is_assigned_only_once() -> None:
     made = Network(ipam=[SUBNET, SUBNET_IPV6])
     made.spec.annotations.name = "lan"
     taken = {ip_address("192.168.1.64"), ip_address("2001:db8::1")}

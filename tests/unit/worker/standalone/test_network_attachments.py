@@ -1,4 +1,4 @@
-"""NetworkAttachments on networks of the swarm, as a worker holds them for its containers."""
+"""The attachments of a worker's standalone containers to swarm networks."""
 
 import asyncio
 
@@ -11,7 +11,7 @@ RUNNING, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 
 
 class Managers:
-    """They make places p1, p2, …, and hear what becomes of them."""
+    """Fake managers. They create the attachment tasks p1, p2, … and record their status reports."""
 
     def __init__(self) -> None:
         self.asked: list[AttachNetworkRequest] = []
@@ -35,7 +35,7 @@ class Managers:
         self.places.apply([AssignmentChange(task=task)], complete)
 
 
-async def test_a_place_is_asked_for_waited_for_used_and_left() -> None:
+async def test_an_attachment_is_requested_awaited_used_and_released() -> None:
     managers = Managers()
     taking = asyncio.create_task(managers.places.take("c1", "db", NetworkAttachment(network_id="net", aliases=["x"])))
     await managers.are_asked.wait()
@@ -49,20 +49,20 @@ async def test_a_place_is_asked_for_waited_for_used_and_left() -> None:
     assert managers.told == [("p1", RUNNING), ("p1", SHUTDOWN)]
 
 
-async def test_a_place_that_nobody_holds_any_longer_is_given_up() -> None:
+async def test_an_attachment_without_a_container_is_released() -> None:
     managers = Managers()
     managers.assign(1, "gone", complete=True)
     assert managers.told == [("p1", SHUTDOWN)]
 
 
-async def test_after_a_restart_a_place_is_told_of_again() -> None:
+async def test_an_attachment_is_reported_as_running_again_after_a_restart() -> None:
     managers = Managers()
     managers.places.hold("c1", ["net"])
     managers.assign(1, "c1", complete=True)
     assert managers.told == [("p1", RUNNING)]
 
 
-async def test_of_two_places_of_a_container_one_is_left() -> None:
+async def test_one_of_a_containers_two_attachments_can_be_released() -> None:
     managers = Managers()
     managers.places.hold("c1", ["net", "other"])
     managers.assign(1, "c1", complete=True)
@@ -75,7 +75,7 @@ async def test_of_two_places_of_a_container_one_is_left() -> None:
     assert managers.told[3:] == [("p2", SHUTDOWN)]
 
 
-async def test_no_name_leads_to_a_place_that_is_withdrawn_before_it_is_left() -> None:
+async def test_withdraw_waits_until_the_attachment_is_no_longer_a_ready_peer() -> None:
     managers = Managers()
     managers.places.hold("c1", ["net"])
     managers.assign(1, "c1")
@@ -92,8 +92,8 @@ async def test_no_name_leads_to_a_place_that_is_withdrawn_before_it_is_left() ->
     await withdrawing
 
 
-async def test_what_an_earlier_try_asked_for_is_given_up() -> None:
-    """The first place comes when the second was asked for."""
+async def test_the_attachment_of_a_cancelled_request_is_released() -> None:
+    """The first attachment is assigned only after the second was requested."""
     managers = Managers()
     wanted = NetworkAttachment(network_id="net")
     first = asyncio.create_task(managers.places.take("c1", "db", wanted))

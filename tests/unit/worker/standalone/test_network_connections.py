@@ -1,4 +1,4 @@
-"""Networks of a container without a service, changed at any moment of its life: the record counts."""
+"""Connecting and disconnecting a standalone container in any state. Its stored record is the source of truth."""
 
 import asyncio
 from collections.abc import Callable
@@ -20,7 +20,7 @@ from tests.unit.worker.overlay import Overlay
 
 
 class Node:
-    """One container, `al`, on its node."""
+    """A node with the single container `al`."""
 
     def __init__(self, directory: Path) -> None:
         self.overlay = Overlay()
@@ -50,7 +50,7 @@ class Node:
         self.hosts = change(self.hosts)
 
     async def start(self, *names: str) -> None:
-        """It runs on these networks."""
+        """Start the container on these networks, or on those in its record if none are given."""
         task = self.record.task
         if names:
             del task.spec.networks[:]
@@ -69,12 +69,12 @@ class Node:
         await self.wiring.disconnect(self.ids.get(name, name))
 
     def is_on(self) -> list[str]:
-        """The networks of its namespace, in their order."""
+        """Return the networks that the container's namespace is attached to, in order."""
         names = {network_id: name for name, network_id in self.ids.items()}
         return [names[one.network_id] for one in self.overlay.tasks["c1"].networks]
 
     def wants(self) -> list[str]:
-        """Those of its record."""
+        """Return the networks in the container's record."""
         names = {network_id: name for name, network_id in self.ids.items()}
         return [names.get(one.target, one.target) for one in self.record.task.spec.networks]
 
@@ -88,7 +88,7 @@ def node(tmp_path: Path) -> Node:
     return Node(tmp_path)
 
 
-async def test_a_network_comes_and_goes_while_it_runs(node: Node) -> None:
+async def test_a_running_container_is_connected_and_disconnected(node: Node) -> None:
     await node.start("right")
     await node.connect("left")
     assert node.is_on() == ["left", "right"], "by name: the first has the default routes, as Docker has it"
@@ -107,7 +107,7 @@ async def test_a_priority_decides_which_network_comes_first(node: Node) -> None:
     assert node.is_on() == ["right", "left"]
 
 
-async def test_what_is_refused_leaves_it_as_it_was(node: Node) -> None:
+async def test_a_change_that_the_kernel_refuses_is_rolled_back(node: Node) -> None:
     await node.start("left")
     node.overlay.refuses = True
     with pytest.raises(FailedPrecondition, match="a link"):
@@ -123,7 +123,7 @@ async def test_what_is_refused_leaves_it_as_it_was(node: Node) -> None:
         await node.disconnect("right")
 
 
-async def test_what_cannot_be_together(node: Node) -> None:
+async def test_invalid_connects_and_disconnects_are_refused(node: Node) -> None:
     await node.start("left")
     with pytest.raises(AlreadyExists, match="endpoint with name al already exists in network left"):
         await node.connect("left")
@@ -137,7 +137,7 @@ async def test_what_cannot_be_together(node: Node) -> None:
     assert node.wants() == ["left"]
 
 
-async def test_of_one_that_does_not_run_only_the_record_changes(node: Node) -> None:
+async def test_connecting_a_stopped_container_changes_only_its_record(node: Node) -> None:
     await node.connect("left")
     await node.connect("left")
     await node.connect("right", priority=2)
@@ -147,7 +147,7 @@ async def test_of_one_that_does_not_run_only_the_record_changes(node: Node) -> N
     assert [one.target for one in node.wiring.shown() if one.addresses] == ["left", "right"]
 
 
-async def test_one_that_ends_meanwhile_is_on_it_from_its_next_start_on(node: Node) -> None:
+async def test_a_container_that_exits_during_a_connect_gets_the_network_at_its_next_start(node: Node) -> None:
     await node.start("left")
     node.overlay.gate.clear()
     connecting = asyncio.create_task(node.connect("right"))
@@ -161,7 +161,7 @@ async def test_one_that_ends_meanwhile_is_on_it_from_its_next_start_on(node: Nod
     assert node.is_on() == ["left", "right"]
 
 
-async def test_whoever_asked_may_go_away_the_change_goes_on(node: Node) -> None:
+async def test_a_connect_completes_after_its_caller_is_cancelled(node: Node) -> None:
     await node.start("left")
     node.overlay.gate.clear()
     connecting = asyncio.create_task(node.connect("right"))
@@ -173,8 +173,8 @@ async def test_whoever_asked_may_go_away_the_change_goes_on(node: Node) -> None:
     assert (node.is_on(), node.wants()) == (["left", "right"], ["left", "right"])
 
 
-async def test_what_a_crash_left_half_done_is_finished(node: Node) -> None:
-    """The namespace has a network that the record does not have, and the other way round."""
+async def test_settle_finishes_a_change_that_a_crash_interrupted(node: Node) -> None:
+    """The namespace and the record each have a network that the other lacks."""
     await node.start("left")
     del node.record.task.spec.networks[:]
     node.record.task.spec.networks.add(target=node.ids["right"], addresses=["172.30.2.5"])
@@ -185,7 +185,7 @@ async def test_what_a_crash_left_half_done_is_finished(node: Node) -> None:
     assert (list(place.addresses), place.gateway_priority) == (["172.30.2.5/29"], 3)
 
 
-async def test_its_own_name_leads_to_an_address_that_it_has(node: Node) -> None:
+async def test_the_hosts_entry_follows_the_containers_addresses(node: Node) -> None:
     node.record.task.spec.container.hostname = "box"
     await node.start("left")
     node.hosts = "127.0.0.1 localhost\n172.30.1.2 box\n10.0.0.1 other\n"
@@ -195,14 +195,14 @@ async def test_its_own_name_leads_to_an_address_that_it_has(node: Node) -> None:
     assert node.hosts == "127.0.0.1 localhost\n10.0.0.1 other\n172.30.2.2 box\n"
 
 
-def test_lines_that_people_wrote_stay() -> None:
+def test_hosts_lines_written_by_users_are_preserved() -> None:
     text = "127.0.0.1 localhost\n\n# 1.2.3.4 box\n1.2.3.4 box\n9.9.9.9 box mine\n"
     kept = "127.0.0.1 localhost\n\n# 1.2.3.4 box\n9.9.9.9 box mine\n"
     assert updated_hosts(text, "box", {"1.2.3.4"}, ["5.6.7.8"]) == kept
 
 
-async def test_a_new_name_leads_to_a_container_that_runs_and_the_old_one_does_not(tmp_path: Path) -> None:
-    """Also after the worker has started again: the overlay remembers the name with which it was attached."""
+async def test_renaming_a_running_container_changes_its_dns_name(tmp_path: Path) -> None:
+    """The new name must survive a worker restart, although the overlay still has the name from the attach."""
     node = Node(tmp_path)
     await node.start("left")
 

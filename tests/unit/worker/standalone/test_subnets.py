@@ -1,4 +1,4 @@
-"""The subnets of networks of one node."""
+"""The subnets of node-local networks."""
 
 from ipaddress import ip_network
 
@@ -10,7 +10,7 @@ from flota.v1.types_pb2 import IpamConfig
 from flota.worker.standalone.subnets import PREDEFINED, choose, for_predefined
 
 
-def test_each_ip_version_gets_a_free_one() -> None:
+def test_each_ip_version_gets_a_free_subnet() -> None:
     four, six = choose(NetworkSpec(ipv6_enabled=True), ["172.17.0.0/16", "fd00::/64"])
     assert (four.subnet, four.gateway) == ("172.18.0.0/16", "172.18.0.1")
     assert ip_network(six.subnet).overlaps(ip_network("fd00::/8"))
@@ -28,7 +28,7 @@ def test_each_ip_version_gets_a_free_one() -> None:
         ([IpamConfig(gateway="10.2.0.1")], "needs a subnet"),
     ],
 )
-def test_refusals(ipam: list[IpamConfig], words: str) -> None:
+def test_invalid_ipam_configurations_are_refused(ipam: list[IpamConfig], words: str) -> None:
     with pytest.raises(InvalidArgument, match=words):
         choose(NetworkSpec(ipam=ipam), ["172.17.0.0/16"])
 
@@ -40,7 +40,7 @@ def test_chosen_subnets_avoid_the_routes_of_the_node() -> None:
     assert for_predefined(PREDEFINED, ["172.18.0.0/16"], ["172.17.0.5"]).subnet == "172.19.0.0/16"
 
 
-def test_they_come_from_what_the_managers_offer() -> None:
+def test_subnets_come_from_the_managers_offer() -> None:
     offered = ["10.200.255.0/24", "10.200.254.0/24", "10.200.253.0/24"]
     moved = for_predefined(PREDEFINED, [PREDEFINED.subnet], [], offered)
     assert (moved.subnet, moved.gateway) == ("10.200.255.0/24", "10.200.255.1")
@@ -50,7 +50,7 @@ def test_they_come_from_what_the_managers_offer() -> None:
         choose(NetworkSpec(), offered, [], offered)
 
 
-def test_bridge_rather_leaves_the_pool_than_hide_machines() -> None:
+def test_the_default_bridge_leaves_the_pool_if_the_pool_is_routed_or_full() -> None:
     offered, inside = ["10.200.255.0/24"], IpamConfig(subnet="10.200.255.0/24", gateway="10.200.255.1")
     assert for_predefined(PREDEFINED, [], ["10.200.0.0/16"], offered) == PREDEFINED
     assert for_predefined(inside, [inside.subnet], ["10.200.0.0/16"], offered) == PREDEFINED

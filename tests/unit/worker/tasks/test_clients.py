@@ -23,7 +23,7 @@ async def test_without_a_client_the_program_never_starts() -> None:
 
 
 @virtual
-async def test_it_ends_a_minute_after_its_last_client() -> None:
+async def test_a_task_stops_a_minute_after_its_last_client_detached() -> None:
     one = Life(Node(), attached())
     await one.until("STARTING")
     for is_first in True, False:

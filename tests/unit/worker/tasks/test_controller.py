@@ -1,4 +1,4 @@
-"""A task's life on virtual time: which states it passes, what is done to its container, and when."""
+"""A task's lifecycle on virtual time: its states, and the operations on its container."""
 
 import asyncio
 import signal
@@ -34,7 +34,7 @@ def health(**values: Any) -> HealthConfig:
 
 
 @virtual
-async def test_it_passes_all_states_and_completes() -> None:
+async def test_a_task_passes_through_all_states_and_completes() -> None:
     node = Node()
     one = Life(node, task())
     await one.until("RUNNING")
@@ -50,7 +50,7 @@ async def test_it_passes_all_states_and_completes() -> None:
 
 
 @virtual
-async def test_it_is_off_its_networks_before_it_is_told_ended() -> None:
+async def test_a_task_is_detached_from_its_networks_before_its_end_is_reported() -> None:
     node = Node(delays={"detach": 2.0})
     one = Life(node, task())
     await one.until("RUNNING")
@@ -59,7 +59,9 @@ async def test_it_is_off_its_networks_before_it_is_told_ended() -> None:
 
 
 @pytest.mark.parametrize(("others_end_after", "files_go_after"), [(0.5, 0.5), (60.0, LONGEST)])
-def test_its_files_wait_a_moment_for_other_tasks_that_end(others_end_after: float, files_go_after: float) -> None:
+def test_file_cleanup_waits_briefly_for_other_tasks_that_are_stopping(
+    others_end_after: float, files_go_after: float
+) -> None:
     @virtual
     async def story() -> None:
         node = Node()
@@ -80,7 +82,7 @@ def test_its_files_wait_a_moment_for_other_tasks_that_end(others_end_after: floa
 
 
 @virtual
-async def test_its_ports_are_told_as_long_as_it_has_them() -> None:
+async def test_host_ports_are_reported_only_while_the_task_has_them() -> None:
     port = PortConfig(target_port=80, published_port=30001, publish_mode=PortConfig.PUBLISH_MODE_HOST)
     node = Node(ports=(port,))
     one = Life(node, task())
@@ -92,7 +94,7 @@ async def test_its_ports_are_told_as_long_as_it_has_them() -> None:
 
 
 @virtual
-async def test_ready_is_where_it_waits() -> None:
+async def test_a_task_with_the_desired_state_ready_is_not_started() -> None:
     waiting = task()
     waiting.desired_state = READY
     node = Node()
@@ -104,7 +106,7 @@ async def test_ready_is_where_it_waits() -> None:
 
 
 @virtual
-async def test_a_job_that_is_wanted_complete_runs_to_its_end() -> None:
+async def test_a_job_with_the_desired_state_complete_runs_to_completion() -> None:
     job = task()
     job.desired_state = TaskState.TASK_STATE_COMPLETE
     node = Node()
@@ -123,7 +125,7 @@ async def test_a_job_that_is_wanted_complete_runs_to_its_end() -> None:
     ],
 )
 @virtual
-async def test_what_will_not_help_is_not_tried_again(call: str, error: Exception) -> None:
+async def test_a_permanent_error_rejects_the_task_without_a_retry(call: str, error: Exception) -> None:
     node = Node(failures={call: [error]})
     one = Life(node, task())
     assert await one.until("REJECTED") == (0.0, "REJECTED", str(error))
@@ -132,7 +134,7 @@ async def test_what_will_not_help_is_not_tried_again(call: str, error: Exception
 
 
 @virtual
-async def test_what_may_pass_is_tried_again_each_second() -> None:
+async def test_a_temporary_error_is_retried_every_second() -> None:
     node = Node(
         failures={
             "find": [Unavailable("busy")],
@@ -148,21 +150,21 @@ async def test_what_may_pass_is_tried_again_each_second() -> None:
 
 
 @virtual
-async def test_what_does_not_pass_is_given_up() -> None:
+async def test_a_temporary_error_that_persists_rejects_the_task() -> None:
     node = Node(failures={"create": [ContainerError("no space")] * 20})
     one = Life(node, task())
     assert await one.until("REJECTED") == (9.0, "REJECTED", "no space")
 
 
 @virtual
-async def test_a_start_that_fails_is_a_failure() -> None:
+async def test_a_failed_launch_fails_the_task() -> None:
     node = Node(failures={"launch": [ContainerError("it ended")]})
     one = Life(node, task())
     assert await one.until("FAILED") == (0.0, "FAILED", "it ended")
 
 
 @virtual
-async def test_a_defect_ends_the_task_and_says_so() -> None:
+async def test_an_unexpected_exception_rejects_the_task_with_its_message() -> None:
     node = Node(failures={"create": [KeyError("x")]})
     one = Life(node, task())
     assert await one.until("REJECTED") == (0.0, "REJECTED", "a defect of flota: KeyError: 'x'")
@@ -171,14 +173,14 @@ async def test_a_defect_ends_the_task_and_says_so() -> None:
 @pytest.mark.parametrize("call", ["find", "attach", "create", "launch"])
 @pytest.mark.parametrize("wanted", [SHUTDOWN, REMOVE])
 @virtual
-async def test_it_ends_in_the_middle_of_whatever_is_done(call: str, wanted: TaskState.ValueType) -> None:
+async def test_a_shutdown_interrupts_any_startup_step(call: str, wanted: TaskState.ValueType) -> None:
     node = Node(delays={call: 5.0})
     one = Life(node, task())
     await asyncio.sleep(1)
     one.want(wanted)
     when, state, error = await one.until("SHUTDOWN")
     assert (state, error) == ("SHUTDOWN", "")
-    # Only one whose program may run is asked to end, and waited for.
+    # The task is signalled and awaited only if its program may already be running.
     assert when == (1.1 if call == "launch" else 1.0)
     await one.gone()
     assert node.attached == set()
@@ -186,7 +188,7 @@ async def test_it_ends_in_the_middle_of_whatever_is_done(call: str, wanted: Task
 
 
 @virtual
-async def test_one_that_is_not_wanted_from_the_start_is_never_made() -> None:
+async def test_a_task_assigned_with_the_desired_state_shutdown_is_never_created() -> None:
     node = Node()
     unwanted = task()
     unwanted.desired_state = SHUTDOWN
@@ -237,7 +239,7 @@ async def test_a_task_that_survives_sigkill_fails_and_is_removed_once_it_has_end
 
 
 @pytest.mark.parametrize("step", ["detach", "remove"])
-def test_a_step_of_the_clean_up_that_hangs_is_reported_until_it_ends(step) -> None:
+def test_a_hanging_cleanup_step_is_reported_until_it_ends(step) -> None:
     @virtual
     async def story() -> None:
         one = Life(Node(delays={step: 500.0}), task())
@@ -268,7 +270,7 @@ def test_a_task_that_survives_sigkill_is_awaited_while_it_may_write(kind) -> Non
 
 
 @virtual
-async def test_the_grace_and_the_signal_are_the_specs() -> None:
+async def test_the_spec_sets_the_stop_signal_and_grace_period() -> None:
     node = Node(image=ImageConfig(stop_signal="SIGQUIT"), obeys={})
     patient = task(stop_signal="SIGUSR1")
     patient.spec.container.stop_grace_period.FromSeconds(3)
@@ -280,7 +282,7 @@ async def test_the_grace_and_the_signal_are_the_specs() -> None:
 
 
 @virtual
-async def test_no_grace_means_sigkill_at_once() -> None:
+async def test_a_grace_period_of_zero_sends_sigkill_immediately() -> None:
     node = Node(image=ImageConfig(stop_signal="SIGQUIT"))
     hasty = task()
     hasty.spec.container.stop_grace_period.FromSeconds(0)
@@ -292,7 +294,7 @@ async def test_no_grace_means_sigkill_at_once() -> None:
 
 
 @virtual
-async def test_an_images_signal_counts_when_the_spec_has_none() -> None:
+async def test_the_images_stop_signal_is_the_default() -> None:
     node = Node(image=ImageConfig(stop_signal="SIGQUIT"), obeys={signal.SIGQUIT: 0.5})
     one = Life(node, task())
     await one.until("RUNNING")
@@ -301,7 +303,7 @@ async def test_an_images_signal_counts_when_the_spec_has_none() -> None:
 
 
 @virtual
-async def test_a_node_that_leaves_in_a_hurry_cuts_the_grace_short() -> None:
+async def test_kill_cuts_the_grace_period_short() -> None:
     node = Node(obeys={})
     one = Life(node, task())
     await one.until("RUNNING")
@@ -312,7 +314,7 @@ async def test_a_node_that_leaves_in_a_hurry_cuts_the_grace_short() -> None:
 
 
 @virtual
-async def test_one_that_managers_gave_up_is_stopped() -> None:
+async def test_an_orphaned_task_is_stopped() -> None:
     node = Node()
     one = Life(node, task())
     await one.until("RUNNING")
@@ -323,7 +325,7 @@ async def test_one_that_managers_gave_up_is_stopped() -> None:
 
 
 @virtual
-async def test_one_that_has_ended_is_not_shut_down_as_well() -> None:
+async def test_a_failed_task_does_not_change_to_shutdown() -> None:
     node = Node()
     one = Life(node, task())
     await one.until("RUNNING")
@@ -335,7 +337,7 @@ async def test_one_that_has_ended_is_not_shut_down_as_well() -> None:
 
 
 @virtual
-async def test_cleaning_up_is_tried_until_it_works() -> None:
+async def test_cleanup_is_retried_until_it_succeeds() -> None:
     node = Node(failures={"detach": [ContainerError("busy")] * 3, "remove": [ContainerError("busy")] * 2})
     one = Life(node, task())
     await one.until("RUNNING")
@@ -347,7 +349,7 @@ async def test_cleaning_up_is_tried_until_it_works() -> None:
 
 
 @virtual
-async def test_a_worker_that_stops_touches_nothing() -> None:
+async def test_stopping_the_worker_leaves_the_container_running() -> None:
     node = Node()
     one = Life(node, task())
     await one.until("RUNNING")
@@ -358,7 +360,7 @@ async def test_a_worker_that_stops_touches_nothing() -> None:
 
 
 @virtual
-async def test_a_worker_that_stops_just_after_it_was_told_to_end_a_task_stops() -> None:
+async def test_a_controller_can_be_cancelled_just_after_a_shutdown_request() -> None:
     node = Node()
     one = Life(node, task())
     await one.until("RUNNING")
@@ -373,7 +375,7 @@ async def test_a_worker_that_stops_just_after_it_was_told_to_end_a_task_stops() 
 
 
 @virtual
-async def test_it_runs_when_it_is_healthy() -> None:
+async def test_a_task_with_a_health_check_becomes_running_when_it_is_healthy() -> None:
     node = Node(image=ImageConfig(healthcheck=health(interval=3)))
     one = Life(node, task())
     assert (await one.until("RUNNING"))[0] == 0.25
@@ -408,7 +410,7 @@ async def test_a_task_is_checked_often_until_the_first_success(
 
 
 @virtual
-async def test_early_tries_do_not_make_a_task_fail_sooner() -> None:
+async def test_early_checks_do_not_make_a_task_fail_sooner() -> None:
     one = Life(Node(health=lambda: Completed(1, "")), task_with(health()))
     assert (await one.until("FAILED"))[0] == 90.1
 
@@ -424,17 +426,17 @@ async def test_failures_in_the_start_period_do_not_count() -> None:
 
 
 @virtual
-async def test_after_the_start_period_they_do() -> None:
+async def test_failures_after_the_start_period_fail_the_task() -> None:
     node = Node(health=lambda: Completed(1, "sick"))
     one = Life(node, task_with(health(interval=10, start_period=4, start_interval=1, retries=3)))
-    # Checks at 1, 2, 3 s are forgiven; the one that begins at 4 s is the first that counts.
+    # The failures at 1, 2 and 3 s are ignored. The check that starts at 4 s is the first to count.
     when, _, error = await one.until("FAILED")
     assert (when, error) == (24.1, "unhealthy: the health check failed 3 times in a row, at last: exit code 1: sick")
     assert node.notes[-2:] == ["SIGTERM", "detach"]
 
 
 @virtual
-async def test_a_container_without_a_service_that_never_was_healthy_runs_on_and_says_so() -> None:
+async def test_a_standalone_container_that_never_was_healthy_keeps_running_as_unready() -> None:
     results = iter([*[Completed(1, "sick")] * 3, *[Completed(0, "")] * 1000])
     node = Node(health=lambda: next(results), again=True)
     check = health(interval=10, retries=3)
@@ -449,7 +451,7 @@ async def test_a_container_without_a_service_that_never_was_healthy_runs_on_and_
 
 
 @virtual
-async def test_it_is_called_sick_before_it_is_stopped() -> None:
+async def test_a_task_is_reported_unhealthy_before_it_is_stopped() -> None:
     results = iter([0, *[1] * 100])
     node = Node(health=lambda: Completed(next(results), ""), obeys={signal.SIGTERM: 3.0})
     one = Life(node, task_with(health(interval=1, start_interval=1, retries=1)))
@@ -458,7 +460,7 @@ async def test_it_is_called_sick_before_it_is_stopped() -> None:
 
 
 @virtual
-async def test_only_failures_in_a_row_count() -> None:
+async def test_only_consecutive_failures_count() -> None:
     results = iter([0, 1, 1, 0, 1, 1, 1])
     node = Node(health=lambda: Completed(next(results), ""))
     one = Life(node, task_with(health(interval=1, start_interval=1)))
@@ -466,7 +468,7 @@ async def test_only_failures_in_a_row_count() -> None:
 
 
 @virtual
-async def test_a_check_that_hangs_has_failed() -> None:
+async def test_a_check_that_times_out_counts_as_failed() -> None:
     node = Node(delays={"execute": 60})
     one = Life(node, task_with(health(interval=5, timeout=2, retries=1)))
     when, _, error = await one.until("FAILED")
@@ -474,7 +476,7 @@ async def test_a_check_that_hangs_has_failed() -> None:
 
 
 @virtual
-async def test_what_the_last_checks_found_is_kept() -> None:
+async def test_the_results_of_the_last_five_checks_are_kept() -> None:
     results = iter([Completed(1, "é" * 4000), *[Completed(code, f"{code}") for code in (0, 0, 0, 1, 1, 0, 1, 1, 1)]])
     node = Node(health=lambda: next(results))
     one = Life(node, task_with(health(interval=1, start_interval=1)))
@@ -496,7 +498,7 @@ async def test_what_the_last_checks_found_is_kept() -> None:
 
 
 @virtual
-async def test_a_check_that_could_not_be_done_is_kept_with_its_cause() -> None:
+async def test_a_check_that_timed_out_is_logged_with_its_cause() -> None:
     node = Node(delays={"execute": 60})
     one = Life(node, task_with(health(interval=5, start_interval=1, timeout=2)))
     await asyncio.sleep(8)
@@ -506,14 +508,14 @@ async def test_a_check_that_could_not_be_done_is_kept_with_its_cause() -> None:
 
 
 @virtual
-async def test_none_switches_the_images_check_off() -> None:
+async def test_none_disables_the_images_health_check() -> None:
     node = Node(image=ImageConfig(healthcheck=health(interval=3)))
     one = Life(node, task_with(HealthConfig(test=["NONE"])))
     assert (await one.until("RUNNING"))[0] == 0.0
 
 
 @virtual
-async def test_an_end_while_it_is_not_healthy_yet_is_told_with_its_code() -> None:
+async def test_an_exit_before_the_first_healthy_check_is_reported_with_its_code() -> None:
     node = Node(health=lambda: Completed(1, ""))
     one = Life(node, task_with(health(interval=3)))
     await asyncio.sleep(1)
@@ -522,7 +524,7 @@ async def test_an_end_while_it_is_not_healthy_yet_is_told_with_its_code() -> Non
 
 
 @virtual
-async def test_it_ends_while_it_is_not_healthy_yet() -> None:
+async def test_a_task_can_be_stopped_before_it_is_healthy() -> None:
     node = Node(health=lambda: Completed(1, ""))
     one = Life(node, task_with(health(interval=3)))
     await asyncio.sleep(1)
@@ -536,7 +538,7 @@ def task_with(check: HealthConfig) -> Any:
     return made
 
 
-# What an earlier worker left.
+# Tasks recovered after a worker restart.
 
 
 def status(state: TaskState.ValueType) -> TaskStatus:
@@ -544,7 +546,7 @@ def status(state: TaskState.ValueType) -> TaskStatus:
 
 
 @virtual
-async def test_a_running_one_goes_on() -> None:
+async def test_a_recovered_running_task_is_monitored_without_a_restart() -> None:
     node = Node()
     node.take(task().id)
     one = Life(node, task(), status=status(state_machine.RUNNING), found=found(Phase.RUNNING))
@@ -556,7 +558,7 @@ async def test_a_running_one_goes_on() -> None:
 
 
 @virtual
-async def test_one_that_was_never_told_to_run_is_not_launched_twice() -> None:
+async def test_a_running_container_with_the_status_ready_is_not_launched_twice() -> None:
     node = Node()
     node.take(task().id)
     one = Life(node, task(), status=status(state_machine.READY), found=found(Phase.RUNNING))
@@ -565,7 +567,7 @@ async def test_one_that_was_never_told_to_run_is_not_launched_twice() -> None:
 
 
 @virtual
-async def test_a_created_one_is_launched() -> None:
+async def test_a_recovered_created_container_is_launched() -> None:
     node = Node()
     node.take(task().id)
     one = Life(node, task(), status=status(state_machine.READY), found=found(Phase.CREATED))
@@ -574,7 +576,7 @@ async def test_a_created_one_is_launched() -> None:
 
 
 @virtual
-async def test_one_that_ended_meanwhile_is_told() -> None:
+async def test_an_exit_while_the_worker_was_down_is_reported() -> None:
     node = Node()
     node.take(task().id)
     node.end(task().id, 0)
@@ -583,7 +585,7 @@ async def test_one_that_ended_meanwhile_is_told() -> None:
 
 
 @virtual
-async def test_one_that_ended_before_it_was_launched_is_made_anew() -> None:
+async def test_a_container_that_exited_before_its_launch_is_recreated() -> None:
     node = Node()
     node.take(task().id)
     node.end(task().id, 137)
@@ -594,7 +596,7 @@ async def test_one_that_ended_before_it_was_launched_is_made_anew() -> None:
 
 
 @virtual
-async def test_one_whose_container_is_gone_has_failed() -> None:
+async def test_a_running_task_whose_container_is_gone_fails() -> None:
     one = Life(Node(), task(), status=status(state_machine.RUNNING))
     when, state, error = await one.until("FAILED")
     assert (when, state) == (0.0, "FAILED")
@@ -602,7 +604,7 @@ async def test_one_whose_container_is_gone_has_failed() -> None:
 
 
 @virtual
-async def test_one_that_had_ended_is_only_cleaned_up() -> None:
+async def test_a_recovered_completed_task_is_only_cleaned_up() -> None:
     node = Node()
     one = Life(node, task(), status=status(state_machine.COMPLETE), found=found(Phase.ENDED, 0))
     await one.gone()
@@ -611,7 +613,7 @@ async def test_one_that_had_ended_is_only_cleaned_up() -> None:
 
 
 @virtual
-async def test_of_one_that_left_nothing_there_is_nothing_to_clean_up() -> None:
+async def test_a_completed_task_without_a_container_needs_no_cleanup() -> None:
     node = Node()
     one = Life(node, task(), status=status(state_machine.COMPLETE))
     await one.gone()
@@ -619,7 +621,7 @@ async def test_of_one_that_left_nothing_there_is_nothing_to_clean_up() -> None:
 
 
 @virtual
-async def test_one_in_its_grace_is_stopped_again() -> None:
+async def test_a_task_recovered_during_its_grace_period_is_stopped_again() -> None:
     node = Node()
     node.take(task().id)
     unwanted = task()
@@ -629,7 +631,7 @@ async def test_one_in_its_grace_is_stopped_again() -> None:
     assert (await one.until("SHUTDOWN"))[0] == 0.1
 
 
-def test_every_step_leads_forward_and_fails_as_its_place_says() -> None:
+def test_transitions_move_forward_and_fail_as_rejected_only_before_starting() -> None:
     for state, step in state_machine.TRANSITIONS.items():
         assert step.leads_to > state
         assert step.failure == (state_machine.REJECTED if state < state_machine.STARTING else state_machine.FAILED)

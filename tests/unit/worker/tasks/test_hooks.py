@@ -17,7 +17,7 @@ STEP = task().id + STEP_SUFFIX
 
 
 class StepNode(Node):
-    """A step ends after a second, with the code that is its command."""
+    """A node on which a pre_start step exits after one second. The step's command is its exit code."""
 
     async def launch(self, container_id):
         if container_id == STEP:
@@ -48,7 +48,7 @@ def hooked(*steps: str, post_start: str = "", pre_stop: str = ""):
 
 
 @virtual
-async def test_hooks_surround_the_program():
+async def test_hooks_run_in_order_around_the_program():
     node, one = StepNode(), hooked("0", "00", post_start="hello", pre_stop="bye")
     one.spec.container.pre_start.add(command=["1"])
     life = Life(node, one)
@@ -78,7 +78,7 @@ async def test_a_failed_hook_fails_the_task(one, error, launches):
 
 
 @virtual
-async def test_a_task_of_steps_alone_never_starts_its_program():
+async def test_a_task_that_runs_only_steps_never_starts_its_program():
     node, one = StepNode(), hooked()
     one.spec.container.pre_start.add(command=["0"])
     one.slot, one.runs_service_steps, one.runs_only_steps = RELEASE_SLOT, True, True
@@ -90,7 +90,7 @@ async def test_a_task_of_steps_alone_never_starts_its_program():
 
 @pytest.mark.parametrize("killed_after", [None, 2])
 @virtual
-async def test_a_hook_that_hangs_ends_with_the_grace_period_or_the_kill_of_a_lease(killed_after):
+async def test_a_hanging_pre_stop_hook_ends_with_the_grace_period_or_a_lease_kill(killed_after):
     node, one = StepNode(delays={"hook": 1000}), hooked(pre_stop="hang")
     life = Life(node, one)
     await life.until("RUNNING")

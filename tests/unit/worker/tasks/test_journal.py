@@ -1,4 +1,4 @@
-"""What a worker remembers across restarts."""
+"""The journal that preserves a worker's tasks across restarts."""
 
 import os
 from pathlib import Path
@@ -26,10 +26,10 @@ def filled(path: Path) -> Journal:
     return journal
 
 
-def test_it_remembers_the_last_of_each_kind(tmp_path: Path) -> None:
+def test_the_latest_record_of_each_kind_is_restored(tmp_path: Path) -> None:
     journal = filled(tmp_path / "journal")
     journal.observed("a", TaskStatus(state=TaskState.TASK_STATE_FAILED))
-    # Of a task nobody assigned.
+    # The status of a task that was never assigned is ignored.
     journal.observed("c", TaskStatus(state=RUNNING))
     journal.close()
     known = Journal(tmp_path / "journal").open()
@@ -40,7 +40,7 @@ def test_it_remembers_the_last_of_each_kind(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lost", [1, 7, 9, 20])
-def test_a_torn_end_costs_only_itself(tmp_path: Path, lost: int) -> None:
+def test_a_torn_last_record_loses_only_that_record(tmp_path: Path, lost: int) -> None:
     path = tmp_path / "journal"
     journal = filled(path)
     whole = path.read_bytes()
@@ -51,7 +51,7 @@ def test_a_torn_end_costs_only_itself(tmp_path: Path, lost: int) -> None:
     status = again.open()["a"].status
     assert status is not None
     assert status.state == RUNNING
-    # What comes behind it is read again.
+    # Records appended after the recovery are readable.
     again.observed("a", TaskStatus(state=TaskState.TASK_STATE_COMPLETE))
     again.close()
     assert len(path.read_bytes()) < len(whole)
@@ -60,7 +60,7 @@ def test_a_torn_end_costs_only_itself(tmp_path: Path, lost: int) -> None:
     assert last.state == TaskState.TASK_STATE_COMPLETE
 
 
-def test_a_byte_that_is_wrong_is_noticed(tmp_path: Path) -> None:
+def test_a_corrupt_byte_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     filled(path).close()
     data = bytearray(path.read_bytes())
@@ -69,7 +69,7 @@ def test_a_byte_that_is_wrong_is_noticed(tmp_path: Path) -> None:
     assert Journal(path).open() == {}
 
 
-def test_it_does_not_grow_without_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_journal_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_SMALL", 1000)
     journal = filled(tmp_path / "journal")
     for number in range(500):
@@ -81,9 +81,7 @@ def test_it_does_not_grow_without_end(tmp_path: Path, monkeypatch: pytest.Monkey
     assert status.message == "message 499"
 
 
-def test_a_disk_that_refuses_does_not_stop_it_and_is_tried_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_journal_recovers_after_a_short_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = filled(tmp_path / "journal")
 
     def half(descriptor: int, data: bytes) -> int:
@@ -111,7 +109,7 @@ def test_a_worker_starts_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.Monk
         journal = Journal(tmp_path / "journal")
         assert list(journal.open()) == ["a"]
         journal.observed("a", TaskStatus(state=RUNNING, message="lost"))
-    # There is room again.
+    # The disk has free space again.
     journal.observed("a", TaskStatus(state=RUNNING, message="kept"))
     journal.close()
     status = Journal(tmp_path / "journal").open()["a"].status

@@ -1,4 +1,4 @@
-"""A replacement task without a health check starts when it listens where its predecessor did. On virtual time."""
+"""A replacement task without a health check is RUNNING once it listens on its predecessor's ports."""
 
 import asyncio
 from collections.abc import Sequence
@@ -70,7 +70,7 @@ async def test_a_version_that_no_longer_listens_starts_with_a_warning(
 
 @pytest.mark.parametrize("reason", ["no report", "job", "health check", "no sock_diag"])
 @virtual
-async def test_tasks_that_do_not_wait(reason: str) -> None:
+async def test_a_task_does_not_wait_for_ports_if_the_check_does_not_apply(reason: str) -> None:
     node, new = Node(), replacement([] if reason == "no report" else [80], [80])
     if reason == "job":
         new.job_iteration.index = 1

@@ -32,7 +32,9 @@ class Loopback:
 
 @contextmanager
 def serving(answer: bytes, then: bytes = b"", address: str = "127.0.0.2"):
-    """A server for one request; it repeats `then` until the client leaves. Yields its port, and the requests."""
+    """Serve one request with `answer`, then repeat `then` until the client disconnects. Yield the port and the
+    requests.
+    """
     requests = []
 
     def serve():
@@ -64,7 +66,7 @@ async def checked(port: int, path: str = "/up", limit: float = 30):
     ],
     ids=["ok", "endless", "redirect", "hints", "error", "garbage"],
 )
-async def test_the_status_alone_decides(answer, then, code):
+async def test_only_the_http_status_decides_the_result(answer, then, code):
     with serving(answer, then) as (port, requests):
         assert (await checked(port)).code == code
     assert requests[0].startswith(b"GET /up HTTP/1.1\r\nHost: shop.example.com\r\n")
@@ -88,7 +90,7 @@ async def test_a_worker_that_stalls_does_not_fail_the_task():
         assert (await checked(port, limit=1)).code == 0
 
 
-async def test_nor_does_a_worker_without_descriptors():
+async def test_a_worker_out_of_file_descriptors_does_not_fail_the_task():
     networks = Loopback()
     networks.shortages = 3
     with serving(OK) as (port, _):
@@ -96,6 +98,6 @@ async def test_nor_does_a_worker_without_descriptors():
         await Health(check, lambda check: check_over_network(check, TASK, networks)).until_healthy()
 
 
-def test_the_check_replaces_that_of_the_image_and_goes_to_the_node_on_its_network():
+def test_an_http_check_overrides_the_images_and_uses_the_nodes_address_on_the_host_network():
     assert Check.of(merged(HealthConfig(http="80"), HealthConfig(test=["CMD", "x"]))) == Check((), port=80, path="/")
     assert address_of(Task(networks=[{"network_id": "host"}]), Loopback()) == "192.0.2.1"

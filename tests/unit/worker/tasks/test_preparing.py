@@ -1,4 +1,4 @@
-"""What a task's container is made from: templates, secrets and configs, health check, log."""
+"""Preparing a task's container: templates, secrets and configs, and the health check."""
 
 from collections.abc import Mapping
 
@@ -51,15 +51,15 @@ def test_templates_in_the_environment(template: str, text: str | None) -> None:
             expanded(one, NODE)
     else:
         assert expanded(one, NODE).spec.container.env == [f"A={text}"]
-        # The assigned task is as it was.
+        # The assigned task is not modified.
         assert one.spec.container.env == [f"A={template}"]
-        # Managers accept what workers can expand.
+        # Managers must accept every template that workers can expand.
         check_template("", "environment variable A", template)
 
 
-def test_managers_know_the_fields_that_workers_have() -> None:
+def test_managers_and_workers_know_the_same_template_fields() -> None:
     def names(fields: Mapping[str, object]) -> dict[str, object]:
-        # Of labels any name may be asked for.
+        # Label maps accept any key.
         return {
             name: names(each) if isinstance(each, Mapping) and not isinstance(each, Strings) else None
             for name, each in fields.items()
@@ -75,7 +75,7 @@ def test_a_global_services_slot_is_its_node() -> None:
     assert expanded(one, NODE).spec.container.hostname == "web-n1"
 
 
-def test_without_a_hostname_it_is_the_containers_id() -> None:
+def test_the_default_hostname_is_the_container_id() -> None:
     assert expanded(service(), NODE).spec.container.hostname == container_id(task().id)[:12]
 
 
@@ -93,7 +93,7 @@ def fail(what: str, text: str) -> str:
     raise AssertionError(f"{what} is no template")
 
 
-def test_where_secrets_and_configs_appear() -> None:
+def test_secrets_and_configs_get_their_target_path_owner_and_mode() -> None:
     one = service()
     container = one.spec.container
     container.secrets.add(secret_id="secret1", secret_name="name1")
@@ -106,7 +106,7 @@ def test_where_secrets_and_configs_appear() -> None:
     )
 
 
-def test_one_that_has_not_come_yet_is_worth_waiting_for() -> None:
+def test_a_secret_that_has_not_arrived_is_a_temporary_error() -> None:
     one = service()
     one.spec.container.secrets.add(secret_id="secret9", secret_name="password")
     with pytest.raises(ContainerError, match="secret password has not arrived") as caught:
@@ -114,7 +114,7 @@ def test_one_that_has_not_come_yet_is_worth_waiting_for() -> None:
     assert not isinstance(caught.value, BadContainer)
 
 
-def test_a_removed_one_is_forgotten() -> None:
+def test_a_removed_config_is_forgotten() -> None:
     known = payloads(secret1=b"1", config1=b"2")
     gone = [
         AssignmentChange(action=AssignmentChange.ACTION_REMOVE, secret=Secret(id="secret1")),
@@ -127,7 +127,7 @@ def test_a_removed_one_is_forgotten() -> None:
         known.files(one, fail)
 
 
-def test_what_a_payload_template_may_ask_for() -> None:
+def test_a_payload_template_can_use_the_tasks_variables_secrets_and_configs() -> None:
     one = service()
     one.spec.container.env.append("MODE=fast")
     one.spec.container.secrets.add(secret_id="secret1", secret_name="password", file=FileTarget(name="pw"))
@@ -141,7 +141,7 @@ def test_what_a_payload_template_may_ask_for() -> None:
         render_payload("config x", "{{nope}}", one, NODE, known)
 
 
-def test_the_health_check_is_the_specs_completed_from_the_images() -> None:
+def test_the_specs_health_check_inherits_unset_fields_from_the_image() -> None:
     image = HealthConfig(test=["CMD", "image"], retries=7)
     image.interval.FromSeconds(5)
     one = service()
@@ -154,12 +154,12 @@ def test_the_health_check_is_the_specs_completed_from_the_images() -> None:
     assert Check.of(decide(service(), "i", ImageConfig()).healthcheck) is None
 
 
-def test_an_images_check_that_cannot_be_read_is_said_at_once() -> None:
+def test_an_invalid_health_check_in_the_image_is_refused() -> None:
     with pytest.raises(BadContainer, match="invalid health check"):
         decide(service(), "i", ImageConfig(healthcheck=HealthConfig(test=["CMD-SHELL"])))
 
 
-def test_people_see_a_task_as_it_runs() -> None:
+def test_as_it_runs_shows_expanded_templates_unless_they_are_invalid() -> None:
     one = service()
     one.spec.container.env.append("A={{.Task.Slot}}")
     assert as_it_runs(one, NODE).spec.container.env[-1] == "A=3"

@@ -12,7 +12,7 @@ from tests.unit.worker.node import SHUTDOWN, Life, Node, task, virtual
 
 
 class Alone(Node):
-    """A node whose managers answer once `managers` is set."""
+    """A node whose managers are unreachable until `managers` is set."""
 
     def parts(self):
         self.managers = asyncio.Event()
@@ -33,7 +33,7 @@ async def crashed(node, made, code=1):
 
 
 @virtual
-async def test_it_runs_again_after_its_delay_and_says_so():
+async def test_a_crashed_task_restarts_after_its_delay_and_reports_the_restart():
     node = Alone()
     one = await crashed(node, task())
     await asyncio.sleep(4.9)
@@ -47,7 +47,7 @@ async def test_it_runs_again_after_its_delay_and_says_so():
 
 
 @virtual
-async def test_it_is_not_ready_before_it_is_healthy_again():
+async def test_a_restarted_task_is_unhealthy_until_its_check_passes():
     node, made = Alone(), task()
     made.spec.container.healthcheck.CopyFrom(HealthConfig(test=["CMD", "check"]))
     one = await crashed(node, made)
@@ -70,7 +70,7 @@ async def test_it_is_not_ready_before_it_is_healthy_again():
     ],
 )
 @virtual
-async def test_the_policy_decides(policy, job, code, starts, end):
+async def test_local_restarts_follow_the_restart_policy(policy, job, code, starts, end):
     node, made = Alone(), task()
     made.spec.restart.CopyFrom(policy)
     if job:
@@ -99,7 +99,7 @@ async def test_attempts_and_backoff_continue_from_those_of_the_slot():
 
 @pytest.mark.parametrize("what", ["a manager answers", "it is told to stop", "it cannot be created"])
 @virtual
-async def test_the_crash_is_reported_if_it_is_not_restarted(what):
+async def test_the_crash_is_reported_if_the_task_is_not_restarted(what):
     node = Alone()
     one = await crashed(node, task())
     if what == "it cannot be created":

@@ -1,4 +1,4 @@
-"""Which config or secret a template means."""
+"""How a template's reference resolves to a config or secret."""
 
 import pytest
 
@@ -10,7 +10,10 @@ from tests.unit.stacks.helpers import spec
 
 
 def assigned(written: str) -> tuple[SecretFiles, Task]:
-    """A task of a stack's service with these keys. Each config and secret holds its own name."""
+    """Return the files and the task of a stack's service with the Compose keys `written`.
+
+    The content of each config and secret is its own name.
+    """
     top = "configs: {place: {external: true, name: s_place}, other: {external: true, name: s_other}}\n"
     task = Task(spec=spec(written, top + top.replace("configs", "secrets")).task)
     changes = []

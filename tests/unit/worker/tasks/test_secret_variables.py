@@ -1,4 +1,4 @@
-"""Secrets in variables reach the container, and nothing else that the worker keeps, sends or shows."""
+"""The value of a secret in a variable reaches the container, and nothing that the worker stores, sends or shows."""
 
 from dataclasses import replace
 
@@ -38,7 +38,7 @@ def test_a_variable_gets_the_secret_without_one_final_newline(template, content,
     assert variables(service("A={{.Task.Slot}}", f"B={template}", "C"), content) == ["A=3", f"B={value}", "C"]
 
 
-def test_the_largest_variable_is_the_largest_that_execve_takes():
+def test_a_variable_is_limited_to_the_size_that_execve_accepts():
     one = service('B={{secret "db"}}')
     assert len(variables(one, b"x" * ((128 << 10) - 3))[0]) == (128 << 10) - 1
     with pytest.raises(BadContainer, match="variable B: with its secret it has 128 KiB or more"):
@@ -62,7 +62,7 @@ def test_an_error_names_the_variable_or_secret_and_quotes_no_value(template, con
 
 
 @pytest.mark.parametrize("text", ['{{(secret "db").Field}}', '{{(env "B").Field}}'])
-def test_nor_does_the_error_of_a_config(text):
+def test_a_config_templates_error_quotes_no_value(text):
     with pytest.raises(BadContainer, match="the reason is not shown"):
         render_payload("config c", text, service("B=sesame"), NODE, payloads(secret1=b"sesame"))
 
@@ -101,6 +101,6 @@ async def test_only_the_container_gets_the_value():
     prepared = await prepare(one, replace(node.parts(), payloads=payloads(secret1=b"sesame")))
     [container] = node.created
     assert container.task.spec.container.env == ["B=sesame"]
-    # The journal has the task and what was prepared; the collector's order is on disk too.
+    # `one` and `prepared` go into the journal. The log shipping order is also written to disk.
     assert "sesame" not in f"{one} {prepared} {container.order}"
     assert "{{secret" in str(container.order)

@@ -1,4 +1,4 @@
-"""All tasks of a node: what assignments make of them, and what a restart does."""
+"""A node's task manager: applying assignments, and recovering after a restart."""
 
 import asyncio
 import signal
@@ -27,7 +27,7 @@ def removal(name: str) -> list[AssignmentChange]:
 
 
 @virtual
-async def test_tasks_come_and_go(tmp_path: Path) -> None:
+async def test_assignments_start_and_remove_tasks(tmp_path: Path) -> None:
     worker = Worker(tmp_path, Node())
     worker.tasks.apply(update(named("a"), named("b")), complete=True)
     await settle()
@@ -45,7 +45,7 @@ async def test_tasks_come_and_go(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_what_managers_do_not_know_yet_is_told_again(tmp_path: Path) -> None:
+async def test_a_status_that_the_managers_lack_is_reported_again(tmp_path: Path) -> None:
     worker = Worker(tmp_path, Node())
     worker.tasks.apply(update(named("a")), complete=True)
     await settle()
@@ -57,7 +57,7 @@ async def test_what_managers_do_not_know_yet_is_told_again(tmp_path: Path) -> No
 
 
 @virtual
-async def test_a_restart_before_any_manager_is_heard(tmp_path: Path) -> None:
+async def test_tasks_are_recovered_after_a_restart_before_any_manager_is_reachable(tmp_path: Path) -> None:
     node = Node(delays={"find": 0.0})
     first = Worker(tmp_path, node)
     first.tasks.apply(update(named("runs"), named("ended")), complete=True)
@@ -71,7 +71,7 @@ async def test_a_restart_before_any_manager_is_heard(tmp_path: Path) -> None:
     second = Worker(tmp_path, node, {"runs": found(Phase.RUNNING)})
     await settle()
     assert second.known() == {"runs", "ended", "prepares"}
-    # One that has no container waits for the managers' word; one that runs does not.
+    # A task without a container waits for the managers' assignments. A running task does not wait.
     assert [note for note in node.notes if note in ("find", "create", "launch")] == []
     node.end("runs", 4)
     await settle()
@@ -83,7 +83,7 @@ async def test_a_restart_before_any_manager_is_heard(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_a_container_that_only_managers_remember_goes_on(tmp_path: Path) -> None:
+async def test_a_container_missing_from_the_journal_is_kept_only_if_it_is_assigned(tmp_path: Path) -> None:
     node = Node()
     node.take("a")
     node.take("b")
@@ -97,7 +97,7 @@ async def test_a_container_that_only_managers_remember_goes_on(tmp_path: Path) -
 
 
 @virtual
-async def test_a_task_that_ended_elsewhere_in_time_is_not_begun(tmp_path: Path) -> None:
+async def test_a_task_that_is_already_rejected_is_not_started(tmp_path: Path) -> None:
     worker = Worker(tmp_path, Node())
     worker.tasks.apply(update(named("a", TaskState.TASK_STATE_REJECTED)), complete=True)
     await settle()
@@ -106,7 +106,7 @@ async def test_a_task_that_ended_elsewhere_in_time_is_not_begun(tmp_path: Path) 
 
 
 @virtual
-async def test_a_node_that_leaves_takes_no_more(tmp_path: Path) -> None:
+async def test_a_leaving_node_accepts_no_new_tasks(tmp_path: Path) -> None:
     node = Node(obeys={})
     worker = Worker(tmp_path, node)
     worker.tasks.apply(update(named("a"), named("b")), complete=True)
@@ -121,7 +121,7 @@ async def test_a_node_that_leaves_takes_no_more(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_a_node_that_leaves_says_so_when_its_writers_have_ended(tmp_path: Path) -> None:
+async def test_a_leaving_node_ends_its_session_once_its_volume_writers_have_stopped(tmp_path: Path) -> None:
     worker = Worker(tmp_path, Node(obeys={}))
     db = named("db")
     db.spec.container.mounts.add(type=Mount.TYPE_BIND, source="/share", target="/data")
@@ -142,7 +142,7 @@ async def test_a_node_that_leaves_says_so_when_its_writers_have_ended(tmp_path: 
 @pytest.mark.parametrize("step", ["kill", "detach", "remove"])
 @pytest.mark.parametrize("end", ["leave", "shutdown"])
 @virtual
-async def test_a_task_that_hangs_does_not_hold_up_its_node(tmp_path: Path, step: str, end: str) -> None:
+async def test_a_hanging_task_does_not_block_its_nodes_leave_or_shutdown(tmp_path: Path, step: str, end: str) -> None:
     worker = Worker(tmp_path, Node(obeys={}, delays={step: 1000.0}))
     worker.tasks.apply(update(named("a")), complete=True)
     await settle()
@@ -155,7 +155,7 @@ async def test_a_task_that_hangs_does_not_hold_up_its_node(tmp_path: Path, step:
 
 
 @virtual
-async def test_a_node_leaves_a_writer_that_survives_sigkill_only_by_force(tmp_path: Path) -> None:
+async def test_a_node_with_a_writer_that_survives_sigkill_leaves_only_by_force(tmp_path: Path) -> None:
     worker = Worker(tmp_path, Node(obeys={}, delays={"kill": 1000.0}))
     db = named("db")
     db.spec.container.mounts.add(type=Mount.TYPE_BIND, source="/share", target="/data")
@@ -189,7 +189,7 @@ async def test_an_image_is_held_as_long_as_its_task_may_run(tmp_path: Path) -> N
 
 
 @virtual
-async def test_a_successor_starts_only_after_its_predecessor_has_ended(tmp_path: Path) -> None:
+async def test_a_replacement_task_starts_only_after_its_predecessor_has_ended(tmp_path: Path) -> None:
     worker = Worker(tmp_path, Node(obeys={signal.SIGTERM: 8}))
     worker.tasks.apply(update(named("old")), complete=True)
     await settle()

@@ -20,7 +20,7 @@ def copies(tmp_path) -> Copies:
 
 
 def put(copies: Copies, name: str, **fields) -> None:
-    """Create a volume with one file, which holds the volume's first name."""
+    """Create a volume with one file, whose content is the volume's original name."""
     copies.volumes.create_files(Volume(name, CREATED, **fields))
     (copies.volumes.mountpoint(name) / "file").write_text(name)
 

@@ -1,4 +1,4 @@
-"""What the leader asks of a move's target, answered by the worker's own checks."""
+"""The leader's checks of a move's target node, answered by the worker's real code."""
 
 from types import SimpleNamespace
 
@@ -43,7 +43,7 @@ def task_with(*mounts, **container):
     return Task(spec={"container": {"mounts": [parse_mount(one) for one in mounts], **container}})
 
 
-async def test_a_device_must_be_a_device_on_the_target(nodes, tmp_path):
+async def test_a_tasks_device_must_exist_on_the_target(nodes, tmp_path):
     await nodes.check_task(NODE, task_with(devices=[{"source": "/dev/null"}]))
     (tmp_path / "file").touch()
     for name, reason in (("missing", "is not on this node"), ("file", "is no device"), ("", "there is no device in")):
@@ -53,7 +53,7 @@ async def test_a_device_must_be_a_device_on_the_target(nodes, tmp_path):
             await nodes.check_task(NODE, task)
 
 
-async def test_the_device_of_a_volume_is_looked_up_under_the_targets_name(nodes, tmp_path):
+async def test_a_volumes_templated_device_is_expanded_for_the_target(nodes, tmp_path):
     task = task_with(f"{BIND_VOLUME}{tmp_path}/{{{{.Node.Hostname}}}}")
     assert needs_host_paths(task)
     with pytest.raises(FailedPrecondition, match=f"the device of volume wal, {tmp_path}/w1, is not on this node"):
@@ -63,7 +63,7 @@ async def test_the_device_of_a_volume_is_looked_up_under_the_targets_name(nodes,
 
 
 @pytest.mark.parametrize("device", [":/export", "//server/share"])
-async def test_a_share_is_no_path_of_the_target(nodes, device):
+async def test_a_network_share_is_not_checked_as_a_local_path(nodes, device):
     await nodes.check_task(NODE, task_with(f"source=share,target=/data,volume-opt=type=nfs,volume-opt=device={device}"))
 
 

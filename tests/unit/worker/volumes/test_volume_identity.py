@@ -1,4 +1,4 @@
-"""Marks on real directories, and mounts that an image's VOLUME hides."""
+"""Storage markers on real directories, and mounts that an image's VOLUME hides."""
 
 import errno
 import os
@@ -41,7 +41,7 @@ async def test_a_volume_of_an_earlier_release_is_marked_without_a_change_to_its_
         await volumes.use("task", MOUNT, tmp_path)
 
 
-async def test_deleting_all_files_is_no_swap(volumes, tmp_path):
+async def test_deleting_all_files_does_not_count_as_replaced_storage(volumes, tmp_path):
     await volumes.use("task", MOUNT, tmp_path)
     (volumes.mountpoint("data") / "rows").unlink()
     await volumes.use("next", MOUNT, tmp_path)
@@ -69,7 +69,7 @@ async def test_a_state_directory_without_attributes_accepts_no_empty_or_foreign_
         await volumes.use("next", MOUNT, tmp_path)
 
 
-async def test_storage_without_attributes_is_known_by_its_file_system(volumes, tmp_path, monkeypatch):
+async def test_storage_without_attributes_is_identified_by_its_file_system_type(volumes, tmp_path, monkeypatch):
     def unsupported(*_):
         raise OSError(errno.ENOTSUP, "not supported")
 
@@ -97,7 +97,7 @@ def test_a_bind_of_a_temporary_directory_may_be_empty_after_a_reboot(tmp_path, i
         assert is_checked or not storage_markers.fault(tmp_path)
 
 
-async def test_the_files_of_a_readers_image_are_no_data_until_a_writer_has_had_them(tmp_path, monkeypatch):
+async def test_a_volume_filled_from_a_readers_image_counts_as_empty_until_a_writer_uses_it(tmp_path, monkeypatch):
     async def copy_up(content, data, users):
         shutil.copytree(content, data, dirs_exist_ok=True)
 
@@ -113,7 +113,7 @@ async def test_the_files_of_a_readers_image_are_no_data_until_a_writer_has_had_t
     assert not all_described(volumes)[0].is_empty
 
 
-async def test_a_reader_does_not_hide_the_files_that_a_user_has_put_there(volumes, tmp_path):
+async def test_a_volume_with_a_users_files_does_not_count_as_empty_after_a_read_only_use(volumes, tmp_path):
     await volumes.use("reader", parse_mount("source=data,target=/data,readonly"), tmp_path)
     assert not all_described(volumes)[0].is_empty
 

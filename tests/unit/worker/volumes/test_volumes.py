@@ -1,4 +1,4 @@
-"""Named volumes as people ask for them: made, listed, removed, pruned."""
+"""Creating, listing, mounting, removing and pruning named volumes."""
 
 import asyncio
 import os
@@ -56,7 +56,7 @@ async def use(calls: VolumeCalls, user: str, name: str, tmp_path: Path) -> Path:
     return await calls.volumes.use(user, Mount(type=Mount.TYPE_VOLUME, source=name), tmp_path / "nothing")
 
 
-async def test_made_and_made_again(calls: VolumeCalls) -> None:
+async def test_create_is_idempotent_and_refuses_other_options(calls: VolumeCalls) -> None:
     made = await create(calls, "data", {"a": "b"}, type="tmpfs", device="tmpfs", o="size=1m")
     assert (made.name, made.driver, dict(made.options)["type"], dict(made.labels)) == (
         "data",
@@ -81,13 +81,15 @@ async def test_made_and_made_again(calls: VolumeCalls) -> None:
         ("data", Driver(options={"type": "nfs"}), "without a device"),
     ],
 )
-async def test_what_is_wrong_is_named(calls: VolumeCalls, name: str, driver: Driver, why: str) -> None:
+async def test_invalid_names_drivers_and_options_are_refused(
+    calls: VolumeCalls, name: str, driver: Driver, why: str
+) -> None:
     with pytest.raises(InvalidArgument, match=why):
         await calls.CreateVolume(CreateVolumeRequest(name=name, driver=driver), NO_CONTEXT)
     assert await listed(calls) == {}
 
 
-async def test_who_uses_it_and_how_large_it_is(calls: VolumeCalls, tmp_path: Path) -> None:
+async def test_a_listing_has_each_volumes_tasks_and_size(calls: VolumeCalls, tmp_path: Path) -> None:
     data = await use(calls, "task1", "data", tmp_path)
     (data / "file").write_bytes(b"x" * 1000)
     await create(calls, "other", type="none", device="/srv", o="bind")
@@ -97,12 +99,12 @@ async def test_who_uses_it_and_how_large_it_is(calls: VolumeCalls, tmp_path: Pat
         1000,
         str(data),
     )
-    # What a driver mounts is not on this disk.
+    # A volume with driver options is not stored on this disk, so it has no size.
     assert (found["other"].size_bytes, list(found["other"].task_ids)) == (-1, [])
 
 
 @pytest.mark.needs("root")
-async def test_one_that_is_used_stays(calls: VolumeCalls, tmp_path: Path) -> None:
+async def test_a_volume_in_use_cannot_be_removed(calls: VolumeCalls, tmp_path: Path) -> None:
     await use(calls, "task1", "data", tmp_path)
     with pytest.raises(FailedPrecondition, match="volume data is used by task1"):
         await calls.RemoveVolume(RemoveVolumeRequest(name="data", force=True), NO_CONTEXT)
@@ -113,7 +115,7 @@ async def test_one_that_is_used_stays(calls: VolumeCalls, tmp_path: Path) -> Non
     await calls.RemoveVolume(RemoveVolumeRequest(name="data", force=True), NO_CONTEXT)
 
 
-async def test_pruning_takes_what_nothing_uses(calls: VolumeCalls, tmp_path: Path) -> None:
+async def test_prune_removes_only_unused_volumes_that_match(calls: VolumeCalls, tmp_path: Path) -> None:
     await use(calls, "task1", "used", tmp_path)
     for name, labels in (("old", {"scratch": "1"}), ("keep", {"keep": ""})):
         volume = await create(calls, name, labels)
@@ -130,7 +132,7 @@ async def test_pruning_takes_what_nothing_uses(calls: VolumeCalls, tmp_path: Pat
     assert set(await listed(calls)) == {"used"}
 
 
-async def test_managers_are_told_of_what_comes_and_goes(calls: VolumeCalls) -> None:
+async def test_the_node_description_follows_created_and_removed_volumes(calls: VolumeCalls) -> None:
     told = Description(
         lambda: describe(WorkerConfig(hostname="one"), None, [Volume(name=one.name) for one in calls.volumes.all()])
     )
@@ -148,7 +150,7 @@ async def test_managers_are_told_of_what_comes_and_goes(calls: VolumeCalls) -> N
 
 @pytest.fixture
 def mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], list[str]]:
-    """The table that mount(8) was given, which does nothing, and where it was to mount."""
+    """Install a fake mount(8). Return a function that returns its fstab fields and mount point."""
     told = tmp_path / "told"
     program = tmp_path / "bin/mount"
     program.parent.mkdir()
@@ -175,7 +177,7 @@ def mounted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], lis
     ],
     ids=lambda value: value["type"] if isinstance(value, dict) else "",
 )
-async def test_what_is_mounted(
+async def test_driver_options_are_passed_to_mount_on_first_use(
     calls: VolumeCalls, tmp_path: Path, mounted: Callable[[], list[str]], options: dict[str, str], expected: list[str]
 ) -> None:
     await create(calls, "data", **options)
@@ -186,7 +188,7 @@ async def test_what_is_mounted(
     assert found == [device, str(place), *expected, "0", "0", str(place)]
 
 
-async def test_a_server_that_nobody_knows_is_named(
+async def test_an_unresolvable_server_is_named_in_the_error(
     calls: VolumeCalls, tmp_path: Path, mounted: Callable[[], list[str]]
 ) -> None:
     await create(calls, "data", type="nfs", device=":/export", o="addr=nobody.invalid")
@@ -195,8 +197,8 @@ async def test_a_server_that_nobody_knows_is_named(
     assert mounted() == []
 
 
-def test_only_root_finds_what_is_in_volumes(tmp_path: Path) -> None:
-    """Also in those that an earlier release made."""
+def test_only_root_can_access_volumes_and_their_records(tmp_path: Path) -> None:
+    """This includes volumes that an earlier release created."""
     old = tmp_path / "volumes" / "nas"
     (old / "_data").mkdir(parents=True)
     (old / "volume.json").write_text('{"name": "nas", "created": "x", "options": {"o": "password=hunter2"}}')
@@ -214,7 +216,7 @@ def test_only_root_finds_what_is_in_volumes(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("root")
-async def test_a_volume_begins_with_what_the_image_has(calls: VolumeCalls, tmp_path: Path) -> None:
+async def test_a_new_volume_is_filled_with_the_images_files_and_attributes(calls: VolumeCalls, tmp_path: Path) -> None:
     image = tmp_path / "image"
     (image / "deep/er").mkdir(parents=True)
     (image / "deep").chmod(0o2750)
@@ -249,7 +251,7 @@ async def test_a_volume_begins_with_what_the_image_has(calls: VolumeCalls, tmp_p
 
 
 @pytest.mark.needs("root")
-def test_filling_writes_through_no_link_of_another_container(tmp_path: Path) -> None:
+def test_filling_does_not_write_through_another_containers_symlinks(tmp_path: Path) -> None:
     image, data, outside = (tmp_path / name for name in ("image", "data", "outside"))
     for directory in (image / "conf", data, outside):
         directory.mkdir(parents=True)
@@ -258,7 +260,7 @@ def test_filling_writes_through_no_link_of_another_container(tmp_path: Path) -> 
     (outside / "passwd").write_text("the node's")
     image.rename(data / ".flota-fill-1")
     image.mkdir()
-    # What another container that has the volume makes while it is filled.
+    # Another container that mounts the volume creates these symlinks during the fill.
     (data / "conf").symlink_to(outside)
     (data / "file").symlink_to(outside / "passwd")
     program = [sys.executable, "-P", "-m", "flota.worker.volumes.copy_up", str(image), "1", str(data)]
@@ -268,7 +270,7 @@ def test_filling_writes_through_no_link_of_another_container(tmp_path: Path) -> 
 
 
 @pytest.mark.needs("root")
-async def test_what_options_say_is_mounted_and_in_no_command_line(calls: VolumeCalls, tmp_path: Path) -> None:
+async def test_mount_options_are_applied_and_credentials_are_split_off(calls: VolumeCalls, tmp_path: Path) -> None:
     await create(calls, "memory", type="tmpfs", device="tmpfs", o="size=1m,mode=0710")
     data = await use(calls, "one", "memory", tmp_path)
     try:
@@ -282,8 +284,8 @@ async def test_what_options_say_is_mounted_and_in_no_command_line(calls: VolumeC
     assert driver_mounts.table("//nas/a b", Path("/x y"), "bind", "ro") == "//nas/a\\040b /x\\040y none bind,ro 0 0\n"
 
 
-def test_no_password_of_a_server_leaves_the_node() -> None:
-    """A node's description is in the cluster's state."""
+def test_a_shares_credentials_are_removed_from_the_node_description() -> None:
+    """A node's description is stored in the cluster state."""
     volume = Volume(name="nas", options={"type": "cifs", "device": "//nas/x", "o": "vers=3.0,username=u,password=p"})
     assert dict(without_credentials(volume).options) == {"type": "cifs", "device": "//nas/x", "o": "vers=3.0"}
     assert without_credentials(Volume(name="plain")) == Volume(name="plain")
@@ -295,7 +297,9 @@ def test_no_password_of_a_server_leaves_the_node() -> None:
     [("", "half", {"half"}), ("1", ".flota-fill-1.partial", set()), ("1", ".flota-fill-1", {"moved"})],
     ids=["earlier release", "while copying", "while moving"],
 )
-async def test_a_failed_fill_costs_no_file_of_the_owner(calls: VolumeCalls, tmp_path: Path, token, left, expected):
+async def test_recovering_from_an_interrupted_fill_keeps_the_users_files(
+    calls: VolumeCalls, tmp_path: Path, token, left, expected
+):
     image = tmp_path / "image"
     image.mkdir()
     data = Path((await create(calls, "data")).mountpoint)
@@ -315,7 +319,7 @@ def share(device: Path, options: str = "bind") -> Mount:
 
 
 @pytest.mark.needs("root")
-async def test_options_are_taken_over_if_they_work_and_the_share_outlives_its_volume(tmp_path: Path) -> None:
+async def test_new_options_are_adopted_only_if_they_mount_and_removal_keeps_the_shares_files(tmp_path: Path) -> None:
     old, new, real, nothing = (tmp_path / name for name in ("old", "new", "real", "nothing"))
     for directory in (old, new, real):
         directory.mkdir()
@@ -332,7 +336,7 @@ async def test_options_are_taken_over_if_they_work_and_the_share_outlives_its_vo
         await volumes.use("two", share(new), nothing, new_options=True)
         assert data.samefile(new)
         assert volumes.all()[0].options["device"] == str(new)
-        # A worker that died left it mounted.
+        # Simulate a crashed worker that left the share mounted.
         for user in (data.parent / "users").iterdir():
             user.unlink()
         await volumes.remove("share")
@@ -342,7 +346,7 @@ async def test_options_are_taken_over_if_they_work_and_the_share_outlives_its_vo
         await volumes.release("two")
 
 
-async def test_what_a_service_names_is_in_use(calls: VolumeCalls) -> None:
+async def test_a_volume_that_a_service_refers_to_counts_as_in_use(calls: VolumeCalls) -> None:
     task = Task(service_id="1")
     task.service_annotations.name = "wiki"
     task.spec.container.mounts.add(type=Mount.TYPE_VOLUME, source="pages")
@@ -368,7 +372,7 @@ async def test_what_a_service_names_is_in_use(calls: VolumeCalls) -> None:
 
 
 @pytest.mark.needs("root")
-async def test_a_share_whose_server_is_gone_takes_new_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_hanging_share_accepts_new_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new, nothing = (tmp_path / name for name in ("old", "new", "nothing"))
     old.mkdir()
     new.mkdir()
@@ -393,7 +397,7 @@ async def test_a_share_whose_server_is_gone_takes_new_options(tmp_path: Path, mo
         await volumes.release("two")
 
 
-async def test_a_disk_that_comes_or_goes_is_noticed(calls: VolumeCalls, tmp_path: Path) -> None:
+async def test_a_volume_directory_that_appears_or_disappears_is_detected(calls: VolumeCalls, tmp_path: Path) -> None:
     volumes, away = calls.volumes, tmp_path / "away"
     await create(calls, "data")
     assert [volumes.directory_changed(), volumes.directory_changed()] == [True, False]

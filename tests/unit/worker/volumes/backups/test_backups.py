@@ -1,4 +1,4 @@
-"""What a worker's backups do when they meet a move, or a kill. Backups with restic are in tests/cluster/backups."""
+"""A worker's backups during a volume move or after a kill. Backups with restic are in tests/cluster/backups."""
 
 import asyncio
 import shutil
@@ -32,7 +32,7 @@ def runtime_in(state: Path) -> SimpleNamespace:
     return SimpleNamespace(volumes=Volumes(state / "volumes"), execute=execute, ran=ran)
 
 
-async def test_no_empty_volume_is_backed_up_in_place_of_one_that_has_just_left(tmp_path: Path) -> None:
+async def test_a_backup_of_a_volume_that_has_just_moved_away_fails_and_creates_no_volume(tmp_path: Path) -> None:
     runtime = runtime_in(tmp_path)
     volumes, backups = runtime.volumes, BackupServicer(tmp_path, "w1", runtime, None)
     await backups.clean_up()
@@ -46,7 +46,7 @@ async def test_no_empty_volume_is_backed_up_in_place_of_one_that_has_just_left(t
     assert volumes.get("data") is None
 
 
-async def test_the_next_worker_runs_the_command_after_of_a_killed_job(tmp_path: Path) -> None:
+async def test_a_restarted_worker_runs_the_after_command_of_a_killed_backup(tmp_path: Path) -> None:
     work, plan = tmp_path / "live/volumes/.backup-1", BackupPlan(before="lock", after="unlock\nrm dump")
     work.mkdir(parents=True)
     async with commands_around(runtime_in(tmp_path), "task", plan, BackUpResponse(), work):

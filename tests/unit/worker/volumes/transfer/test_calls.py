@@ -42,7 +42,7 @@ class Node:
         return aclosing(self.calls.ReceiveVolume(request, None))
 
     async def send(self, peer, epoch=1, rate=0):
-        """A last pass; returns the bytes sent."""
+        """Send a final pass and return the number of bytes sent."""
 
         async def requests():
             yield SendVolumeRequest(name="db", peer=peer, epoch=epoch, serial=7, bytes_per_second=rate)
@@ -58,7 +58,7 @@ def nodes(tmp_path):
     return [Node(name, authority, tmp_path) for name in ("n1", "n2", "n3")]
 
 
-async def test_a_volume_goes_there_and_back_and_a_stranger_of_its_name_is_kept(nodes):
+async def test_a_volume_moves_there_and_back_and_an_unrelated_volume_of_its_name_is_kept(nodes):
     one, two, _ = nodes
     await one.fill("db", os.urandom(300_000))
     await two.fill("db", b"another")
@@ -78,7 +78,7 @@ async def test_a_volume_goes_there_and_back_and_a_stranger_of_its_name_is_kept(n
     assert (two.volumes.mountpoint("db.diverged-0") / "file").read_bytes() == b"another"
     with pytest.raises(BadContainer, match="is a copy"):
         await two.volumes.hold("container", Mount(source="db.copy"))
-    # A late call of the first move.
+    # A delayed call from the first move must have no effect.
     await one.calls.RetireVolume(RetireVolumeRequest(name="db", home_id="h", epoch=1, serial=7), None)
     assert one.names() == ["db"]
 
@@ -101,7 +101,7 @@ async def test_only_the_named_node_may_send_and_only_to_the_named_node(nodes):
     assert (two.volumes.mountpoint("db.copy") / "file").read_bytes() == b"right"
 
 
-async def test_an_interrupted_transfer_is_no_whole_copy_and_goes_on_where_it_was(nodes):
+async def test_an_interrupted_transfer_cannot_be_adopted_and_is_resumed(nodes):
     one, two, _ = nodes
     await one.fill("db", os.urandom(4 << 20))
     async with two.receive("n1") as messages:
@@ -120,7 +120,7 @@ async def test_an_interrupted_transfer_is_no_whole_copy_and_goes_on_where_it_was
         assert await one.send((await anext(messages)).peer) < (4 << 20) - there + 20_000
 
 
-async def test_a_whole_copy_takes_only_later_states(nodes):
+async def test_a_complete_copy_accepts_only_later_states(nodes):
     one, two, _ = nodes
     await one.fill("db", b"")
     source = one.volumes.mountpoint("db")

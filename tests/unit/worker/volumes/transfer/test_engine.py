@@ -19,7 +19,7 @@ from tests.unit.worker.volumes.transfer.trees import Mirror, account, disturb, w
 
 @pytest.fixture(autouse=True)
 def _no_syncs(monkeypatch, request):
-    """They would wait for whatever else writes to this disk."""
+    """Disable syncs, which would wait for all other writers to this disk."""
     if "mapped" not in request.node.name:
         monkeypatch.setattr(system, "sync_file_system", lambda descriptor: None)
         monkeypatch.setattr(os, "fsync", lambda descriptor: None)
@@ -37,7 +37,7 @@ def mirror(source, tmp_path):
 
 
 @pytest.mark.needs("root")
-def test_owners_modes_links_and_extended_attributes_arrive(source, mirror):
+def test_owners_modes_links_and_extended_attributes_are_copied(source, mirror):
     (source / "inner").mkdir()
     (source / "inner/plain").write_text("made before its directory had a default ACL")
     acl = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 1234, 4, 5, -1, 0x10, 5, -1, 0x20, 0, -1)
@@ -88,7 +88,7 @@ def test_only_changed_blocks_are_sent_also_by_a_new_session(source, mirror):
     assert account(mirror.copy) == account(source)
 
 
-def test_a_file_is_skipped_only_if_its_time_is_from_before_a_sync(source, mirror, monkeypatch):
+def test_a_file_is_skipped_only_if_its_timestamp_predates_a_sync(source, mirror, monkeypatch):
     (source / "file").write_text("one")
     opened, pin = [], tree.pin
     monkeypatch.setattr(system, "is_in_memory", lambda descriptor: False)
@@ -106,7 +106,7 @@ def test_a_file_is_skipped_only_if_its_time_is_from_before_a_sync(source, mirror
     assert [reads(False), reads(True), reads(False)] == [True, True, False]
 
 
-def test_a_store_into_a_mapped_page_that_was_dirty_is_found(source, mirror, monkeypatch):
+def test_a_write_to_an_already_dirty_mapped_page_is_detected(source, mirror, monkeypatch):
     monkeypatch.setattr(differ, "_MARGIN_NS", 0)
     (source / "file").write_bytes(bytes(4096))
     with (source / "file").open("r+b") as file, mmap.mmap(file.fileno(), 4096) as page:
@@ -118,7 +118,7 @@ def test_a_store_into_a_mapped_page_that_was_dirty_is_found(source, mirror, monk
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_still_pass_gives_the_source_whatever_happened_in_earlier_ones(source, mirror, seed):
+def test_an_undisturbed_pass_matches_the_source_after_any_disturbed_passes(source, mirror, seed):
     rng = Random(seed)
     for _ in range(8):
         for _ in range(12):
@@ -131,7 +131,7 @@ def test_a_still_pass_gives_the_source_whatever_happened_in_earlier_ones(source,
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_staged_pass_that_was_interrupted_anywhere_is_finished(source, tmp_path, seed):
+def test_a_staged_pass_is_completed_after_an_interruption_at_any_point(source, tmp_path, seed):
     rng, directory = Random(seed), tmp_path / "volume"
     directory.mkdir()
     mirror = Mirror(source, directory / "_data")
@@ -149,7 +149,7 @@ def test_a_staged_pass_that_was_interrupted_anywhere_is_finished(source, tmp_pat
 
 
 @pytest.mark.parametrize("swapped", ["directory", "directory/file"])
-def test_a_name_that_becomes_a_link_during_a_pass_leads_nowhere(source, mirror, tmp_path, monkeypatch, swapped):
+def test_a_path_that_becomes_a_symlink_during_a_pass_is_not_followed(source, mirror, tmp_path, monkeypatch, swapped):
     for root, text in ((source, "own"), (tmp_path / "outside", "secret")):
         (root / "directory").mkdir(parents=True)
         (root / "directory/file").write_text(text)

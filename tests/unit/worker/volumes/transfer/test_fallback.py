@@ -1,4 +1,4 @@
-"""A copy keeps its whole state beside a move, whichever step a crash interrupts."""
+"""A copy keeps its last complete state during a move, whichever step a crash interrupts."""
 
 import os
 from contextlib import suppress
@@ -16,7 +16,7 @@ class Crash(BaseException):
 
 
 @pytest.mark.parametrize("then", ["promotion", "another move"])
-def test_the_whole_state_comes_back_after_a_crash_at_any_step(then, tmp_path, monkeypatch):
+def test_the_complete_state_is_recovered_after_a_crash_at_any_step(then, tmp_path, monkeypatch):
     monkeypatch.setattr(system, "sync_file_system", lambda descriptor: None)
 
     def move(directory):

@@ -1,4 +1,4 @@
-"""What the tests of transfers share: an account of a tree that owes nothing to the engine, and a local pass."""
+"""Helpers for transfer tests: a description of a tree that is independent of the engine, and a local pass."""
 
 import os
 import shutil
@@ -34,7 +34,7 @@ def write_at(path, offset, data):
 
 
 def disturb(root, rng):
-    """One random change, which may not be possible."""
+    """Attempt one random change to the tree, and ignore a failure."""
 
     def some_path():
         return root.joinpath(*rng.choices("abc", k=rng.choice([1, 1, 2, 3])))
@@ -62,7 +62,7 @@ def disturb(root, rng):
 
 
 class Mirror:
-    """Keeps `copy` like `source`, as sender and receiver do."""
+    """Synchronizes `copy` with `source`, as a sender and a receiver do."""
 
     def __init__(self, source, copy):
         copy.mkdir(exist_ok=True)
@@ -71,7 +71,7 @@ class Mirror:
         self.differ = Differ(source, scan(copy, self.index.seed))
 
     def run(self, settle=False, between=lambda change: None):
-        """One pass; returns the bytes of content that it carried."""
+        """Run one pass and return the number of content bytes transferred."""
         sent = 0
         with closing(Applier(self.copy, self.index)) as applier:
             for change in self.differ.changes(settle):
