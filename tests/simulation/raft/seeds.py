@@ -4,6 +4,7 @@ import os
 import shutil
 import tempfile
 from pathlib import Path
+from unittest.mock import patch
 
 from flota.manager.raft.core import Raft
 from tests.simulation.raft.bugs import BUGS
@@ -23,6 +24,8 @@ def core_class(bug: str = "") -> type[Raft]:
     return BUGS[bug] if bug else Raft
 
 
+# Allocating the full reserve in memory for each log segment would take half of a seed's CPU time.
+@patch("flota.manager.raft.disk_reserve._MAX_BYTES", 64 << 10)
 def run_seed(seed: int, bug: str = "") -> World:
     """Live through one seed. Raises AssertionError that ends in the command to replay it."""
     where = _MEMORY if os.access(_MEMORY, os.W_OK) else None
