@@ -1,6 +1,6 @@
-"""Labs for tests: `make_lab` for one's own, `lab` for a swarm of 3 + 2 that tests of one xdist worker share.
+"""Lab fixtures: `make_lab` creates a dedicated lab; `lab` is a shared swarm of 3 managers and 2 workers.
 
-A test that uses `lab` leaves services, partitions and dead nodes as it likes: all is put right before the next one.
+A test that uses `lab` may leave services, partitions and dead nodes behind: the lab is reset before the next test.
 These tests form the xdist group "lab", so that the lab boots once.
 """
 
@@ -17,7 +17,7 @@ from tests.cluster.manager.processes import ManagerProcess
 from tests.cluster.swarm import Swarm
 from tests.needs import require
 
-# What is told of one failure is enough; a broken machine has many.
+# Attach diagnostics to only this many failures: on a broken machine, many tests fail for the same reason.
 _MAX_SHOWN = 20
 _shown = 0
 ManagerProcess.forked = True
@@ -42,7 +42,7 @@ def pytest_runtest_setup() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """A failure's report has with it what the test's machines said, while they are there."""
+    """Attach the logs of the test's machines to a failure report, before the machines are removed."""
     global _shown
     report = yield
     if report.failed and _shown < _MAX_SHOWN:
@@ -50,7 +50,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
         directory = getattr(item, "funcargs", {}).get("tmp_path")
         try:
             report.sections += evidence.gathered(directory if isinstance(directory, Path) else None)
-        # The failure itself must come through, whatever else is broken.
+        # An error in collecting diagnostics must not hide the test's failure.
         except Exception as error:  # noqa: BLE001
             report.sections.append(("no evidence", repr(error)))
     return report
@@ -58,7 +58,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 @pytest.fixture
 def make_lab() -> Iterator[Callable[..., Lab]]:
-    """Make labs with the arguments of lab_up; they are removed after the test."""
+    """Create labs with the arguments of lab_up. The labs are removed after the test."""
     with ExitStack() as made:
 
         def make(managers: int = 1, workers: int = 0, **options: object) -> Lab:
@@ -91,6 +91,6 @@ def lab(_shared_lab: list[Lab], request: pytest.FixtureRequest) -> Iterator[Lab]
 
 @pytest.fixture
 def swarm(lab: Lab) -> Iterator[Swarm]:
-    """The same, with its API."""
+    """The shared lab, with a client for its API."""
     with Swarm(lab) as swarm:
         yield swarm

@@ -1,4 +1,4 @@
-"""A real sshd and a real S3 server on a node of a lab, and targets that lead there."""
+"""A real sshd and a real S3 server on a lab node, and backup targets that use them."""
 
 import subprocess
 from collections.abc import Iterator
@@ -40,7 +40,7 @@ def _serving(node: LabNode, script: str, port: int) -> Iterator[None]:
 
 @contextmanager
 def sshd(node: LabNode, scratch: Path) -> Iterator[str]:
-    """Gives the URL. `scratch` gets the key pairs `host` and `user`."""
+    """Run an SFTP server and yield its URL. Writes the key pairs `host` and `user` to `scratch`."""
     for name in ("host", "user"):
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", scratch / name], check=True)
     (scratch / "accounts").write_text("root:x:0:0:root:/root:/bin/sh\nsshd:x:100:65534::/run/sshd:/usr/sbin/nologin\n")
@@ -49,7 +49,7 @@ def sshd(node: LabNode, scratch: Path) -> Iterator[str]:
         f"ListenAddress {node.address}:2222\nHostKey {scratch}/host\nAuthorizedKeysFile {scratch}/user.pub\n"
         "StrictModes no\nPidFile none\nLogLevel ERROR\nSubsystem sftp internal-sftp\n"
     )
-    # In mounts of its own: this machine's accounts stay as they are.
+    # A private mount namespace keeps this machine's accounts unchanged.
     script = (
         f"mkdir -p /run/sshd && mount --bind {scratch}/accounts /etc/passwd "
         f"&& mount --bind {scratch}/shadow /etc/shadow && exec {TOOLS['sshd']} -D -e -f {scratch}/sshd_config"
@@ -60,7 +60,7 @@ def sshd(node: LabNode, scratch: Path) -> Iterator[str]:
 
 @contextmanager
 def s3(node: LabNode, scratch: Path) -> Iterator[str]:
-    """Gives the URL; the bucket is the directory `scratch`/s3/bucket."""
+    """Run an S3 server and yield its URL. The bucket is the directory `scratch`/s3/bucket."""
     (scratch / "s3/bucket").mkdir(parents=True, exist_ok=True)
     script = (
         f"exec {TOOLS['rclone']} serve s3 --quiet --config /dev/null --cache-dir {scratch}/cache "

@@ -34,7 +34,7 @@ def data_of(node: LabNode, volume: str) -> Path:
 
 
 def new_volume(lab: Lab, name: str) -> Path:
-    """On w1, with one file."""
+    """Create a volume with one file on w1, and return its data directory."""
     m1 = lab.nodes["m1"]
     m1.flota("volume", "create", "--node", "w1", name)
     wait_until(lambda: name in m1.flota("volume", "ls", "-q").split(), "the volume's report")
@@ -71,7 +71,7 @@ def described(root: Path) -> dict[str, object]:
     return found
 
 
-def test_a_volume_comes_back_whole_on_another_node(lab: Lab, tmp_path: Path) -> None:
+def test_a_volume_is_restored_with_all_metadata_on_another_node(lab: Lab, tmp_path: Path) -> None:
     m1, data = lab.nodes["m1"], new_volume(lab, "files")
     os.setxattr(data / "file", "user.colour", b"green")
     os.link(data / "file", data / "twin")
@@ -98,7 +98,7 @@ def test_a_volume_comes_back_whole_on_another_node(lab: Lab, tmp_path: Path) -> 
 
 
 @pytest.mark.needs("sshd", "ssh")
-def test_sftp_goes_only_to_the_server_whose_key_is_known(lab: Lab, tmp_path: Path) -> None:
+def test_sftp_requires_a_known_host_key(lab: Lab, tmp_path: Path) -> None:
     m1, data = lab.nodes["m1"], new_volume(lab, "by-sftp")
     with servers.sshd(m1, tmp_path) as url:
         target(m1, "sftp", url, "--server-keys", f"{tmp_path}/user.pub", credentials=(tmp_path / "user").read_text())
@@ -123,7 +123,7 @@ def test_another_swarm_restores_from_s3(lab: Lab, make_lab: Callable[..., Lab], 
         target(m1, "s3", url, credentials=S3_KEYS)
         m1.flota("volume", "backup", "create", "--to", "s3", "by-s3")
     other = make_lab(1, 0).nodes["m1"]
-    # Labs do not reach each other: the same bucket is served there.
+    # Labs cannot reach each other, so serve the same bucket in the second lab.
     with servers.s3(other, tmp_path) as url:
         for name, text in (("password", PASSWORD), ("keys", S3_KEYS), ("wrong", S3_KEYS.replace("s3cret", "other"))):
             (tmp_path / name).write_text(text)
@@ -135,7 +135,7 @@ def test_another_swarm_restores_from_s3(lab: Lab, make_lab: Callable[..., Lab], 
     assert described(data_of(other, "by-s3")) == described(data)
 
 
-def test_a_schedule_runs_commands_keeps_some_and_reports_failures(lab: Lab, tmp_path: Path) -> None:
+def test_a_schedule_runs_hooks_applies_retention_and_reports_failures(lab: Lab, tmp_path: Path) -> None:
     m1, w1, share = lab.nodes["m1"], lab.nodes["w1"], tmp_path / "share"
     target(m1, "nas", str(share))
     (tmp_path / "compose.yml").write_text(
@@ -160,7 +160,7 @@ volumes: {data: {}}
     # Without its volume the task would wait until the target can be searched.
     m1.flota("volume", "create", "--node", "w1", "shop_data")
     m1.flota("stack", "deploy", "-c", f"{tmp_path}/compose.yml", "shop")
-    # As with a share that is not mounted.
+    # The target's directory is missing, as if a share were not mounted.
     wait_until(lambda: status(m1, "shop_data").get("State") == "failed", "a failed backup", step=0.3)
     assert f"the backup of volume shop_data to nas failed: on w1: the directory {share} is missing" in " ".join(
         m1.flota("doctor", "--format", "json", check=False).split()
@@ -207,7 +207,7 @@ def test_the_volumes_of_a_task_are_backed_up_and_restored_as_a_set(lab: Lab, tmp
     assert "Volume wal restored on m1" in m1.flota(*restore)
     rows_size, wal_size = ((data_of(m1, name) / "lines").stat().st_size for name in ("rows", "wal"))
     assert wal_size - rows_size in (0, 1)
-    # Restored volumes have homes, so they follow a constraint.
+    # A restored volume has a home node, so it moves when a constraint requires that.
     m1.flota("service", "create", "--name", "pair", *QUICK, *flags, "busybox:latest", "sleep", "1d")
     assert (data_of(w1, "rows") / "lines").stat().st_size == rows_size
 
@@ -224,7 +224,7 @@ def test_the_swarms_own_backup_is_fetched_without_a_swarm(lab: Lab, tmp_path: Pa
     assert shape["Objects"]["backup_target"] >= 1
 
 
-def test_a_new_volume_of_the_same_name_pushes_out_no_backup(lab: Lab, tmp_path: Path) -> None:
+def test_a_new_volume_of_the_same_name_does_not_expire_the_old_volumes_backups(lab: Lab, tmp_path: Path) -> None:
     m1 = lab.nodes["m1"]
     target(m1, "kept", str(tmp_path), "--swarm-backup", "schedule=@every 2s,keep-last=1")
     plan = ("--backup", "to=kept,schedule=@every 1s,keep-last=1", "--constraint", "node.hostname==w1")
@@ -247,7 +247,7 @@ def test_a_new_volume_of_the_same_name_pushes_out_no_backup(lab: Lab, tmp_path: 
 
 
 @pytest.mark.slow
-def test_a_new_leader_makes_up_for_an_interrupted_backup(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_a_new_leader_retries_an_interrupted_backup(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(3, 1)
     m1, m2, data = lab.nodes["m1"], lab.nodes["m2"], data_of(lab.nodes["w1"], "slow")
     target(m1, "nas", str(tmp_path))
@@ -294,7 +294,7 @@ def test_postgresql_under_load_survives_the_loss_of_its_node(make_lab: Callable[
 
 
 @pytest.mark.slow
-def test_the_dashboard_shows_and_makes_backups(lab: Lab, tmp_path: Path) -> None:
+def test_the_dashboard_lists_and_creates_backups(lab: Lab, tmp_path: Path) -> None:
     m1 = lab.nodes["m1"]
     target(m1, "shown", str(tmp_path))
     flags = ("--mount", "source=seen,target=/d,copies=2", "--backup", "to=shown,schedule=@yearly")

@@ -35,7 +35,7 @@ def wait_for_problem(m1, code):
 
 
 def in_task(m1, service, script):
-    """The script's output, once a task can run it."""
+    """Wait until a task of the service can run the script, and return the output."""
     command = ["flota", "exec", service, "sh", "-c", f"{script} && echo ."]
     return wait_until(lambda: m1.exec(command, check=False).stdout, f"a task of {service}", TIMEOUT)[:-2]
 

@@ -31,7 +31,7 @@ class Node:
                 raise Unavailable("node m1 is down")
 
 
-async def test_an_image_is_uploaded_once_and_whole_and_outlives_its_node(tmp_path):
+async def test_an_image_is_uploaded_once_and_stays_in_backups_after_its_node_loses_it(tmp_path):
     swarm, node, holders = Cluster(), Node(), ImageHolders(Random(1), lambda node_id: "192.0.2.1")
     node_id = await swarm.begin()
     for name, digest in (("built", BUILT), ("pulled", DIGEST)):

@@ -16,13 +16,13 @@ QUICK = ("--update-monitor", "100ms", "--stop-grace-period", "0s")
 
 
 def mount_share(node, share):
-    """Each node has its own mounts."""
+    """Mount the share on one node. Each node has its own mount namespace."""
     script = f"mount -t tmpfs none /mnt && mkdir -p /mnt/nas/backups && mount --bind {share} /mnt/nas/backups"
     node.exec(["sh", "-ec", script])
 
 
 def changes(share):
-    """A lock that came and went leaves a new time on its directory."""
+    """Return the mtime of every path. Even a lock file that was removed again changes its directory's mtime."""
     return {path: path.stat().st_mtime_ns for path in share.rglob("*")}
 
 
@@ -32,7 +32,7 @@ def commands_of(section):
 
 
 def run_line(node, line, home):
-    """Confirms the plan. The output so far is in the file `output`."""
+    """Run a command of the guide and answer its prompt with yes. The output streams to the file `output`."""
     command, _, wanted = line.partition("# prints: ")
     done = node.exec(["sh", "-c", f"cd {home}; exec >output 2>&1; {command}"], input="y\n", check=False, timeout=600)
     output = (home / "output").read_text()

@@ -129,7 +129,7 @@ async def test_a_backup_of_the_swarm_stops_at_the_reserve_and_removes_its_data(t
     packs = "**/data/??/" + "?" * 64
     repository = Repository(BackupRepository(url=str(tmp_path), password=b"secret"))
     await repository.prepare({})
-    # The disk has room for one of restic's files. The stream never ends, so only the reserve can stop the backup.
+    # The disk has space for one pack file. The stream never ends, so only the reserve can stop the backup.
     monkeypatch.setattr(module, "beyond_reserve", lambda place: (0 if any(tmp_path.glob(packs)) else 1 << 20, 1000))
     with open("/dev/urandom", "rb") as endless, pytest.raises(ResticError, match="reserved for tasks"):  # noqa: ASYNC230
         await repository.save(endless.fileno(), BackupSnapshot(cluster_id="ours"), "")

@@ -108,7 +108,7 @@ def test_a_restored_volume_keeps_its_labels_and_options(lab: Lab, tmp_path: Path
 
 
 @pytest.mark.slow
-def test_postgresql_on_two_volumes(make_lab, tmp_path: Path) -> None:
+def test_postgresql_on_two_volumes_is_verified_and_restored_as_a_set(make_lab, tmp_path: Path) -> None:
     lab = make_lab(1, 1, load=[image.archive()])
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     target(m1, "nas", str(tmp_path))

@@ -1,4 +1,4 @@
-"""One builder for each module, in a mount namespace of its own; whatever a build leaves behind fails its test."""
+"""One builder for each module, in a private mount namespace. A test fails if a build leaves files behind."""
 
 from collections.abc import Iterator
 

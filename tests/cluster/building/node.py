@@ -1,4 +1,4 @@
-"""A builder with the real runtime and image store, without daemons. RUN gets a network namespace with nothing in it."""
+"""A builder with the real runtime and image store, without daemons. RUN gets an empty network namespace."""
 
 import asyncio
 import gzip
@@ -65,7 +65,7 @@ class Built:
     id: str
     output: str
     document: dict[str, Any]
-    # Of all that the base image does not have: path → "MODE UID:GID CONTENT".
+    # The files that differ from the base image: path → "MODE UID:GID CONTENT".
     files: dict[str, str]
 
     @property
@@ -141,7 +141,7 @@ class Node:
     async def building(
         self, dockerfile: str, files: Files | bytes | None = None, sent: Mapping[str, Files] | None = None, **given: Any
     ) -> Built:
-        """`sent` are further contexts."""
+        """Build an image. `sent` holds additional named contexts."""
         options = BuildImageRequest.Options(**given)
         options.contexts.update(dict.fromkeys(sent or (), ""))
         if dockerfile:
@@ -169,7 +169,7 @@ class Node:
         return changed | {name: "deleted" for name in self._base.keys() - found.keys() if is_on_base}
 
     def left(self) -> list[str]:
-        """What builds have left behind."""
+        """Return the names of the files that builds have left behind."""
         places = ("state/builds", "state/tasks", "run/tasks", "run/runtime")
         return [name for place in places for name in os.listdir(self.directory / place) if name != "cache"]
 

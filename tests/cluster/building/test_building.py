@@ -1,4 +1,4 @@
-"""An image's configuration, contexts, remote sources, SSH agents, and what a build refuses."""
+"""Image configuration, build contexts, remote sources, SSH agents and invalid builds."""
 
 import asyncio
 import gzip
@@ -23,7 +23,7 @@ from tests.cluster.building.node import Link, Node, archive
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-def test_configuration(node: Node) -> None:
+def test_instructions_set_the_image_configuration(node: Node) -> None:
     built = node.build(
         """# syntax=docker/dockerfile:1
 ARG PORT=80
@@ -61,7 +61,7 @@ ONBUILD RUN true
     assert node.build("FROM scratch").config == {"Env": [PATH], "WorkingDir": "/"}
 
 
-def test_arguments(node: Node) -> None:
+def test_build_arguments(node: Node) -> None:
     built = node.build(
         "ARG G=g H=h\nFROM busybox AS base\nARG V=1 G E=arg\nENV E=env\nFROM base AS last\nARG TARGETOS TARGETSTAGE\n"
         "RUN echo $V $G $H $E $TARGETOS $TARGETSTAGE $U $HTTP_PROXY >/o",
@@ -73,7 +73,7 @@ def test_arguments(node: Node) -> None:
     assert {built.document["created"], built.document["history"][-1]["created"]} == {"1970-01-02T00:00:00Z"}
 
 
-def test_further_contexts_replace_stages_and_images(node: Node) -> None:
+def test_named_contexts_replace_stages_and_images(node: Node) -> None:
     built = node.build(
         "FROM nowhere AS stage\nRUN exit 1\nFROM files AS based\nFROM docker.io/library/alias:latest\n"
         "COPY --from=stage /s /\nCOPY --from=based /f /\nRUN --mount=from=files,target=/m cp /m/f /g",
@@ -205,7 +205,7 @@ def test_a_run_that_changes_nothing_has_an_empty_layer(node: Node) -> None:
     assert built.document["rootfs"]["diff_ids"][-1] == f"sha256:{hashlib.sha256(bytes(1024)).hexdigest()}"
 
 
-def test_settings_of_run(node: Node) -> None:
+def test_run_honours_ulimits_hosts_shm_size_and_hostname(node: Node) -> None:
     built = node.build(
         "FROM busybox\nRUN echo $(ulimit -n) $(grep far /etc/hosts) $(hostname) $(grep -o size=1024k /proc/mounts) >/o",
         ulimits=["nofile=99"],
@@ -242,12 +242,12 @@ def test_settings_of_run(node: Node) -> None:
         ("FROM --platform=linux/s390x busybox", "--platform=linux/s390x is not supported"),
     ],
 )
-def test_refusals_name_the_line(node: Node, instruction: str, said: str) -> None:
+def test_errors_name_the_dockerfile_line(node: Node, instruction: str, said: str) -> None:
     with pytest.raises(FlotaError, match=f"Dockerfile line 3: .*{re.escape(said)}"):
         node.build(f"FROM busybox\n\n{instruction}", {"a": "", "loop": Link("loop"), "tmp/tmp": ""})
 
 
-def test_what_is_wrong_with_a_request(node: Node) -> None:
+def test_invalid_build_requests_are_refused(node: Node) -> None:
     for context in (bytes(5 << 20), gzip.compress(gzip.decompress(archive({"a": bytes(5 << 20)})))):
         with pytest.raises(InvalidArgument, match="the context is too large: at most 4194304 bytes"):
             node.build("FROM scratch", context)
@@ -263,7 +263,7 @@ def test_what_is_wrong_with_a_request(node: Node) -> None:
             node.build("FROM scratch", **options)
 
 
-def test_no_name_in_a_context_leads_out_of_it(node: Node, tmp_path: Path) -> None:
+def test_a_symlink_in_a_context_cannot_escape_it(node: Node, tmp_path: Path) -> None:
     inside = str(tmp_path).lstrip("/")
     built = node.build(f"FROM scratch\nCOPY {inside} /", {f"{inside}/": "", "l": Link(str(tmp_path)), "l/f": "F"})
     assert (list(tmp_path.iterdir()), built.text("/f")) == ([], "F")

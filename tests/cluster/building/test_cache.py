@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.cluster.building.node import Built, Link, Node, archive, tar_of
 
-# Each shows in the image what it has read. % is its place in the stage.
+# Each step writes its input into the image. % is replaced by a name with the step's position.
 STEPS = [
     "COPY a /%",
     "COPY dir /%",
@@ -110,7 +110,7 @@ def test_every_step_sees_every_change(node: Node, change: str) -> None:
         assert (cached.files, cached.config) == (fresh.files, fresh.config), step
 
 
-def test_what_a_step_does_not_read_keeps_it_cached(node: Node) -> None:
+def test_a_step_stays_cached_when_inputs_that_it_does_not_read_change(node: Node) -> None:
     text = (
         "FROM busybox AS other\nARG N\nRUN echo $N >/n; echo same >/out\nFROM busybox\nCOPY --exclude=c dir /d\n"
         "COPY --from=other /out /\nLABEL a=$N\n"
@@ -122,7 +122,7 @@ def test_what_a_step_does_not_read_keeps_it_cached(node: Node) -> None:
     assert node.build(text, FILES, arguments={"N": "1"}, no_cache_stages=["Other"]).output.count("Using cache") == 3
 
 
-def test_all_steps_after_one_that_ran_again_run_again(node: Node) -> None:
+def test_a_cache_miss_invalidates_all_later_steps(node: Node) -> None:
     cache = "--mount=type=cache,id=compiled,target=/c"
     text = f"FROM busybox\nRUN {cache} --mount=source=a,target=/a cp /a /c/app\nRUN {cache} cp /c/app /"
     assert [node.build(text, {"a": version}).text("/app") for version in "121"] == ["1", "2", "1"]
@@ -148,7 +148,7 @@ def test_cache_mounts_last_until_the_cache_is_pruned(node: Node) -> None:
     assert seen("b") == ["b"]
 
 
-def test_steps_outlast_their_image_and_share_its_layers(node: Node) -> None:
+def test_cached_steps_outlive_their_image_and_share_its_layers(node: Node) -> None:
     text = "FROM busybox\nRUN date +%s >/shared"
     first = node.build(text)
     layers = set(node.images.layers_directory.iterdir())
@@ -167,7 +167,7 @@ def test_the_cache_of_earlier_releases_is_deleted(node: Node) -> None:
     assert {path.name for path in (*builds.iterdir(), *(builds / "cache").iterdir())} <= {"cache", "mounts"}
 
 
-def test_a_reverted_file_is_newer_than_before_in_a_series(node: Node) -> None:
+def test_a_reverted_file_gets_a_newer_mtime_within_a_series(node: Node) -> None:
     compile = "if [ ! -e /out/program ] || [ /source -nt /out/program ]; then cp -p /source /out/program; fi"
     text = (
         "FROM busybox AS unchanged\nCOPY other /\nFROM busybox\nCOPY source /\nCOPY other /\n"
@@ -199,7 +199,7 @@ def test_the_builds_of_a_group_execute_a_common_step_once(node: Node) -> None:
     assert [one.id for one in node.run(deploy("second"))] == [web.id, jobs.id]
 
 
-def test_a_revert_does_not_change_the_image_of_another_series_but_a_build_without_cache_does(node: Node) -> None:
+def test_a_revert_affects_only_its_own_series_and_a_no_cache_build_affects_all(node: Node) -> None:
     def build(series: str, source: str, **options: Any) -> str:
         return node.build("FROM busybox\nCOPY shared /", {"shared": source}, series=series, **options).id
 

@@ -1,4 +1,4 @@
-"""The files that instructions put into an image. Each row has all that the image must have beyond its base."""
+"""The files that instructions put into an image. Each row lists every difference from the base image."""
 
 import pytest
 

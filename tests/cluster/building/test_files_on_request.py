@@ -67,12 +67,12 @@ def test_only_needed_files_are_sent(node, context, instructions, needed):
     assert node.build(dockerfile, b"".join(tar_of(context, ""))).id == image_id
 
 
-def test_a_further_context_is_requested_in_the_same_way(node, context):
+def test_a_named_context_is_also_sent_on_request(node, context):
     assert node.run(build_on_request(node, context, "FROM busybox\nCOPY --from=more a /"))[1] == {"a"}
     assert node.run(build_on_request(node, context, "FROM more"))[1] == set(FILES)
 
 
-def test_a_given_image_id_wins_over_what_the_name_means(node):
+def test_a_given_image_id_overrides_the_tag(node):
     first, _ = (node.build("FROM busybox\nCOPY v /", {"v": text}, references=["core"]) for text in "12")
     assert node.build("FROM core AS core\nENV A=1", image_ids={"core": first.id}, pull=True).text("/v") == "1"
 
@@ -101,7 +101,7 @@ def replace_by_a_directory(directory):
         (replace_by_a_directory, {"a/new"}),
     ],
 )
-def test_the_next_build_sends_only_what_has_changed_and_makes_the_same_image(node, context, change, needed):
+def test_a_rebuild_sends_only_changed_files_and_builds_the_same_image(node, context, change, needed):
     dockerfile = "FROM busybox\nCOPY dir* /first/\nENV ALL=.\nCOPY $ALL /x"
     assert node.run(build_on_request(node, context, dockerfile, context_key=str(context)))[1] == set(FILES)
     change(context)
@@ -110,7 +110,7 @@ def test_the_next_build_sends_only_what_has_changed_and_makes_the_same_image(nod
     assert node.build(dockerfile, b"".join(tar_of(context, ""))).id == image_id
 
 
-def test_unchanged_files_and_their_directories_have_the_times_that_they_have_at_the_client(node, context):
+def test_unchanged_files_and_their_directories_get_the_clients_mtimes(node, context):
     dockerfile = "FROM busybox\nCOPY . /x\nRUN stat -c %Y /x/dir /x/dir/c >/times"
     for time in (2000, 1000):
         for name in ("dir/c", "dir"):

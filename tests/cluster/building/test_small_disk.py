@@ -1,4 +1,4 @@
-"""Builds on a disk that has room for a few of them, and removal on one that is full."""
+"""Builds on a disk with space for only a few images, and image removal on a full disk."""
 
 import os
 import shutil
@@ -33,7 +33,7 @@ def small(tmp_path: Path) -> Iterator[Node]:
 
 
 @pytest.mark.parametrize("count", [25, pytest.param(1000, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
-def test_builds_go_on_and_what_services_need_stays(small: Node, count: int) -> None:
+def test_repeated_builds_succeed_and_images_in_use_are_kept(small: Node, count: int) -> None:
     built: list[str] = []
 
     async def needs(references: list[str]) -> list[str]:
@@ -47,7 +47,7 @@ def test_builds_go_on_and_what_services_need_stays(small: Node, count: int) -> N
     assert {built[0], *built[-2:]} <= {image.id for image in small.images.images()}
 
 
-def test_a_full_disk_is_pruned_but_not_of_what_may_be_needed(small: Node) -> None:
+def test_pruning_works_on_a_full_disk_and_keeps_images_that_may_be_needed(small: Node) -> None:
     first, second = (small.build(DOCKERFILE, {"data": os.urandom(1 << 20)}).id for _ in range(2))
 
     def fill() -> None:
@@ -78,8 +78,8 @@ def test_a_full_disk_is_pruned_but_not_of_what_may_be_needed(small: Node) -> Non
     ],
     ids=["run", "context", "copy"],
 )
-def test_a_build_that_finds_the_disk_full_goes_on(small: Node, monkeypatch, last: str, size: int) -> None:
-    """Below the high mark, so that nothing is removed beforehand."""
+def test_a_build_that_fills_the_disk_frees_space_and_continues(small: Node, monkeypatch, last: str, size: int) -> None:
+    """Disk usage starts below the high watermark, so nothing is removed before the build."""
     monkeypatch.setattr(gc_policy, "MOMENT", -1.0)
     monkeypatch.setattr(gc_policy.Disk, "surplus", lambda disk, rules: disk.used * (rules.high == 1))
     while shutil.disk_usage(small.directory / "state").free > 4_200_000:

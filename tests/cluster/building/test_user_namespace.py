@@ -9,9 +9,9 @@ from tests.cluster.building.node import Node
 from tests.cluster.runtime.world import private_mounts
 
 
-def test_images_are_the_same() -> None:
+def test_images_are_the_same_with_userns_remap() -> None:
     with tempfile.TemporaryDirectory(prefix="flota-users-") as directory, private_mounts():
-        # Others may pass, as in /run and /var/lib.
+        # Let other users traverse the directory, as they can /run and /var/lib.
         Path(directory).chmod(0o711)
         node = Node(Path(directory), SubordinateIds(first_user=200_000, first_group=300_000, count=65_536))
         try:

@@ -13,7 +13,7 @@ def renumber(node: LabNode) -> str:
 
 
 def serve(manager: LabNode, on: LabNode) -> str:
-    """Start a web server, and return its process."""
+    """Start a web server on the node `on`, and return its PID."""
     manager.flota(
         "service", "create", "-q", "--name", "web", "--constraint", f"node.hostname=={on.name}", "-p", "8080:80",
         "busybox", "busybox", "httpd", "-f", "-p", "80", "-h", "/bin",

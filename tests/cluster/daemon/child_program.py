@@ -1,15 +1,16 @@
-"""A child as the daemon knows one, that does what its configuration's hostname says.
+"""A fake child process of the daemon. The hostname in its configuration selects its behaviour.
 
     python child_program.py DIRECTORY
 
-It leaves a line in DIRECTORY/lines for each configuration it gets: its process id and the hostname. What it is told:
-    well            ready, and lives on
-    refuse          "failed there is no room", and ends
-    crash           ends before it is ready
-    once            as well, but a second process refuses
-    deaf            ready, and takes no notice of the end of its input
-    stubborn        neither of that nor of SIGTERM
-    chatty          ready, and more words than a pipe holds
+For each configuration, it appends its PID and the hostname to DIRECTORY/lines. The hostnames:
+
+    well            reports ready and keeps running
+    refuse          reports "failed there is no room" and exits
+    crash           exits before it is ready
+    once            like `well`, but a second process refuses
+    deaf            reports ready and ignores EOF on stdin
+    stubborn        like `deaf`, and also ignores SIGTERM
+    chatty          reports ready and prints more than a pipe holds
 """
 
 import json

@@ -33,7 +33,7 @@ class Ran:
 
 
 async def flota(daemon: Daemon, *argv: str) -> Ran:
-    """The command line, as a person on that machine runs it."""
+    """Run the CLI against the daemon's local socket."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "flota.cli", "-H", f"unix://{daemon.run}/flota.sock", *argv,
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, cwd=ROOT,

@@ -1,4 +1,4 @@
-"""`daemons`: four machines whose daemons answer, none of them in a cluster."""
+"""Fixtures with running daemons that are in no cluster: `one` has one, `daemons` has three."""
 
 import asyncio
 from collections.abc import AsyncIterator

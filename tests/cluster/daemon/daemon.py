@@ -27,7 +27,7 @@ if __name__ == "__main__":
             ),
             Programs(
                 worker=program("tests.cluster.daemon.worker"),
-                # One with a defect is no package: it is not forked.
+                # A manager with an injected defect is not a package, so it is not forked.
                 manager=program("flota.manager") if manager == "flota.manager" else [sys.executable, "-m", manager],
             ),
         )

@@ -1,4 +1,4 @@
-"""Daemons on loopback, each with directories and ports of its own; their workers run nothing (worker.py)."""
+"""Daemons on loopback, each with separate directories and ports. Their workers run nothing (worker.py)."""
 
 import asyncio
 import os
@@ -37,7 +37,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @asynccontextmanager
 async def mute_address() -> AsyncIterator[str]:
-    """Somebody listens there who never says a word."""
+    """Yield an address that accepts connections and never responds."""
     server = await asyncio.start_server(lambda reader, writer: reader.read(), "127.0.0.1", 0)
     try:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
@@ -46,7 +46,7 @@ async def mute_address() -> AsyncIterator[str]:
 
 
 async def eventually(what: Callable[[], Awaitable[Any]], within: float = 60.0) -> Any:
-    """What `what` gives once that is true; calls that fail meanwhile count as not yet."""
+    """Poll `what` until its result is truthy, and return that result. Failed gRPC calls are retried."""
     last: object = None
     started = time.monotonic()
     try:
@@ -72,12 +72,12 @@ class Daemon:
         self.state, self.run = self.directory / "state", self.directory / "run"
         self.address = free_address()
         self.arguments: list[str] = []
-        # The module of its manager process, if that is another one.
+        # The module that runs as the manager process.
         self.manager = "flota.manager"
         self.process: Program | None = None
 
     async def start(self) -> None:
-        """Start it; returns when it answers."""
+        """Start the daemon and wait until it responds."""
         with (self.directory / "log").open("ab") as log:
             self.process = await start(
                 "tests.cluster.daemon.daemon", str(self.state), str(self.run), *self.arguments,
@@ -86,7 +86,7 @@ class Daemon:
         await eventually(self.info)
 
     async def stop(self) -> int:
-        """As a service manager does."""
+        """Stop the daemon with SIGTERM, as systemd does, and return its exit status."""
         assert self.process is not None
         self.process.terminate()
         async with asyncio.timeout(60):
@@ -99,7 +99,7 @@ class Daemon:
         await self.process.wait()
 
     async def end(self) -> None:
-        """Whatever happened, nothing of it is left."""
+        """Stop the daemon if it is running, and wait until its children have exited."""
         if self.process is not None and self.process.returncode is None:
             await self.stop()
         for name in ("worker", "manager"):
@@ -147,21 +147,21 @@ class Daemon:
             return (await ControlStub(channel).GetJoinTokens(GetJoinTokensRequest(), timeout=30)).tokens
 
     async def nodes(self) -> dict[str, Node]:
-        """All nodes of the cluster, as this one's manager has them."""
+        """Return the cluster's nodes by id, as this daemon's manager lists them."""
         async with self.channel() as channel:
             return {
                 node.id: node for node in (await ControlStub(channel).ListNodes(ListNodesRequest(), timeout=30)).nodes
             }
 
     async def staleness(self) -> str:
-        """Why what this manager says may be old; empty when it is not."""
+        """Return the reason why this manager's responses may be stale, or an empty string."""
         async with self.channel() as channel:
             call = ControlStub(channel).ListNodes(ListNodesRequest(), timeout=30)
             await call
             return stale_reason(await call.trailing_metadata())
 
     async def set_role(self, node_id: str, role: "NodeRole.ValueType") -> None:
-        """As `flota node promote` and `demote` do."""
+        """Change a node's role, as `flota node promote` and `demote` do."""
         async with self.channel() as channel:
             control = ControlStub(channel)
             while True:
@@ -171,18 +171,18 @@ class Daemon:
                 try:
                     await control.UpdateNode(request, timeout=30)
                 except grpc.aio.AioRpcError as error:
-                    # The node told something of itself meanwhile.
+                    # ABORTED means that the node updated its status concurrently: retry.
                     if error.code() != grpc.StatusCode.ABORTED:
                         raise
                 else:
                     return
 
     def is_clean(self) -> bool:
-        """Nothing on disk says that the machine is or was part of a cluster."""
+        """Whether the state directory is free of cluster state."""
         return not self.left()
 
     def left(self) -> set[str]:
-        """What on disk says that the machine is or was part of a cluster."""
+        """Return the names of the cluster state files in the state directory."""
         return {path.name for path in self.state.iterdir()} - {"daemon.lock"}
 
 
@@ -195,7 +195,7 @@ async def gone(pid: int) -> bool:
 
 
 def is_voter(node: Node) -> bool:
-    """A reachable manager of the group."""
+    """Whether the node is a reachable member of the Raft group."""
     return node.manager_status.raft_id != 0 and (
         node.manager_status.reachability == ManagerStatus.REACHABILITY_REACHABLE
     )
@@ -206,7 +206,7 @@ def is_ready(node: Node) -> bool:
 
 
 async def refusal(call: Awaitable[Any]) -> tuple[grpc.StatusCode, str]:
-    """The status and the sentence of a call that fails."""
+    """Return the status code and message of a call that must fail."""
     try:
         await call
     except grpc.aio.AioRpcError as error:
@@ -215,7 +215,7 @@ async def refusal(call: Awaitable[Any]) -> tuple[grpc.StatusCode, str]:
 
 
 async def is_refused(call: Awaitable[Any], words: str) -> bool:
-    """Whether a call fails with these words."""
+    """Whether the call fails with a message that contains `words`."""
     try:
         await call
     except grpc.aio.AioRpcError as error:

@@ -1,4 +1,4 @@
-"""The real manager with a defect: an entry of the log that speaks of `poison` cannot be applied.
+"""The real manager with an injected defect: a Raft log entry that contains `poison` cannot be applied.
 
 python -m tests.cluster.daemon.failing_manager
 """
@@ -12,7 +12,6 @@ _apply = Store.apply
 
 
 def apply(self: Store, index: int, data: bytes) -> object:
-    """See above."""
     if b"poison" in data:
         raise KeyError("poison")
     return _apply(self, index, data)

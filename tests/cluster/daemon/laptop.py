@@ -30,7 +30,7 @@ class Running:
 
 
 class Laptop:
-    """`ssh m1` logs in anew; `ssh shared-m1` goes through a master connection that stays."""
+    """A client machine. `ssh m1` opens a new connection; `ssh shared-m1` reuses a persistent master connection."""
 
     def __init__(self, node: LabNode, directory: Path, managers: Sequence[LabNode]) -> None:
         self.node, self.directory = node, directory
@@ -77,7 +77,7 @@ class Laptop:
 
 @contextmanager
 def laptop_of(lab: Lab, directory: Path) -> Iterator[Laptop]:
-    """The lab's w1, taken out of the swarm."""
+    """Remove the lab's w1 from the swarm and use it as the laptop."""
     managers = [node for name, node in lab.nodes.items() if name.startswith("m")]
     lab.nodes["w1"].flota("swarm", "leave")
     managers[0].flota("node", "rm", "--force", "w1")
@@ -87,7 +87,7 @@ def laptop_of(lab: Lab, directory: Path) -> Iterator[Laptop]:
 
 @contextmanager
 def laptop_on(own: LabNode, directory: Path, managers: Sequence[LabNode]) -> Iterator[Laptop]:
-    """A user of the machine `own` who can log in to the others."""
+    """Use the node `own` as a laptop with SSH access to `managers`."""
     laptop = Laptop(own, directory, managers)
     with ExitStack() as stack:
         for node in managers:

@@ -1,4 +1,4 @@
-"""Autolock with real daemons: keys are withheld, a person gives them, they change while everything goes on."""
+"""Autolock with real daemons: locking, unlocking, and key rotation in a running swarm."""
 
 import asyncio
 from pathlib import Path
@@ -24,7 +24,7 @@ def locking() -> ClusterSpec:
 
 
 async def set_autolock(daemon: Daemon, on: bool, rotate: bool = False) -> str:
-    """As `swarm update --autolock` and `unlock-key --rotate` do; gives the key."""
+    """Act as `swarm update --autolock` and `unlock-key --rotate` do, and return the unlock key."""
     async with daemon.channel() as channel:
         control = ControlStub(channel)
         cluster = (await control.GetCluster(GetClusterRequest())).cluster
@@ -40,7 +40,7 @@ async def unlock(daemon: Daemon, key: str) -> None:
 
 
 def tells_nothing(daemon: Daemon) -> bool:
-    """Neither a key-encryption key nor the certificate's key is on the disk in clear."""
+    """Whether neither the key-encryption key nor the TLS key is stored in plaintext."""
     return '"kek": ""' in (daemon.state / "raft/keys.json").read_text() and (
         "ENCRYPTED" in (daemon.state / "identity/key.pem").read_text()
     )
@@ -57,7 +57,7 @@ async def is_open(daemon: Daemon) -> bool:
 
 
 def one_data_key(daemon: Daemon) -> bool:
-    """Nothing is left of what was sealed with an earlier data key."""
+    """Whether all earlier data keys are gone, which means that everything was re-encrypted."""
     text = (daemon.state / "raft/keys.json").read_text()
     return text.partition('"keys"')[2].partition("}")[0].count('": "') == 1
 
@@ -66,7 +66,7 @@ async def resealed(daemon: Daemon) -> bool:
     return one_data_key(daemon)
 
 
-async def test_a_locked_manager_waits_for_its_key_and_says_so(one: Daemon) -> None:
+async def test_a_locked_manager_reports_its_state_and_waits_for_the_unlock_key(one: Daemon) -> None:
     begun = await one.init(spec=locking())
     assert begun.unlock_key.startswith("SWMKEY-1-")
     assert tells_nothing(one)
@@ -105,12 +105,12 @@ async def test_a_locked_manager_waits_for_its_key_and_says_so(one: Daemon) -> No
         grpc.StatusCode.FAILED_PRECONDITION,
         "swarm is not locked",
     )
-    # The daemon has the key now: its manager comes back without a person.
+    # The daemon now has the key, so a restarted manager process needs no unlock.
     one.kill_child("manager")
     assert await eventually(one.tokens) == tokens
 
 
-async def test_the_key_changes_on_all_managers_while_they_work(daemons: list[Daemon]) -> None:
+async def test_the_unlock_key_rotates_on_all_running_managers(daemons: list[Daemon]) -> None:
     first, second, third = daemons
     begun = await first.init()
     assert not begun.unlock_key
@@ -145,7 +145,7 @@ async def test_the_key_changes_on_all_managers_while_they_work(daemons: list[Dae
     await unlock(first, newest)
     await eventually(first.tokens)
 
-    # And it can be turned off again.
+    # Autolock can be turned off again.
     assert await set_autolock(first, False) == ""
     await eventually(lambda: is_open(first))
     await first.stop()
@@ -174,7 +174,7 @@ async def test_a_manager_that_is_demoted_is_not_locked(daemons: list[Daemon]) ->
     await eventually(is_back)
 
 
-async def test_who_lost_the_key_can_leave_and_join_again(daemons: list[Daemon]) -> None:
+async def test_a_locked_manager_can_force_leave_and_rejoin_without_the_key(daemons: list[Daemon]) -> None:
     first, second, third = daemons
     begun = await first.init(spec=locking())
     await asyncio.gather(*(daemon.join(begun.tokens.manager, begun.address) for daemon in (second, third)))
@@ -188,8 +188,7 @@ async def test_who_lost_the_key_can_leave_and_join_again(daemons: list[Daemon]) 
     assert len(await second.nodes()) == 4
 
 
-def test_nothing_readable_stays_behind(tmp_path: Path) -> None:
-    """The certificate's key on disk opens with the secret only."""
+def test_a_managers_tls_key_is_encrypted_on_disk(tmp_path: Path) -> None:
     from flota.manager.ca.certificates import create_request
     from flota.node.autolock import Keys, is_sealed
 

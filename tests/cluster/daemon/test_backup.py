@@ -1,4 +1,4 @@
-"""A backup is taken while a swarm works, all its managers are lost, and a machine begins it again."""
+"""A running swarm is backed up, loses all managers, and is restored on another machine."""
 
 import asyncio
 import io
@@ -40,7 +40,9 @@ async def restore(daemon: Daemon, data: bytes, **options: Any) -> RestoreRespons
 
 
 @pytest.mark.parametrize("locked", [False, True])
-async def test_a_swarm_whose_managers_are_lost_begins_again_elsewhere(daemons: list[Daemon], locked: bool) -> None:
+async def test_a_swarm_that_lost_all_managers_is_restored_on_another_machine(
+    daemons: list[Daemon], locked: bool
+) -> None:
     first, second, third = daemons
     asked = ClusterSpec()
     asked.encryption.auto_lock_managers = locked
@@ -51,7 +53,7 @@ async def test_a_swarm_whose_managers_are_lost_begins_again_elsewhere(daemons: l
         spec = SecretSpec(data=b"hunter2-hunter2")
         spec.annotations.name = "password"
         await ControlStub(channel).CreateSecret(CreateSecretRequest(spec=spec))
-    # From the manager that is no leader, and as new as what was written before.
+    # A backup from a follower must include all earlier writes.
     data = await back_up(second)
     await create_service(first, "later")
     header = read_backup(io.BytesIO(data), "backup").header
@@ -77,7 +79,7 @@ async def test_a_swarm_whose_managers_are_lost_begins_again_elsewhere(daemons: l
     assert [node.id for node in nodes.values() if node.role == MANAGER] == [answer.node_id]
     assert nodes[begun.node_id].role == WORKER
     assert (await refusal(restore(third, data, **key)))[1].startswith("This node is already part of a swarm.")
-    # It is a swarm like any other: it changes, is joined, and outlives a restart.
+    # The restored swarm accepts writes and joins, and survives a restart.
     await create_service(third, "new")
     await first.start()
     await first.leave(force=True)
@@ -95,7 +97,7 @@ async def test_a_swarm_whose_managers_are_lost_begins_again_elsewhere(daemons: l
         await eventually(both_ready)
 
 
-async def test_a_backup_without_a_quorum_says_that_it_may_lack_something(daemons: list[Daemon]) -> None:
+async def test_a_backup_without_a_quorum_is_marked_stale(daemons: list[Daemon]) -> None:
     first, second, third = daemons
     begun = await first.init()
     await asyncio.gather(*(daemon.join(begun.tokens.manager, begun.address) for daemon in (second, third)))

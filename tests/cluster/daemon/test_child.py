@@ -1,4 +1,4 @@
-"""Children of the daemon: started, watched, started again, ended. The processes are real, the program is a tiny one."""
+"""The daemon starts, supervises, restarts and stops its children. The children are real processes of a fake program."""
 
 import asyncio
 import os
@@ -33,7 +33,7 @@ class World:
 
     @property
     def lines(self) -> list[tuple[int, str]]:
-        """Who was told what."""
+        """The PID and hostname of each configuration that a child has received."""
         file = self.directory / "lines"
         found = [line.split(" ") for line in file.read_text().splitlines()] if file.exists() else []
         return [(int(pid), word) for pid, word in found]
@@ -64,7 +64,7 @@ def alive(pid: int) -> bool:
 
 @pytest.fixture
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
-    # Who would end by itself is given the time for it, however busy this machine is.
+    # Give children enough time to exit gracefully, even on a busy machine.
     monkeypatch.setattr(processes, "_TIMEOUT", 60.0)
     world = World(tmp_path)
     yield world
@@ -73,7 +73,7 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     assert not [pid for pid, _ in world.lines if alive(pid)]
 
 
-async def test_a_child_runs_until_it_is_stopped_by_the_end_of_its_input(world: World) -> None:
+async def test_a_child_is_stopped_by_closing_its_stdin(world: World) -> None:
     await world.child.start(told("well"))
     [(pid, _)] = world.lines
     assert world.child.running
@@ -87,7 +87,7 @@ async def test_a_child_runs_until_it_is_stopped_by_the_end_of_its_input(world: W
         _ = world.child.channel
 
 
-async def test_a_child_that_dies_is_started_again_with_what_is_true_by_then(world: World) -> None:
+async def test_a_dead_child_is_restarted_with_the_current_configuration(world: World) -> None:
     word = "well"
     await world.child.start(lambda: WorkerConfig(hostname=word))
     word = "better"
@@ -99,19 +99,19 @@ async def test_a_child_that_dies_is_started_again_with_what_is_true_by_then(worl
     assert world.child.error == ""
 
 
-async def test_a_refusal_is_the_childs_own_sentence_and_then_nothing_runs(world: World) -> None:
+async def test_a_failed_start_raises_the_childs_message_and_is_not_retried(world: World) -> None:
     with pytest.raises(ChildFailed, match=r"^there is no room$"):
         await world.child.start(told("refuse"))
     assert not world.child.wanted
     assert len(world.lines) == 1
 
 
-async def test_a_child_that_ends_before_it_is_ready_is_no_riddle(world: World) -> None:
+async def test_an_exit_before_readiness_is_reported_with_its_status(world: World) -> None:
     with pytest.raises(ChildFailed, match=r"^the worker process ended before it was ready \(exit status 7\)$"):
         await world.child.start(told("crash"))
 
 
-async def test_a_program_that_is_not_there_is_named(tmp_path: Path) -> None:
+async def test_a_missing_program_is_named_in_the_error(tmp_path: Path) -> None:
     child = Child("worker", [str(tmp_path / "nothing")], tmp_path / "worker.sock", tmp_path / "worker.pid")
     with pytest.raises(
         ChildFailed, match=r"the worker process cannot be started: No such file or directory: .*nothing"
@@ -119,9 +119,7 @@ async def test_a_program_that_is_not_there_is_named(tmp_path: Path) -> None:
         await child.start(told("well"))
 
 
-async def test_who_insists_has_it_tried_again_and_knows_why_it_does_not_run(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_ensure_running_retries_and_reports_the_last_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor, "_FIRST_PAUSE", 0.01)
     word = "refuse"
     await world.child.ensure_running(lambda: WorkerConfig(hostname=word))
@@ -134,7 +132,7 @@ async def test_who_insists_has_it_tried_again_and_knows_why_it_does_not_run(
     assert world.child.error == ""
 
 
-async def test_the_pause_between_tries_grows(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restarts_back_off_exponentially(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
     sleep = asyncio.sleep
 
@@ -151,7 +149,7 @@ async def test_the_pause_between_tries_grows(world: World, monkeypatch: pytest.M
     assert pauses[:9] == pytest.approx([0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 10.0, 10.0])
 
 
-async def test_a_process_that_is_kept_ready_is_the_one_that_is_started(world: World) -> None:
+async def test_start_uses_the_prestarted_process(world: World) -> None:
     await world.child.prestart()
     spare = world.child._spare
     assert spare is not None
@@ -171,7 +169,7 @@ async def test_a_spare_that_died_is_not_used(world: World) -> None:
     assert world.lines[0][0] != spare.pid
 
 
-async def test_a_running_process_becomes_something_else_in_place(world: World) -> None:
+async def test_reconfigure_keeps_the_process(world: World) -> None:
     await world.child.start(told("well"))
     await world.child.reconfigure(told("better"))
     assert [word for _, word in world.lines] == ["well", "better"]
@@ -180,38 +178,36 @@ async def test_a_running_process_becomes_something_else_in_place(world: World) -
     assert (await world.until_lines(3))[2][1] == "better"
 
 
-async def test_a_process_that_cannot_become_what_it_is_told_says_so(world: World) -> None:
+async def test_a_failed_reconfiguration_raises_the_childs_message(world: World) -> None:
     await world.child.start(told("well"))
     with pytest.raises(ChildFailed, match="there is no room"):
         await world.child.reconfigure(told("refuse"))
 
 
 @pytest.mark.parametrize("word", ["deaf", "stubborn"])
-async def test_a_child_that_does_not_end_by_itself_is_made_to(
-    world: World, word: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_child_that_does_not_exit_is_killed(world: World, word: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "_TIMEOUT", 0.2)
     await world.child.start(told(word))
     await world.child.stop()
     assert not alive(world.lines[0][0])
 
 
-async def test_what_a_child_says_beside_does_not_stop_it(world: World) -> None:
+async def test_excess_output_does_not_block_a_child(world: World) -> None:
     await world.child.start(told("chatty"))
     await until((world.directory / "said").exists)
 
 
-async def test_a_process_that_cannot_be_written_down_does_not_stay(world: World) -> None:
+async def test_a_start_fails_cleanly_if_the_pid_file_cannot_be_written(world: World) -> None:
     (world.directory / "worker.pid").mkdir()
     with pytest.raises(ChildFailed, match="Is a directory"):
         await world.child.start(told("well"))
     (world.directory / "worker.pid").rmdir()
     await world.child.start(told("well"))
-    # Only the second one was ever told anything.
+    # Only the second process received a configuration.
     assert len(world.lines) == 1
 
 
-async def test_who_gives_up_waiting_for_a_start_leaves_nothing(world: World) -> None:
+async def test_a_cancelled_start_leaves_no_process(world: World) -> None:
     starting = asyncio.create_task(world.child.start(told("well")))
     await world.until_lines(1)
     starting.cancel()
@@ -220,7 +216,7 @@ async def test_who_gives_up_waiting_for_a_start_leaves_nothing(world: World) -> 
     assert not alive(world.lines[0][0])
 
 
-async def test_children_end_when_their_daemon_is_killed(tmp_path: Path) -> None:
+async def test_children_exit_when_their_daemon_is_killed(tmp_path: Path) -> None:
     owner = (
         "import asyncio, sys\n"
         "from pathlib import Path\n"
@@ -250,7 +246,9 @@ async def test_children_end_when_their_daemon_is_killed(tmp_path: Path) -> None:
     assert (tmp_path / "ended").exists()
 
 
-async def test_a_new_daemon_waits_for_what_a_killed_one_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_new_daemon_waits_for_orphaned_children_and_then_kills_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(processes, "_TIMEOUT", 0.2)
     left = spawn(sys.executable, "-S", "-c", "input()", stdin=subprocess.PIPE)
     write_pid_file(tmp_path / "worker.pid", left.pid)
@@ -266,7 +264,7 @@ async def test_a_new_daemon_waits_for_what_a_killed_one_left(tmp_path: Path, mon
     assert deaf.wait() == -signal.SIGKILL
 
 
-async def test_a_process_that_only_has_the_same_id_is_left_alone(tmp_path: Path) -> None:
+async def test_an_unrelated_process_with_a_reused_pid_is_not_killed(tmp_path: Path) -> None:
     other = spawn("sleep", "1000")
     (tmp_path / "worker.pid").write_text(f"{other.pid} 1\n")
     await until_predecessor_ended("worker", tmp_path / "worker.pid")

@@ -1,4 +1,4 @@
-"""A part of a manager ends by a defect: the process ends with it, is started again, and everybody is told why."""
+"""When a manager's component crashes, the process exits and is restarted, and the cause is reported."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from tests.cluster.daemon.daemons import Daemon, eventually, is_voter
 REASON = "the Raft member ended by an error: KeyError: 'poison'"
 
 
-async def test_a_manager_whose_raft_member_has_died_is_no_healthy_one(daemons: list[Daemon]) -> None:
+async def test_a_manager_whose_raft_member_crashed_is_reported_unhealthy(daemons: list[Daemon]) -> None:
     first, second, third = daemons
     await third.stop()
     third.manager = "tests.cluster.daemon.failing_manager"
@@ -26,7 +26,7 @@ async def test_a_manager_whose_raft_member_has_died_is_no_healthy_one(daemons: l
         return status.reachability == ManagerStatus.REACHABILITY_UNREACHABLE
 
     await asyncio.gather(eventually(told), eventually(missed))
-    # It is tried again and again, and there is no moment at which its own node calls it sound.
+    # The manager is restarted repeatedly, and its node never reports it as healthy.
     assert await eventually(lambda: started_again(third))
     assert REASON in (await third.info()).error
     done = await flota(third, "doctor")

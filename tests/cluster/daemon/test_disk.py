@@ -1,5 +1,6 @@
-"""Disks that are full, refuse to write, or lost what they had: a manager claims nothing that it cannot keep, says so,
-and goes on when it can. Real file systems: a small tmpfs, an ext4 in a file."""
+"""Full, read-only and corrupt disks: a manager acknowledges only durable writes, reports the error, and recovers when
+it can. The file systems are real: a small tmpfs, and ext4 in a file.
+"""
 
 import asyncio
 import contextlib
@@ -21,7 +22,7 @@ FULL = "No space left on device"
 
 @pytest.fixture
 def mount(tmp_path: Path) -> Iterator[Callable[..., None]]:
-    """Mounts that end with the test."""
+    """Create mounts that are unmounted after the test."""
     mounted: list[Path] = []
 
     def make(target: Path, *arguments: str) -> None:
@@ -36,12 +37,12 @@ def mount(tmp_path: Path) -> Iterator[Callable[..., None]]:
 
 @pytest.fixture
 async def three(tmp_path: Path, mount: Callable[..., None], make_daemons: list[Daemon]) -> AsyncIterator[list[Daemon]]:
-    """Managers; the first one's state is on a disk of 2 MiB."""
+    """Three daemons. The first one's state directory is on a 2 MiB disk."""
     make_daemons.extend(Daemon(tmp_path, name) for name in ("a", "b", "c"))
     mount(make_daemons[0].state, "-t", "tmpfs", "-o", "size=2m", "none")
     await asyncio.gather(*(daemon.start() for daemon in make_daemons))
     yield make_daemons
-    # Before their disks go.
+    # Stop the daemons before their disks are unmounted.
     await asyncio.gather(*(daemon.end() for daemon in make_daemons))
 
 
@@ -50,7 +51,7 @@ async def run(*argv: str, check: bool = True) -> None:
 
 
 def fill(daemon: Daemon) -> Path:
-    """Leave not one byte."""
+    """Fill the daemon's disk completely, and return the filler file."""
     ballast = daemon.state / "ballast"
     with ballast.open("ab", buffering=0) as file:
         for size in (1 << 16, 4096):
@@ -71,7 +72,7 @@ async def is_well(daemon: Daemon) -> bool:
 
 
 async def use_up_the_reserve(daemon: Daemon) -> str:
-    """Change a node's label, which a full disk does not forbid, until that is refused; gives the refusal."""
+    """Add node labels, which a full disk still allows, until an update is refused. Return the error."""
     node_id = (await daemon.info()).node_id
     for number in range(100):
         ran = await flota(daemon, "node", "update", "--label-add", f"a{number}={'x' * 4000}", node_id)
@@ -81,7 +82,7 @@ async def use_up_the_reserve(daemon: Daemon) -> str:
 
 
 async def write_until_full(daemon: Daemon, written: set[str]) -> str:
-    """Create services until one is refused; gives the refusal."""
+    """Create services until one is refused, and return the error."""
     for number in range(10_000):
         name = f"s{len(written)}-{number}"
         try:
@@ -92,7 +93,7 @@ async def write_until_full(daemon: Daemon, written: set[str]) -> str:
     raise AssertionError("the disk never filled")
 
 
-async def test_a_leader_whose_disk_is_full_lets_another_lead_until_it_has_space(three: list[Daemon]) -> None:
+async def test_a_leader_with_a_full_disk_hands_over_and_rejoins_when_space_is_freed(three: list[Daemon]) -> None:
     first, second, third = three
     begun = await first.init()
     await asyncio.gather(*(daemon.join(begun.tokens.manager, begun.address) for daemon in (second, third)))
@@ -100,7 +101,7 @@ async def test_a_leader_whose_disk_is_full_lets_another_lead_until_it_has_space(
     ballast = fill(first)
     written, numbers = {"before"}, itertools.count()
 
-    # Calls through any of the others go on: the next leader keeps what it says it keeps.
+    # Calls through the other managers keep working, and the next leader stores every write that it acknowledges.
     async def led_by_another() -> bool:
         # Another name each time: a call that failed may have been carried out.
         name = f"s{next(numbers)}"
@@ -110,7 +111,7 @@ async def test_a_leader_whose_disk_is_full_lets_another_lead_until_it_has_space(
         return not nodes[begun.node_id].manager_status.leader and any(n.manager_status.leader for n in nodes.values())
 
     await eventually(led_by_another, 60)
-    # It hands over while it can still write, and follows until its reserve is used up.
+    # The leader hands over while it can still write, and is a follower until its reserve is used up.
     assert await is_well(first)
 
     async def takes_no_part() -> bool:
@@ -128,7 +129,7 @@ async def test_a_leader_whose_disk_is_full_lets_another_lead_until_it_has_space(
     assert is_voter(nodes[begun.node_id])
 
 
-async def test_the_only_manager_on_a_full_disk_refuses_writes_and_still_tells_what_it_knows(
+async def test_a_sole_manager_with_a_full_disk_refuses_writes_and_serves_stale_reads(
     tmp_path: Path, mount: Callable[..., None], make_daemons: list[Daemon]
 ) -> None:
     only = Daemon(tmp_path, "only")
@@ -151,7 +152,7 @@ async def test_the_only_manager_on_a_full_disk_refuses_writes_and_still_tells_wh
         assert (await flota(only, "service", "rm", "before")).status == 0
         assert f"this manager cannot write to its disk: [Errno 28] {FULL}" in await use_up_the_reserve(only)
         await eventually(lambda: says(only, FULL))
-        # The next ones are told at once, and what was acknowledged can be read, marked as old.
+        # Further writes fail at once. Acknowledged writes can be read, and are marked stale.
         assert FULL in (await refusal(create_service(only, "more")))[1]
         assert FULL in await only.staleness()
         assert await services(only) >= written
@@ -160,7 +161,7 @@ async def test_the_only_manager_on_a_full_disk_refuses_writes_and_still_tells_wh
         ballast.unlink()
         await eventually(lambda: is_well(only))
         await create_service(only, "after")
-        # A restart finds all of it.
+        # All acknowledged writes survive a restart.
         await only.stop()
         await only.start()
         found = await eventually(lambda: services(only))
@@ -172,7 +173,7 @@ async def test_the_only_manager_on_a_full_disk_refuses_writes_and_still_tells_wh
 
 @pytest.mark.needs("mkfs.ext4")
 @pytest.mark.skipif(not Path("/dev/loop-control").exists(), reason="this machine has no loop devices")
-async def test_a_disk_that_turns_read_only_is_told_and_what_was_kept_is_found_again(
+async def test_a_read_only_disk_is_reported_and_earlier_writes_survive_the_repair(
     tmp_path: Path, mount: Callable[..., None], make_daemons: list[Daemon]
 ) -> None:
     only = Daemon(tmp_path, "only")
@@ -187,14 +188,14 @@ async def test_a_disk_that_turns_read_only_is_told_and_what_was_kept_is_found_ag
     try:
         await only.init()
         await create_service(only, "before")
-        # What ext4 does by itself when its disk fails (errors=remount-ro).
+        # Simulate ext4's reaction to a disk failure (errors=remount-ro).
         await run("mount", "-o", "remount,abort", str(only.state), check=False)
         assert await eventually(lambda: is_refused(create_service(only, "lost"), "cannot write to its disk"))
         await eventually(lambda: says(only, "takes no part: [Errno"))
         assert "before" in await services(only)
         await only.stop()
         await run("umount", str(only.state))
-        # A copy, because a namespace that somebody made meanwhile may hold the broken one.
+        # Repair a copy: a mount namespace created in the meantime may still have the broken image mounted.
         repaired = tmp_path / "repaired"
         await run("cp", "--sparse=always", str(image), str(repaired))
         await run("fsck.ext4", "-y", str(repaired), check=False)
@@ -206,7 +207,7 @@ async def test_a_disk_that_turns_read_only_is_told_and_what_was_kept_is_found_ag
         await only.end()
 
 
-async def test_a_log_that_is_damaged_in_its_middle_is_refused_with_its_place_and_a_cure(one: Daemon) -> None:
+async def test_a_corrupt_raft_log_is_refused_with_its_offset_and_a_remedy(one: Daemon) -> None:
     await one.init()
     for number in range(5):
         await create_service(one, f"s{number}")
@@ -221,12 +222,12 @@ async def test_a_log_that_is_damaged_in_its_middle_is_refused_with_its_place_and
     error = (await one.info()).error
     for words in ("the log is damaged", "join again, or restore a backup"):
         assert words in error
-    # Nothing was changed, so that somebody can look at it.
+    # The log is left unchanged for inspection.
     assert segment.read_bytes() == data
     assert await is_refused(one.nodes(), str(segment))
 
 
-async def test_snapshots_are_taken_as_often_and_kept_as_many_as_asked(one: Daemon) -> None:
+async def test_snapshot_interval_and_retention_are_honoured(one: Daemon) -> None:
     spec = ClusterSpec()
     spec.raft.snapshot_interval, spec.raft.keep_old_snapshots = 10, 2
     await one.init(spec=spec)

@@ -1,4 +1,4 @@
-"""While a fault lasts, `doctor` fails and names cause and remedy; without one it does not fail."""
+"""`doctor` fails during a fault and names its cause and remedy. It passes when there is no fault."""
 
 import re
 import shutil
@@ -20,7 +20,7 @@ MakeLab = Callable[..., Lab]
 
 
 def names(node: LabNode, cause: str, remedy: str) -> None:
-    """Doctor never passes, and comes to have a failure with both."""
+    """Wait until `doctor` reports the cause and the remedy. It must fail on every poll."""
 
     def check() -> bool:
         print(said := faults(node, "doctor"))
@@ -39,21 +39,23 @@ def unblock(node: LabNode) -> None:
     node.exec(["nft", "delete table inet wall"])
 
 
-def test_the_only_manager_is_dead(make_lab: MakeLab) -> None:
+def test_doctor_reports_the_loss_of_the_only_manager(make_lab: MakeLab) -> None:
     lab = make_lab(1, 1)
     lab.kill("m1")
     names(lab.nodes["w1"], "2377 cannot be reached", "does it run")
     names(lab.nodes["w1"], "no session with a manager", "--force-new-cluster")
 
 
-def test_two_of_three_managers_are_dead(make_lab: MakeLab) -> None:
+def test_doctor_reports_a_lost_quorum(make_lab: MakeLab) -> None:
     lab = make_lab(3, 0)
     lab.kill("m2")
     lab.kill("m3")
     names(lab.nodes["m1"], "quorum", "start the managers that are down")
 
 
-def test_a_manager_from_a_snapshot_fails_until_it_has_caught_up(make_lab: MakeLab, tmp_path: Path) -> None:
+def test_doctor_reports_a_manager_with_a_rolled_back_disk_until_it_has_caught_up(
+    make_lab: MakeLab, tmp_path: Path
+) -> None:
     lab = make_lab(3, 0)
     m1, m2, m3 = lab.nodes.values()
     raft = m3.disk / "flota/raft"
@@ -73,7 +75,7 @@ def test_a_manager_from_a_snapshot_fails_until_it_has_caught_up(make_lab: MakeLa
     assert "lost" in m3.flota("--consistency", "stale", "config", "ls")
 
 
-def test_a_daemon_that_is_slow_to_start(make_lab: MakeLab, tmp_path: Path) -> None:
+def test_doctor_reports_a_daemon_that_is_slow_to_start(make_lab: MakeLab, tmp_path: Path) -> None:
     lab = make_lab(1, 1)
     m1, w1 = lab.nodes.values()
     python, started, gate = tmp_path / "bin/python", tmp_path / "started", tmp_path / "gate"
@@ -95,7 +97,7 @@ def test_a_daemon_that_is_slow_to_start(make_lab: MakeLab, tmp_path: Path) -> No
     wait_until(lambda: not faults(m1, "doctor"), "all is well")
 
 
-def test_nodes_behind_a_nat_whose_firewall_drops_the_tunnels(make_lab: MakeLab) -> None:
+def test_doctor_reports_a_firewall_that_drops_tunnels_behind_nat(make_lab: MakeLab) -> None:
     lab = make_lab(1, 1, swarm=False, sites=["nat=m1", "nat=w1"])
     m1, w1 = lab.nodes.values()
     block(w1, "udp dport 51822")
@@ -109,7 +111,7 @@ def test_nodes_behind_a_nat_whose_firewall_drops_the_tunnels(make_lab: MakeLab) 
     wait_until(lambda: answers(m1, m1.local_address) and not faults(m1, "doctor"), "all is well")
 
 
-def test_a_worker_of_an_earlier_release_gets_a_new_address(make_lab: MakeLab, tmp_path: Path) -> None:
+def test_doctor_reports_a_changed_address_on_a_worker_of_an_earlier_release(make_lab: MakeLab, tmp_path: Path) -> None:
     lab = make_lab(1, 1)
     m1, w1 = lab.nodes.values()
     go_back(lab, "w1", tmp_path)
@@ -121,7 +123,9 @@ def test_a_worker_of_an_earlier_release_gets_a_new_address(make_lab: MakeLab, tm
 
 
 @pytest.mark.needs("haproxy")
-def test_the_front_door_is_tried_and_udp_is_said_not_to_be(make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_probes_the_reverse_proxy_and_reports_udp_ports_as_untested(
+    make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
     m1, w1 = make_lab(1, 1, forked=False).nodes.values()
     m1.flota("service", "create", "-q", "--name", "web", "--route", "shop.example.com", *SERVER)
@@ -140,16 +144,16 @@ def test_the_front_door_is_tried_and_udp_is_said_not_to_be(make_lab: MakeLab, mo
     assert "not tried: 5353 of web (UDP)" in w1.flota("doctor", check=False)
 
 
-def test_lost_handshakes_are_no_fault(make_lab: MakeLab) -> None:
+def test_lost_handshakes_are_not_reported_as_a_fault(make_lab: MakeLab) -> None:
     lab = make_lab(1, 1)
-    # The first two responses: as when both ends begin at once, twice.
+    # Drop the first two handshake responses, as if both ends had initiated simultaneously twice.
     lose = "udp dport 51820-51821 @th,64,8 2 numgen inc mod 1000 < 2 drop"
     on_the_wire(lab, f"table bridge lossy {{ chain forward {{ type filter hook forward priority 0; {lose}; }}; }}")
     said = lab.nodes["m1"].flota("network", "doctor")
     assert said.endswith("All is well.\n"), said
 
 
-def test_tasks_that_come_and_go_are_no_fault(make_lab: MakeLab) -> None:
+def test_task_churn_is_not_reported_as_a_fault(make_lab: MakeLab) -> None:
     m1, _ = make_lab(1, 1).nodes.values()
     quick = ("--stop-signal", "KILL", "--update-monitor", "0s", "--update-order", "start-first")
     m1.flota("service", "create", "-q", "--name", "web", "--replicas", "2", "-p", "8080:80", *quick, *SERVER)

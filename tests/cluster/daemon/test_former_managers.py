@@ -1,4 +1,4 @@
-"""Who was demoted or removed is refused by every manager, also where it has a stream open."""
+"""Every manager refuses a demoted or removed manager, even on streams that are already open."""
 
 import shutil
 from contextlib import AsyncExitStack
@@ -17,13 +17,13 @@ from tests.cluster.daemon.daemons import WORKER, Daemon, eventually, is_ready, i
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_a_former_managers_certificate_gives_no_power_anywhere(daemons: list[Daemon]) -> None:
+async def test_a_former_managers_certificate_is_refused_by_every_manager(daemons: list[Daemon]) -> None:
     first, second, third = daemons
     begun = await first.init()
     joined = await second.join(begun.tokens.manager, begun.address)
     await third.join(begun.tokens.manager, begun.address)
     await eventually(lambda: all_voters(third))
-    # What somebody would have who kept it.
+    # Keep a copy of the manager's certificate and key.
     kept = shutil.copytree(second.run / "identity", second.directory / "kept")
     async with AsyncExitStack() as stack:
         channels = [
@@ -39,7 +39,7 @@ async def test_a_former_managers_certificate_gives_no_power_anywhere(daemons: li
             assert (await refusal(ControlStub(channel).GetCluster(GetClusterRequest())))[0] == DENIED
         await eventually(lambda: worker_at(first, joined.node_id))
 
-        # The same certificate is still the worker's that it was given to, until that is removed.
+        # The certificate remains valid for worker calls until the node is removed.
         await second.stop()
         async with first.channel() as local:
             await ControlStub(local).RemoveNode(RemoveNodeRequest(node_id=joined.node_id, force=True), timeout=30)

@@ -1,4 +1,4 @@
-"""Daemons with real workers and real containers, each on a machine of its own, used as a person uses them."""
+"""Daemons with real workers and containers on separate lab machines, driven through the CLI."""
 
 from collections.abc import Callable, Iterator
 
@@ -22,9 +22,9 @@ def machines(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
 
 
 def begin(swarm: Swarm, *flags: str) -> tuple[LabNode, LabNode]:
-    """Make them one cluster. Nobody says where anything is reached."""
+    """Form a cluster of m1 and w1 without specifying an advertise address."""
     m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
-    # The last one counts. A busy machine is not to take a node for lost.
+    # A long heartbeat keeps a busy machine from marking a node down. `flags` can override it.
     m1.flota("swarm", "init", "--dispatcher-heartbeat", "5s", *flags)
     token = m1.flota("swarm", "join-token", "-q", "worker").strip()
     w1.flota("swarm", "join", "--token", token, m1.address)
@@ -41,7 +41,7 @@ def containers(node: LabNode) -> list[str]:
 
 
 def running_containers(swarm: Swarm, node: str) -> int:
-    """As its worker says; 0 while it does not answer."""
+    """Return the worker's container count, or 0 if the worker does not respond."""
     try:
         return swarm.containers(node)
     except grpc.RpcError:
@@ -49,7 +49,7 @@ def running_containers(swarm: Swarm, node: str) -> int:
 
 
 def run_service(swarm: Swarm, node: LabNode) -> list[str]:
-    """Have two containers on a node; gives their processes."""
+    """Run two containers on a node, and return their PIDs."""
     swarm.lab.nodes["m1"].flota(
         "service", "create", "--detach", "--name", "web", "--replicas", "2",
         "--constraint", f"node.hostname=={node.name}", "busybox", "sleep", "7777",
@@ -58,7 +58,7 @@ def run_service(swarm: Swarm, node: LabNode) -> list[str]:
     return sorted(containers(node))
 
 
-def test_addresses_are_found_by_themselves(machines: Swarm) -> None:
+def test_advertise_addresses_are_detected(machines: Swarm) -> None:
     m1, w1 = begin(machines)
     for name, node in machines.nodes().items():
         assert node.status.address == machines.lab.nodes[name].address
@@ -72,7 +72,7 @@ def test_addresses_are_found_by_themselves(machines: Swarm) -> None:
     assert "Worker nodes can't be used to view or modify cluster state." in refused.stderr
 
 
-def test_an_interface_may_be_named(machines: Swarm) -> None:
+def test_an_interface_name_is_accepted_as_an_address(machines: Swarm) -> None:
     m1 = machines.lab.nodes["m1"]
     assert f" {m1.address}:4999" in m1.flota("swarm", "init", "--advertise-addr", "eth0", "--listen-addr", "eth0:4999")
     m1.flota("swarm", "leave", "--force")
@@ -81,14 +81,14 @@ def test_an_interface_may_be_named(machines: Swarm) -> None:
     assert f"multiple addresses on interface eth0 ({m1.address}, 192.0.2.77) - specify one with" in refused.stderr
 
 
-def test_containers_outlive_the_daemon_that_is_upgraded(machines: Swarm) -> None:
-    # A busy machine may take longer to start it again than the three heartbeats after which tasks go elsewhere.
+def test_containers_survive_a_daemon_restart(machines: Swarm) -> None:
+    # On a busy machine, the restart may exceed the three heartbeats after which tasks are rescheduled.
     _, w1 = begin(machines, "--dispatcher-heartbeat", "20s")
     before, tasks = run_service(machines, w1), {task.id for task in machines.tasks("web")}
     [daemon] = processes(w1, DAEMON)
     w1.exec(["kill", "-TERM", daemon])
     wait_until(lambda: processes(w1, DAEMON) not in ([], [daemon]), "another daemon")
-    # It knows its containers again.
+    # The new daemon adopts the running containers.
     wait_until(lambda: running_containers(machines, "w1") == 2 and "w1" in machines.ready(), "all is as it was")
     assert sorted(containers(w1)) == before
     assert {task.id for task in machines.tasks("web")} == tasks
@@ -100,7 +100,7 @@ END = "while ! test -e /door/open; do sleep 0.1; done; exit 7"
 
 
 def test_fifty_containers_outlive_a_killed_daemon(machines: Swarm) -> None:
-    """The same processes, nothing missing in their logs, and no exit code that happened meanwhile."""
+    """The containers keep their PIDs, and no log line or exit code is lost while the daemon is down."""
     m1, w1 = begin(machines, "--dispatcher-heartbeat", "30s")
     w1.exec(["mkdir", "/run/door"])
     common = ("--detach", "--constraint", "node.hostname==w1", "--stop-grace-period", "0s")
@@ -117,7 +117,7 @@ def test_fifty_containers_outlive_a_killed_daemon(machines: Swarm) -> None:
     wait_until(lambda: processes(w1, DAEMON) not in ([], [daemon]), "another daemon")
     wait_until(lambda: running_containers(machines, "w1") == 47 and "w1" in machines.ready(), "it has them again", 60)
     assert {task.id: task.status.container.pid for task in machines.tasks("web")} == before
-    # A shell that is about to become a sleep looks like one more.
+    # A subset check: a forked shell that has not yet executed `sleep` also matches the pattern.
     assert {str(pid) for pid in before.values()} <= set(processes(w1, "^sh -c i=0"))
 
     def codes() -> list[int]:
@@ -132,14 +132,14 @@ def test_fifty_containers_outlive_a_killed_daemon(machines: Swarm) -> None:
         assert said
 
 
-def test_a_node_that_leaves_stops_what_it_ran(machines: Swarm) -> None:
+def test_a_node_that_leaves_stops_its_containers(machines: Swarm) -> None:
     m1, w1 = begin(machines)
     assert len(run_service(machines, w1)) == 2
     assert w1.flota("swarm", "leave", "--force") == "Node left the swarm.\n"
     assert containers(w1) == []
     assert w1.exec(["ls", "/run/flota/tasks"]).stdout == ""
     assert m1.flota("node", "ls", "--filter", "name=w1", "--format", "{{.Status}}").strip() == "Down"
-    # Its images are still there, and so it can be a node again.
+    # The node keeps its images, so it can run tasks after it rejoins.
     token = m1.flota("swarm", "join-token", "-q", "worker").strip()
     w1.flota("swarm", "join", "--token", token, m1.address)
     wait_until(lambda: machines.running("web")["w1"] == 2, "its tasks run there again", 60)
@@ -151,7 +151,7 @@ def test_a_worker_with_containers_is_promoted_and_demoted(machines: Swarm) -> No
     m1.flota("node", "promote", "w1")
     wait_until(lambda: machines.ready("w1") == {"m1", "w1"}, "w1 answers as a manager")
     assert w1.flota("service", "ls", "--format", "{{.Name}} {{.Replicas}}").split() == ["web", "2/2"]
-    # The first manager may go now.
+    # The first manager can leave now.
     m1.flota("swarm", "leave")
     assert w1.flota("node", "ls", "--filter", "name=w1", "--format", "{{.ManagerStatus}}").strip() == "Leader"
     assert sorted(containers(w1)) == before
@@ -165,7 +165,7 @@ def test_a_worker_with_containers_is_promoted_and_demoted(machines: Swarm) -> No
     wait_until(lambda: processes(w1, "[f]lota.manager") == [], "no manager process is left")
 
 
-def test_the_first_manager_is_killed_and_comes_back(machines: Swarm) -> None:
+def test_a_killed_manager_process_is_restarted(machines: Swarm) -> None:
     m1, _ = begin(machines)
     [manager] = processes(m1, "[f]lota.manager")
     m1.exec(["kill", "-KILL", manager])
@@ -173,7 +173,7 @@ def test_the_first_manager_is_killed_and_comes_back(machines: Swarm) -> None:
     wait_until(lambda: machines.ready() == {"m1", "w1"}, "both nodes are READY")
 
 
-def test_a_node_that_was_removed_is_told_and_can_come_back(machines: Swarm) -> None:
+def test_a_removed_node_reports_its_removal_and_can_rejoin(machines: Swarm) -> None:
     m1, w1 = begin(machines)
     before = machines.nodes()["w1"].id
     m1.flota("node", "rm", "--force", "w1")
@@ -189,7 +189,7 @@ def test_a_node_that_was_removed_is_told_and_can_come_back(machines: Swarm) -> N
     assert machines.nodes()["w1"].id != before
 
 
-def test_a_worker_without_managers_says_so_and_goes_on(machines: Swarm) -> None:
+def test_a_worker_without_managers_reports_it_and_keeps_its_containers(machines: Swarm) -> None:
     _, w1 = begin(machines)
     run_service(machines, w1)
     machines.lab.kill("m1")
@@ -208,7 +208,7 @@ def test_a_worker_without_managers_says_so_and_goes_on(machines: Swarm) -> None:
     assert len(containers(w1)) == 2
 
 
-def test_a_machine_that_got_another_address_is_found_there(machines: Swarm) -> None:
+def test_a_node_is_ready_at_its_new_address_after_a_restart(machines: Swarm) -> None:
     _, w1 = begin(machines)
     number = int(w1.address.rpartition(".")[2]) + 100
     moved = f"{w1.address.rpartition('.')[0]}.{number}"

@@ -1,4 +1,4 @@
-"""From a machine outside the swarm, over real SSH and by an invitation, through a rotation and a manager's death."""
+"""A client outside the swarm connects by SSH and by invitation, across a CA rotation and a manager failure."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -21,7 +21,7 @@ STACK = """services:
 
 
 @pytest.mark.parametrize("unreached", [["m2", "m3"], ["m2", "m3", "w1"]], ids=["cut off", "silent"])
-def test_commands_go_on_when_their_manager_is_lost(
+def test_commands_fail_over_when_their_manager_is_lost(
     make_lab: Callable[..., Lab], tmp_path: Path, unreached: list[str]
 ) -> None:
     lab = make_lab(managers=3, workers=1)
@@ -65,7 +65,9 @@ def test_commands_go_on_when_their_manager_is_lost(
             assert one.output.count("before") == 1
 
 
-def test_commands_go_on_when_their_manager_hangs_or_is_demoted(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_commands_fail_over_when_their_manager_hangs_or_is_demoted(
+    make_lab: Callable[..., Lab], tmp_path: Path
+) -> None:
     lab = make_lab(managers=3, workers=1)
     m1, m3 = lab.nodes["m1"], lab.nodes["m3"]
     with laptop_of(lab, tmp_path) as laptop:
@@ -92,7 +94,7 @@ def test_commands_go_on_when_their_manager_hangs_or_is_demoted(make_lab: Callabl
         say("demoted")
 
 
-def test_contexts_outlast_a_rotation_and_a_manager(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_contexts_survive_a_ca_rotation_and_the_loss_of_a_manager(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(managers=3, workers=1)
     m1, m2, m3 = (lab.nodes[name] for name in ("m1", "m2", "m3"))
     with laptop_of(lab, tmp_path) as laptop:
@@ -101,7 +103,7 @@ def test_contexts_outlast_a_rotation_and_a_manager(make_lab: Callable[..., Lab],
         assert "is for a node itself" in laptop.refusal("swarm", "leave", "--force")
         flota("service", "create", "-d", "--name", "web", "busybox", "sh", "-c", "echo hello; sleep 600")
         line = flota("user", "invite", "ann", "--role", "viewer")
-        # Through a follower, so that the invitation is passed on.
+        # Connect to a follower, so that the invitation is forwarded to the leader.
         flota("context", "add", "ann", line, f"tcp://{m3.address}")
         flota("swarm", "ca", "--rotate", "--quiet")
         certificate = tmp_path / "home/flota/contexts/ann/cert.pem"
@@ -110,7 +112,7 @@ def test_contexts_outlast_a_rotation_and_a_manager(make_lab: Callable[..., Lab],
         assert certificate.read_bytes() != before
         wait_until(lambda: flota("-c", "ann", "logs", "--raw", "web") == "hello", "the service logs")
         assert "busybox" in flota("-c", "ann", "image", "ls", "--node", "m2")
-        # Before the leader dies with its last second of records.
+        # Wait for the audit records now: the killed leader loses those of its last second.
         audit = ("audit", "--user", "ann", "--format", "{{.Call}}")
         wait_until(lambda: {"AcceptInvitation", "RenewCertificate"} <= set(m2.flota(*audit).split()), "the records")
 
@@ -118,7 +120,7 @@ def test_contexts_outlast_a_rotation_and_a_manager(make_lab: Callable[..., Lab],
         lab.kill("m1")
         wait_until(lambda: "Leader" in m2.flota("node", "ls", "--filter", "name=m2", "--filter", "name=m3"), "a leader")
         assert flota("whoami", "--format", "{{.Host}}") == "ssh://m2"
-        # The dead manager first.
+        # Put the dead manager first in the context's host list.
         stored = tmp_path / "home/flota/contexts/ann/context.json"
         stored.write_text(stored.read_text().replace(m3.address, m1.address, 1))
         wait_until(lambda: "manager m1 is unreachable" in flota("-c", "ann", "status"), "status names the dead one")

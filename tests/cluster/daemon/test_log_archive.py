@@ -8,7 +8,7 @@ from tests.cluster.waiting import wait_until
 UPDATES = 7
 
 
-def test_each_line_once_after_updates_removal_and_a_reboot(make_lab: Callable[..., Lab]) -> None:
+def test_each_line_is_archived_once_across_updates_removal_and_a_reboot(make_lab: Callable[..., Lab]) -> None:
     lab = make_lab(managers=1, workers=1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     m1.flota("swarm", "update", "--task-history-limit", "1", "--log-retention", "2d", "--log-space", "10m")

@@ -1,4 +1,4 @@
-"""Machines that were switched off for longer than a certificate is good."""
+"""Machines that were switched off for longer than their certificates' lifetime."""
 
 import asyncio
 import datetime
@@ -16,7 +16,7 @@ from tests.cluster.daemon.daemons import MANAGER, Daemon, eventually, is_ready, 
 
 
 def age(daemon: Daemon, root: RootCa, keys: Keys | None = None) -> None:
-    """Give a daemon that is stopped the certificate that it would have after a hundred days."""
+    """Give a stopped daemon a certificate that was issued 100 days ago."""
     mine = Identity(daemon.state / "identity")
     request, key = create_request()
     then = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=100)
@@ -25,13 +25,13 @@ def age(daemon: Daemon, root: RootCa, keys: Keys | None = None) -> None:
 
 
 def root_of(manager: Daemon, *unlock_keys: bytes) -> RootCa:
-    """What a manager that is stopped knows of the root."""
+    """Read the root CA from a stopped manager's disk."""
     found = cluster_on_disk(manager.state / "raft", unlock_keys)
     assert found is not None
     return found.root_ca
 
 
-async def test_managers_find_each_other_again_and_workers_are_told_what_to_do(daemons: list[Daemon]) -> None:
+async def test_managers_recover_from_expired_certificates_and_workers_report_the_remedy(daemons: list[Daemon]) -> None:
     first, second, worker = daemons
     begun = await first.init()
     await second.join(begun.tokens.manager, begun.address)
@@ -43,11 +43,11 @@ async def test_managers_find_each_other_again_and_workers_are_told_what_to_do(da
         age(daemon, root)
     await asyncio.gather(*(daemon.start() for daemon in daemons))
 
-    # Neither leads without the other.
+    # The quorum needs both managers.
     await eventually(lambda: all_voters(second, 2))
     for daemon in (first, second):
         assert (await daemon.info()).error == ""
-        # What they signed for themselves was for the way back.
+        # The certificates that the managers issued to themselves are temporary: the leader replaces them.
         await eventually(lambda daemon=daemon: was_renewed(daemon))
     told = await worker.info()
     assert told.state == InfoResponse.STATE_ERROR
@@ -58,7 +58,7 @@ async def test_managers_find_each_other_again_and_workers_are_told_what_to_do(da
     await eventually(lambda: ready_at(first, joined.node_id))
 
 
-async def test_a_locked_manager_that_is_left_alone_begins_anew(daemons: list[Daemon]) -> None:
+async def test_a_locked_manager_with_an_expired_certificate_can_force_a_new_cluster(daemons: list[Daemon]) -> None:
     first, second, _ = daemons
     spec = ClusterSpec()
     spec.encryption.auto_lock_managers = True

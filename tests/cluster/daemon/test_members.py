@@ -1,4 +1,4 @@
-"""Machines become nodes of a cluster, change their role, and cease to be nodes."""
+"""Machines join a cluster, change their role, and leave."""
 
 import asyncio
 
@@ -23,7 +23,7 @@ from tests.cluster.daemon.daemons import (
 )
 
 
-async def test_a_swarm_begins_and_is_joined(daemons: list[Daemon]) -> None:
+async def test_init_and_join(daemons: list[Daemon]) -> None:
     first, second, third = daemons
     assert await refusal(first.nodes()) == (grpc.StatusCode.FAILED_PRECONDITION, NO_SWARM)
     begun = await first.init()
@@ -33,7 +33,7 @@ async def test_a_swarm_begins_and_is_joined(daemons: list[Daemon]) -> None:
     manager = await third.join(begun.tokens.manager, begun.address)
     assert (worker.role, manager.role) == (WORKER, MANAGER)
 
-    # Nothing is waited for: whoever was told that it joined is there.
+    # No waiting: a node must be a member as soon as its join returns.
     nodes = await third.nodes()
     assert nodes.keys() == {begun.node_id, worker.node_id, manager.node_id}
     assert all(map(is_ready, nodes.values()))
@@ -52,7 +52,7 @@ async def knows_managers(daemon: Daemon, addresses: set[str]) -> bool:
     return {peer.address for peer in (await daemon.info()).managers} == addresses
 
 
-async def test_a_member_can_neither_join_nor_begin_anything_else(daemons: list[Daemon]) -> None:
+async def test_a_member_can_neither_join_nor_init(daemons: list[Daemon]) -> None:
     first, second, _ = daemons
     begun = await first.init()
     words = 'This node is already part of a swarm. Use "flota swarm leave" to leave this swarm and join another one.'
@@ -66,7 +66,7 @@ async def test_a_member_can_neither_join_nor_begin_anything_else(daemons: list[D
     assert len(await first.nodes()) == 2
 
 
-async def test_a_join_that_cannot_be_says_why_and_leaves_nothing(daemons: list[Daemon]) -> None:
+async def test_a_failed_join_gives_the_reason_and_leaves_no_state(daemons: list[Daemon]) -> None:
     first, second, third = daemons
     begun, other = await asyncio.gather(first.init(), third.init())
     nobody = free_address()
@@ -90,12 +90,12 @@ async def test_a_join_that_cannot_be_says_why_and_leaves_nothing(daemons: list[D
         assert (await second.info()).state == InfoResponse.STATE_INACTIVE
     assert len(await first.nodes()) == 1
 
-    # And after all of that it joins, through the manager that can be reached.
+    # After these failures, a join through the reachable manager still succeeds.
     await second.join(str(token), nobody, first.address)
     assert len(await first.nodes()) == 2
 
 
-async def test_a_manager_that_cannot_serve_is_no_member_and_no_node(daemons: list[Daemon]) -> None:
+async def test_a_manager_that_cannot_listen_does_not_join(daemons: list[Daemon]) -> None:
     first, second, _ = daemons
     begun = await first.init()
     code, details = await refusal(second.join(begun.tokens.manager, begun.address, listen_address=first.address))
@@ -103,12 +103,12 @@ async def test_a_manager_that_cannot_serve_is_no_member_and_no_node(daemons: lis
     assert details.startswith(f"cannot listen on {first.address}: another process is listening there (python")
     assert not second.left()
     assert (await first.nodes()).keys() == {begun.node_id}
-    # The process that was kept ready was used up; there is another one.
+    # The failed join consumed the prestarted manager process. The next join gets a new one.
     await second.join(begun.tokens.manager, begun.address)
     assert len(await second.nodes()) == 2
 
 
-async def test_a_manager_that_others_cannot_reach_is_no_member_and_no_node(daemons: list[Daemon]) -> None:
+async def test_a_manager_that_others_cannot_reach_does_not_join(daemons: list[Daemon]) -> None:
     first, second, _ = daemons
     begun = await first.init()
     nobody = free_address()
@@ -120,7 +120,7 @@ async def test_a_manager_that_others_cannot_reach_is_no_member_and_no_node(daemo
     assert (await first.nodes()).keys() == {begun.node_id}
 
 
-async def test_an_init_that_cannot_be_leaves_nothing(daemons: list[Daemon]) -> None:
+async def test_a_failed_init_leaves_no_state(daemons: list[Daemon]) -> None:
     first, second, _ = daemons
     await first.init()
     code, details = await refusal(second.init(listen_address=first.address))
@@ -132,7 +132,7 @@ async def test_an_init_that_cannot_be_leaves_nothing(daemons: list[Daemon]) -> N
     assert len(await second.nodes()) == 1
 
 
-async def test_who_gives_up_waiting_for_a_join_has_not_joined(daemons: list[Daemon]) -> None:
+async def test_a_cancelled_join_is_rolled_back(daemons: list[Daemon]) -> None:
     first, second, _ = daemons
     begun = await first.init()
     async with mute_address() as nobody:
@@ -153,7 +153,7 @@ async def has_nodes(daemon: Daemon, count: int) -> bool:
     return len(await daemon.nodes()) == count
 
 
-async def test_a_worker_leaves_and_comes_back_as_another_node(daemons: list[Daemon]) -> None:
+async def test_a_worker_leaves_and_rejoins_with_a_new_id(daemons: list[Daemon]) -> None:
     first, second, _ = daemons
     begun = await first.init()
     joined = await second.join(begun.tokens.worker, begun.address)
@@ -177,7 +177,7 @@ async def test_managers_leave_one_by_one_until_the_last(daemons: list[Daemon]) -
     manager = await second.join(begun.tokens.manager, begun.address)
     await third.join(begun.tokens.worker, begun.address)
 
-    # The leader goes: leadership is handed on, and it is out of the group, so that nothing depends on it.
+    # A leader that leaves transfers leadership and is removed from the Raft group, so the quorum does not count it.
     await first.leave()
     assert not first.left()
     nodes = await second.nodes()
@@ -194,12 +194,12 @@ async def test_managers_leave_one_by_one_until_the_last(daemons: list[Daemon]) -
     await second.leave(force=True)
     assert not second.left()
     assert (await second.info()).state == InfoResponse.STATE_INACTIVE
-    # A worker whose cluster is gone leaves all the same.
+    # A worker can leave even when its cluster is gone.
     await third.leave()
     assert not third.left()
 
 
-async def test_a_manager_that_the_others_need_leaves_only_when_forced(daemons: list[Daemon]) -> None:
+async def test_a_manager_needed_for_the_quorum_leaves_only_when_forced(daemons: list[Daemon]) -> None:
     first, second, third = daemons
     begun = await first.init()
     await second.join(begun.tokens.manager, begun.address)
@@ -213,7 +213,7 @@ async def test_a_manager_that_the_others_need_leaves_only_when_forced(daemons: l
     await second.leave(force=True)
     assert not second.left()
 
-    # What is left has no quorum; a new cluster is made of what it has.
+    # The remaining manager has no quorum. A new cluster is forced from its state.
     await eventually(first.staleness)
     assert "has lost its quorum: 1 of 3 managers can be reached" in await first.staleness()
     code, details = await refusal(first.set_role(begun.node_id, WORKER))
@@ -267,7 +267,7 @@ async def test_the_leader_is_demoted_and_stays_a_worker_of_the_cluster(daemons: 
     first, second, _ = daemons
     begun = await first.init()
     await second.join(begun.tokens.manager, begun.address)
-    # A worker can only turn to managers that it has heard of.
+    # A worker can only connect to managers whose addresses it has learned.
     await eventually(lambda: knows_managers(first, {first.address, second.address}))
     await first.set_role(begun.node_id, WORKER)
 
@@ -276,7 +276,7 @@ async def test_the_leader_is_demoted_and_stays_a_worker_of_the_cluster(daemons: 
     assert not (await second.nodes())[begun.node_id].manager_status.raft_id
 
 
-async def test_managers_that_come_back_to_a_forced_new_cluster_are_its_workers(daemons: list[Daemon]) -> None:
+async def test_managers_that_return_to_a_forced_new_cluster_become_workers(daemons: list[Daemon]) -> None:
     first, second, third = daemons
     begun = await first.init()
     await second.join(begun.tokens.manager, begun.address)
@@ -322,11 +322,11 @@ async def test_a_manager_with_another_address_is_found_by_the_others(daemons: li
     await eventually(is_known)
 
 
-async def test_a_manager_that_loses_power_while_it_joins_goes_on_joining_when_it_boots(daemons: list[Daemon]) -> None:
+async def test_a_manager_killed_while_joining_resumes_the_join_after_a_restart(daemons: list[Daemon]) -> None:
     first, second, _ = daemons
     begun = await first.init()
     joining = asyncio.create_task(second.join(begun.tokens.manager, begun.address))
-    # From here on the others may count on it.
+    # Once this file exists, the other managers may count the node towards the quorum.
     while not (second.state / "raft/member.json").exists():  # noqa: ASYNC110 - another process writes it
         await asyncio.sleep(0.005)
     await second.kill()

@@ -23,7 +23,7 @@ def doctor(node: LabNode) -> str:
 
 
 def bound_to(node: LabNode, address: str) -> list[str]:
-    """Lines of the kernel's state, in all of the node's namespaces, with an address as text, mark or MAC."""
+    """Return the lines of kernel state, from all of the node's namespaces, with the address as text, mark or MAC."""
     shown = "ip -d link; ip address; ip neighbour show nud permanent; bridge fdb; nft list ruleset; ss -Htuln; "
     shown += "for v in 4 6; do ip -$v route show table all; ip -$v rule; done"
     everywhere = f"{shown}; for ns in /run/flota/netns/*; do nsenter --net=$ns sh -c '{shown}'; done"
@@ -97,7 +97,7 @@ def test_all_machines_get_new_addresses_at_once(make_lab, by_name: bool) -> None
 
 
 @pytest.mark.slow
-def test_an_address_without_a_clear_successor_is_named_by_doctor(make_lab) -> None:
+def test_doctor_reports_a_lost_address_with_several_candidate_replacements(make_lab) -> None:
     lab: Lab = make_lab(1, 1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     first, second = (f"{m1.address.rpartition('.')[0]}.{number}" for number in (60, 61))
@@ -109,7 +109,7 @@ def test_an_address_without_a_clear_successor_is_named_by_doctor(make_lab) -> No
     w1.flota("swarm", "join", first)
     assert nodes(m1) == [f"m1 Ready {first}", f"w1 Ready {w1.address}"]
     assert f"{first}, as the managers know it" in doctor(m1)
-    # What `docker swarm join` sends when no address to listen on is given.
+    # `docker swarm join` sends this body when no listen address is given.
     body = json.dumps({"RemoteAddrs": [first], "ListenAddr": "0.0.0.0:2377"})
     m1.exec(["curl", "-s", "--unix-socket", "/run/flota/docker.sock", "--json", body, "http://flota/swarm/join"])
     assert first in m1.exec(["ss", "-Htln", "sport", "2377"]).stdout
@@ -117,7 +117,7 @@ def test_an_address_without_a_clear_successor_is_named_by_doctor(make_lab) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("of", ["w1", "m1"])
-def test_a_clone_is_refused_and_can_become_a_node_of_its_own(make_lab, of: str) -> None:
+def test_a_clone_is_refused_and_can_rejoin_as_a_separate_node(make_lab, of: str) -> None:
     lab: Lab = make_lab(1, 2)
     m1, original, clone = lab.nodes["m1"], lab.nodes[of], lab.nodes["w2"]
     process = serve(m1, original)
@@ -147,7 +147,7 @@ def test_a_clone_is_refused_and_can_become_a_node_of_its_own(make_lab, of: str) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("of", ["w1", "m1"])
-def test_a_clone_that_boots_before_its_original_gives_way(make_lab, of: str) -> None:
+def test_a_clone_that_boots_first_yields_to_the_original(make_lab, of: str) -> None:
     lab: Lab = make_lab(1, 2, heartbeat=1)
     m1, original, clone = lab.nodes["m1"], lab.nodes[of], lab.nodes["w2"]
     serve(m1, original)
@@ -184,7 +184,7 @@ def test_a_clone_that_boots_before_its_original_gives_way(make_lab, of: str) -> 
 
 
 @pytest.mark.slow
-def test_a_second_address_stands_in_only_until_the_nodes_own_is_back(make_lab) -> None:
+def test_a_node_uses_a_second_address_only_until_its_original_address_returns(make_lab) -> None:
     lab: Lab = make_lab(1, 1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     process = serve(m1, w1)

@@ -1,4 +1,4 @@
-"""A Node within this process, in the cluster of a real daemon: what takes too long elsewhere is made short here."""
+"""An in-process Node in a real daemon's cluster, so that tests can shorten timers and move the clock."""
 
 import asyncio
 import datetime
@@ -66,9 +66,7 @@ def joining(begun: object, token: str, address: str) -> JoinRequest:
     return JoinRequest(token=token, addresses=[address], listen_address=free_address())
 
 
-async def test_a_certificate_is_renewed_when_its_time_has_come(
-    one: Daemon, node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_certificate_is_renewed_when_due(one: Daemon, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     begun = await one.init(data_path_port=7789)
     due: list[x509.Certificate] = []
 
@@ -84,13 +82,13 @@ async def test_a_certificate_is_renewed_when_its_time_has_come(
     async def renewed() -> bool:
         return len({certificate.serial_number for certificate in due}) == 3
 
-    # The follower looks at the clock when it hears of something; a renewed certificate is heard of.
+    # ClusterSync checks the renewal time on every session message, and each renewal causes such a message.
     await eventually(renewed)
     assert identity.certificate.serial_number == due[-1].serial_number
     assert identity.is_manager
     assert node.record is not None
     assert node.record.data_path_port == 7789
-    # It is good for what the old one was good for, and nothing was started anew.
+    # The new certificate grants the same access as the old one, without any restart.
     async with node_channel(identity, begun.address) as channel:
         nodes = (await ControlStub(channel).ListNodes(ListNodesRequest(), timeout=10)).nodes
     assert {one.id for one in nodes} == {begun.node_id, identity.node_id}
@@ -111,7 +109,7 @@ async def test_a_node_that_has_missed_a_certificate_asks_for_another(one: Daemon
     await eventually(renewed)
 
 
-async def test_a_join_without_a_session_ends_in_time_and_leaves_nothing(
+async def test_a_join_without_a_session_times_out_and_leaves_no_state(
     one: Daemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun = await one.init()
@@ -123,21 +121,21 @@ async def test_a_join_without_a_session_ends_in_time_and_leaves_nothing(
         for token in (begun.tokens.worker, begun.tokens.manager):
             with pytest.raises(
                 DeadlineExceeded,
-                # Usually its worker has no session by then; on a busy machine something before that is lacking.
+                # Usually the worker's session is missing. On a busy machine, an earlier step may time out.
                 match=r"^cannot join: this node did not become part of the swarm within 2 s: its? ",
             ):
                 await join.join(node, joining(begun, token, begun.address))
             assert node.record is None
             assert node.identity is None
             assert {path.name for path in node.paths.state.iterdir()} == set()
-            # Neither a node nor a member of the Raft group is left: one manager alone still decides.
+            # No node or Raft member remains, so the first manager still has a quorum.
             assert (await one.nodes()).keys() == {begun.node_id}
             assert (await one.tokens()) == begun.tokens
     finally:
         await node.stop()
 
 
-async def test_one_thing_at_a_time(one: Daemon, node: Node) -> None:
+async def test_a_concurrent_join_is_refused(one: Daemon, node: Node) -> None:
     begun = await one.init()
     first = asyncio.create_task(join.join(node, joining(begun, begun.tokens.worker, begun.address)))
     await eventually(lambda: is_moving(node))
@@ -150,7 +148,7 @@ async def is_moving(node: Node) -> bool:
     return bool(node.operation)
 
 
-async def test_calls_are_passed_on_to_the_worker_and_its_refusals_come_back(one: Daemon) -> None:
+async def test_calls_are_forwarded_to_the_worker_and_its_errors_are_returned(one: Daemon) -> None:
     async with one.channel() as channel:
         agent = AgentStub(channel)
         assert (await agent.Status(AgentStatusRequest(), timeout=10)).runtime == "none"
@@ -166,7 +164,7 @@ async def test_calls_are_passed_on_to_the_worker_and_its_refusals_come_back(one:
         await eventually(answers)
 
 
-async def test_a_certificate_that_ran_out_is_told_from_a_wrong_clock(
+async def test_an_expired_certificate_is_distinguished_from_a_wrong_clock(
     one: Daemon, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun = await one.init()
@@ -182,22 +180,20 @@ async def test_a_certificate_that_ran_out_is_told_from_a_wrong_clock(
         assert state == InfoResponse.STATE_ERROR
         assert error.startswith("this node's certificate was good until ")
         assert "run flota swarm leave, then what flota swarm join-token worker prints on a manager" in error
-        # No manager believes it any longer, but one of them tells the time.
+        # No manager accepts the node, but the node learns the time from one of them.
         assert not await after_refusal(node, [free_address(), begun.address])
         state, error = state_of(node, AgentStatusResponse())
         assert error.startswith("the clock of this machine says ")
         assert f"that of the manager at {begun.address} " in error
-    # What is said follows the clock.
+    # The error clears when the clock is correct again.
     assert state_of(node, AgentStatusResponse()) == (InfoResponse.STATE_ACTIVE, "")
 
 
-async def test_a_running_manager_whose_certificate_ran_out_signs_another(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_running_manager_reissues_its_expired_certificate(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     address = free_address()
     await join.init(node, InitRequest(listen_address=address))
     later = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=366)
-    # The lock keeps the node's own renewal away.
+    # Holding the lock blocks the node's regular renewal.
     async with node.lock:
         with monkeypatch.context() as patched:
             patched.setattr(certificate, "now", lambda: later)
@@ -206,7 +202,7 @@ async def test_a_running_manager_whose_certificate_ran_out_signs_another(
             assert not node.expired
 
 
-async def test_a_machine_whose_worker_does_not_run_becomes_no_node(tmp_path: Path) -> None:
+async def test_init_fails_if_the_worker_process_cannot_start(tmp_path: Path) -> None:
     node = make_node(tmp_path, [str(tmp_path / "nothing")])
     await node.start()
     try:
@@ -218,7 +214,7 @@ async def test_a_machine_whose_worker_does_not_run_becomes_no_node(tmp_path: Pat
         await node.stop()
 
 
-async def test_a_full_disk_does_not_end_the_daemon(one: Daemon, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_full_disk_does_not_crash_the_daemon(one: Daemon, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     begun = await one.init()
     await join.join(node, joining(begun, begun.tokens.worker, begun.address))
 

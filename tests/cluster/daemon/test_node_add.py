@@ -1,4 +1,4 @@
-"""`flota node add` over real SSH, on machines that run flota already. With the package: `make vm-test`."""
+"""`flota node add` over real SSH, on machines that already run flota. `make vm-test` covers package installation."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +15,7 @@ add rule inet wall in iif lo accept; add rule inet wall in ct state established,
 add rule inet wall in meta l4proto { icmp, icmpv6 } accept; add rule inet wall in tcp dport 2222 accept'"""
 
 
-def test_the_printed_firewall_rules_are_all_that_is_missing(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_the_printed_firewall_rules_are_sufficient(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(managers=1, workers=1, swarm=False)
     m1, w1 = lab.nodes.values()
     for node in (m1, w1):

@@ -25,7 +25,7 @@ CREATE = ("service", "create", "-d", "--no-resolve-image", "--constraint", "node
 QUICK = ("--stop-grace-period", "0s", "--update-monitor", "1s", "--label", "com.docker.stack.namespace=shop")
 # Port 80 answers with the checksum of its input, after the input's end. Port 81 listens on loopback only.
 SERVERS = "httpd -p 127.0.0.1:81 -h /run/secrets; exec nc -ll -p 80 -e /usr/bin/sha256sum"
-# Sends so many MiB, half-closes, and compares the answer. With none, it resets the connection instead.
+# Sends `size` MiB, half-closes, and checks the response. With size 0, it resets the connection instead.
 CLIENT = """
 import hashlib, os, socket, struct, sys
 port, size = map(int, sys.argv[1:])
@@ -49,7 +49,7 @@ class Scene:
     laptop: Laptop
 
     def ann(self, *argv: str, input: str = "") -> subprocess.CompletedProcess[str]:
-        """A command of the operator of the stack shop."""
+        """Run a command as ann, the operator of the stack `shop`."""
         return self.laptop.node.run([*self.laptop.env, "flota", "-c", "ann", *argv], input, 180)
 
     def root(self, *argv: str) -> str:
@@ -86,7 +86,7 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
         yield scene
 
 
-def test_run_has_the_services_settings_and_gives_all_output_and_the_exit_status(scene: Scene) -> None:
+def test_run_uses_the_services_settings_and_returns_all_output_and_the_exit_status(scene: Scene) -> None:
     script = "echo $COLOUR $(cat /run/secrets/key) $(cat); ping -c1 -W1 shop_web 2>&1 | grep -c bad; seq 30000; exit 7"
     done = scene.ann("run", "-i", "shop_web", "sh", "-c", script, input="typed")
     assert (done.returncode, done.stderr) == (7, "")
@@ -115,7 +115,7 @@ def test_run_has_a_volume_only_while_its_writer_is_stopped(scene: Scene) -> None
     wait_until(lambda: "shop_db.run-1, which has volume" in scene.root("service", "explain", "shop_db"), "it waits")
 
 
-def test_debug_has_the_tasks_processes_network_and_user_on_a_terminal(scene: Scene) -> None:
+def test_debug_shares_the_tasks_processes_network_and_user(scene: Scene) -> None:
     ours, theirs = pty.openpty()
     argv = [*scene.laptop.env, "flota", "-c", "ann", "debug", "shop_web.1", "--image", "busybox"]
     node = scene.laptop.node
@@ -134,7 +134,7 @@ def test_debug_has_the_tasks_processes_network_and_user_on_a_terminal(scene: Sce
     assert scene.ann("exec", "shop_web.1", "true").returncode == 0
 
 
-def test_forward_outlasts_resets_and_tasks_and_passes_half_closes(scene: Scene) -> None:
+def test_forward_survives_resets_and_task_replacement_and_passes_half_closes(scene: Scene) -> None:
     running, port = scene.forward("ann", "0:80")
     assert scene.sends(port, 0)
     assert scene.sends(port, 16)
@@ -180,15 +180,15 @@ def test_ctrl_c_reaches_a_command_that_has_a_terminal_but_no_input(scene: Scene)
     script = "trap 'exit 5' INT; echo ready; while :; do sleep 0.1; done"
     command = scene.laptop.start("-c", "ann", "run", "-t", "shop_web", "sh", "-c", script)
     wait_until(lambda: "ready" in command.output, "the command runs", 60)
-    # The child of nsenter, which would end at the signal.
+    # Signal the child of nsenter: nsenter itself would exit on SIGINT.
     pid = command.process.pid
     os.kill(int(Path(f"/proc/{pid}/task/{pid}/children").read_text()), signal.SIGINT)
     assert command.process.wait(60) == 5
 
 
 @pytest.mark.parametrize("words", ["debug stalled.1 --image busybox -- yes", "exec -t stalled.1 yes"])
-def test_a_client_that_does_not_read_does_not_keep_a_task_from_ending(scene: Scene, words: str) -> None:
-    """As with `| less`. A process namespace ends only when all its processes are reaped."""
+def test_a_client_that_does_not_read_does_not_block_task_removal(scene: Scene, words: str) -> None:
+    """The client stalls as with `| less`. A PID namespace ends only when all its processes are reaped."""
     scene.root(*CREATE, *QUICK, "--name=stalled", "busybox", "sleep", "1d")
     scene.root("service", "scale", "stalled=1")
     m2, w2 = scene.lab.nodes["m2"], scene.lab.nodes["w2"]
@@ -211,7 +211,7 @@ def test_a_client_that_does_not_read_does_not_keep_a_task_from_ending(scene: Sce
             os.killpg(client.pid, signal.SIGKILL)
 
 
-def test_a_command_whose_input_is_cut_off_does_not_see_its_end(scene: Scene) -> None:
+def test_a_command_is_killed_instead_of_seeing_eof_when_its_client_dies(scene: Scene) -> None:
     argv = [*scene.laptop.env, "flota", "-c", "ssh", "run", "-i", "shop_web", "sh", "-c", "echo reading; cat"]
     node = scene.laptop.node
     with subprocess.Popen(
@@ -228,7 +228,7 @@ def test_a_command_whose_input_is_cut_off_does_not_see_its_end(scene: Scene) -> 
     wait_until(lambda: re.search(killed, scene.root("service", "ps", "--no-trunc", "shop_web")), "it is killed", 60, 1)
 
 
-def test_a_command_and_a_forward_outlast_the_leader(scene: Scene) -> None:
+def test_run_and_forward_survive_a_leader_failover(scene: Scene) -> None:
     _, port = scene.forward("ann", "0:80")
     script = "echo before; until [ -e /tmp/go ]; do echo waiting; sleep 0.5; done; echo after"
     command = scene.laptop.start("-c", "ann", "run", "shop_web", "sh", "-c", script)

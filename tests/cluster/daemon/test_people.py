@@ -1,4 +1,4 @@
-"""A person at another machine, through any manager, until somebody says no."""
+"""A remote user works through any manager, within the user's role, until the user is removed."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -11,14 +11,14 @@ from tests.cluster.waiting import wait_until
 REFUSED = (("CreateService bound", "a bind mount"), ("RemoveNode m1", "RemoveNode"))
 
 
-def test_a_person_does_what_the_role_allows_through_every_manager(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_every_manager_enforces_and_audits_a_users_role(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(managers=3, workers=1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     place = tmp_path / "ann"
     m1.flota("user", "create", "ann", str(place), "--role", "operator")
 
     def ask(manager: str, *argv: str) -> str:
-        """What comes out of it, one way or the other."""
+        """Run a command as ann against one manager, and return stdout and stderr."""
         host = f"tcp://{lab.nodes[manager].address}"
         done = w1.exec(["env", f"FLOTA_CERT_PATH={place}", "flota", "--host", host, *argv], check=False)
         return done.stdout + done.stderr

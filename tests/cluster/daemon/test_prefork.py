@@ -1,4 +1,4 @@
-"""The first worker and manager are forked from the daemon. Each test has a process of its own for that."""
+"""The first worker and manager are forked from the daemon. Each test therefore runs in a separate process."""
 
 import os
 import signal
@@ -37,7 +37,7 @@ def is_there(pid: int) -> bool:
         return False
 
 
-def test_the_first_process_was_forked_and_those_after_it_are_programs_of_their_own() -> None:
+def test_only_the_first_process_is_forked_and_later_ones_are_executed() -> None:
     script = """
 async def main():
     manager = await start("manager")
@@ -69,7 +69,7 @@ forks.close()
     assert killed == ["killed by SIGKILL"] * 2
 
 
-def test_each_is_called_as_the_program_it_is_and_has_none_of_the_daemons_descriptors() -> None:
+def test_a_forked_child_has_its_own_command_line_and_none_of_the_daemons_descriptors() -> None:
     script = """
 from pathlib import Path
 
@@ -93,13 +93,13 @@ forks.close()
     assert run(script).splitlines() == ["['-m', 'flota.manager']", "['0', '1', '2'] /"]
 
 
-def test_those_that_nobody_asked_for_are_gone_with_the_daemon() -> None:
+def test_unused_forks_exit_with_the_daemon() -> None:
     pids = run("forks.close()\nprint(*first.values())\n").split()
     assert len(pids) == 2
     assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
 
 
-def test_they_end_when_their_daemon_is_killed() -> None:
+def test_forks_exit_when_their_daemon_is_killed() -> None:
     script = """
 async def main():
     manager = await start("manager")
@@ -137,7 +137,7 @@ forks.close()
     assert run(script) == "0 True\n"
 
 
-def test_processes_that_are_forked_make_different_keys() -> None:
+def test_forked_processes_generate_different_keys() -> None:
     script = """
 from cryptography.hazmat.primitives.asymmetric import ec
 from flota.rpc.auth.tokens import key_pem

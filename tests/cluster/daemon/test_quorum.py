@@ -1,4 +1,4 @@
-"""Two of three managers are gone: what the command line says, and how one that is left goes on with everything."""
+"""Two of three managers are lost: the CLI's messages, and recovery from the remaining manager."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ from tests.cluster.daemon.commands import create_service, flota
 from tests.cluster.daemon.daemons import Daemon, eventually, is_voter
 
 
-async def test_without_a_quorum_people_are_told_what_is_known_who_is_missing_and_what_to_do(
+async def test_without_a_quorum_the_cli_shows_stale_data_the_missing_managers_and_the_remedy(
     daemons: list[Daemon],
 ) -> None:
     first, second, third = daemons
@@ -17,7 +17,7 @@ async def test_without_a_quorum_people_are_told_what_is_known_who_is_missing_and
     await asyncio.gather(second.kill(), third.kill())
     await eventually(first.staleness)
 
-    # Reads: what this manager knows, and on standard error why that may be old.
+    # Reads return this manager's state, with a staleness warning on stderr.
     for command in (("node", "ls"), ("service", "ls"), ("service", "inspect", "web"), ("node", "inspect", "self")):
         done = await flota(first, *command)
         assert done.status == 0, done.err
@@ -28,7 +28,7 @@ async def test_without_a_quorum_people_are_told_what_is_known_who_is_missing_and
         assert f"({second.address})" in done.err.partition("Missing:")[2]
         assert f"({third.address})" in done.err.partition("Missing:")[2]
     assert "web" in (await flota(first, "service", "ls")).out
-    # Writes: no.
+    # Writes are refused.
     done = await flota(first, "service", "scale", "--detach", "web=1")
     assert done.status == 1
     assert "the swarm has lost its quorum" in done.err

@@ -1,4 +1,4 @@
-"""Daemons and their children are stopped, killed, started again; what a machine was, it is again by itself."""
+"""Daemons and their children are stopped or killed, and resume their former state after a restart."""
 
 import asyncio
 import shutil
@@ -29,7 +29,7 @@ from tests.cluster.daemon.daemons import (
 )
 
 
-async def test_all_stop_and_start_and_are_what_they_were(daemons: list[Daemon]) -> None:
+async def test_all_daemons_keep_their_state_across_a_restart(daemons: list[Daemon]) -> None:
     first, second, third = daemons
     begun = await first.init()
     await second.join(begun.tokens.manager, begun.address)
