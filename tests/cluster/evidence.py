@@ -1,6 +1,6 @@
-"""What is attached to the report of a test that failed: what daemons said meanwhile, what machines and tasks are up to.
+"""Diagnostics for a failed test's report: the daemons' logs, and the state of machines and tasks.
 
-A test that fails once in a thousand runs can only be understood from its report: its machines are gone afterwards.
+A rare failure can only be debugged from its report, because the lab is removed afterwards.
 """
 
 import os
@@ -17,7 +17,7 @@ from flota.v1.types_pb2 import NodeState, TaskState
 from tests.cluster.labs import PREFIX
 from tests.cluster.swarm import Swarm
 
-# The last lines of each log, and the last bytes of each line: some tell of whole specs.
+# Limits on the lines shown for each log and on the length of each line. Some lines contain whole specs.
 LINES = 40
 WIDTH = 400
 
@@ -25,7 +25,7 @@ _began: dict[Path, int] = {}
 
 
 def begin() -> None:
-    """A test begins: what logs have by now is not about it."""
+    """Record each log's size at the start of a test, so that the report omits earlier lines."""
     _began.clear()
     for lab in _labs():
         for log in _logs_of(lab):
@@ -33,7 +33,7 @@ def begin() -> None:
 
 
 def gathered(directory: Path | None) -> Iterator[tuple[str, str]]:
-    """Title and text of each thing there is to show. `directory`: the test's own, whose daemons' logs are in it."""
+    """Yield the title and text of each report section. `directory` is the test's tmp_path, with its daemons' logs."""
     for lab in _labs():
         yield f"lab {lab.name}", "\n".join(_states(lab))
         for log in _logs_of(lab):
@@ -68,7 +68,7 @@ def _said(log: Path) -> str:
 
 
 def _states(lab: Lab) -> Iterator[str]:
-    """The nodes, and the tasks that are not where they ought to be, as the first manager that answers has them."""
+    """Describe the nodes, and the tasks that are not in their desired state, from the first manager that responds."""
     up = [node.name for node in lab.nodes.values() if node.running]
     yield f"up: {', '.join(up) or 'none'} of {', '.join(lab.nodes) or 'none'}"
     with Swarm(lab) as swarm:

@@ -1,9 +1,9 @@
-"""Programs of flota for tests, forked from a process that has imported what they need.
+"""A fork server that starts flota's programs for tests, with their modules already imported.
 
-To import it takes half a second of a processor each time, and tests start hundreds of daemons and workers. What runs is
-the program's own `__main__`, in a process of its own; what a daemon starts later is started as always.
+The imports take half a second of CPU time, and tests start hundreds of daemons and workers. Each program runs its own
+`__main__` in a separate process. Processes that a daemon starts later are started normally.
 
-    python -m tests.cluster.forking DESCRIPTOR   is that process; it ends with the one that has started it
+    python -m tests.cluster.forking DESCRIPTOR   runs the fork server, which exits with its parent
 """
 
 import asyncio
@@ -37,19 +37,19 @@ _NAMESPACES = {
     "ipc": kernel.CLONE_NEWIPC,
     "cgroup": kernel.CLONE_NEWCGROUP,
     "pid": kernel.CLONE_NEWPID,
-    # The last one: behind it is another /proc.
+    # Enter the mount namespace last, because it has a different /proc.
     "mnt": kernel.CLONE_NEWNS,
 }
-# How a process id is written, so that it is read alone.
+# The PID is written with this fixed width, so that reading it does not consume the exit status.
 _DIGITS = 12
-# Beyond all file descriptors that a test's process has.
+# Higher than any file descriptor of a test process.
 _HIGH = 700
-# Where the command lines of forked processes stand.
+# Padding in the fork server's argv, which forked processes overwrite with their own command line.
 _ROOM = " " * 1000
 
 
 class Program:
-    """A running program, as asyncio.subprocess.Process has it."""
+    """A running program, with the interface of asyncio.subprocess.Process."""
 
     def __init__(self, pid: int, status: int, pipes: Sequence[int]) -> None:
         self.pid = pid
@@ -61,7 +61,7 @@ class Program:
         asyncio.get_running_loop().add_reader(status, self._end)
 
     async def connect(self) -> None:
-        """Make streams of our ends of its standard input and output."""
+        """Wrap the pipes to the program's stdin and stdout in asyncio streams."""
         loop = asyncio.get_running_loop()
         stdin, stdout = self._pipes
         self.stdout = asyncio.StreamReader()
@@ -93,7 +93,7 @@ class Program:
 
 
 class Process:
-    """A running program with pipes of text, as subprocess.Popen has it."""
+    """A running program with text pipes and the interface of subprocess.Popen."""
 
     def __init__(self, module: str, arguments: Sequence[str], netns: str) -> None:
         """Run `python -m MODULE ARGUMENTS` in the test's mount namespace, and in the network namespace at `netns`."""
@@ -131,8 +131,8 @@ async def start(
 ) -> Program:
     """Run `python -m MODULE ARGUMENTS` in the test's folder.
 
-    `inside`: in the mount, network and UTS namespaces of this process. `piped`: with pipes to its standard input and
-    output; without, they are /dev/null and ours.
+    `inside` is the PID whose mount, network and UTS namespaces the program enters. With `piped`, stdin and stdout are
+    pipes. Otherwise stdin is /dev/null and stdout is inherited.
     """
     pipes: tuple[int, ...] = ()
     if piped:
@@ -156,9 +156,9 @@ async def start(
 def run(
     module: str, argv: Sequence[str], input: str | None, timeout: float | None, env: Mapping[str, str], inside: int
 ) -> subprocess.CompletedProcess[str]:
-    """Run `python -m MODULE` as the command line `argv` in all namespaces of the process `inside`, to its end.
+    """Run `python -m MODULE` with the command line `argv` in all namespaces of the process `inside`, and wait.
 
-    Raises TimeoutExpired, and then it is killed.
+    On timeout, kill the program and raise TimeoutExpired.
     """
     with TemporaryFile("w+") as stdin, TemporaryFile("w+") as stdout, TemporaryFile("w+") as stderr:
         stdin.write(input or "")
@@ -179,7 +179,7 @@ def run(
 
 
 def launch(module: str, arguments: Sequence[str], ends: Sequence[int]) -> tuple[IO[bytes], Callable[[], object]]:
-    """As flota.lab.machine.Launcher.start: what labs are made from has imported everything, too."""
+    """Replace flota.lab.machine.Launcher.start, so that labs also start from the fork server."""
     stdin, ours = os.pipe()
     null = os.open(os.devnull, os.O_RDWR)
     try:
@@ -206,7 +206,7 @@ def _ask(
     folder: str = "",
     netns: str = "",
 ) -> tuple[int, int]:
-    """Have a program run; gives its process id, and where its exit status is to be read."""
+    """Ask the fork server to run a program. Return its PID and the descriptor that delivers its exit status."""
     status, theirs = os.pipe()
     request = {
         "module": module,
@@ -227,7 +227,7 @@ def _ask(
 
 @cache
 def _parent() -> socket.socket:
-    """Our end of the socket to the process that is forked. It ends when we do, by EOF."""
+    """Start the fork server and return the socket to it. The server exits on EOF, when this process does."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         number = theirs.fileno()
@@ -259,7 +259,7 @@ def _serve(requests: socket.socket) -> None:
 
 
 def _watch(request: dict[str, Any], descriptors: Sequence[int]) -> None:
-    """Fork the program; tell its process id, and how it ended. Returns never here, and in the program at its end."""
+    """Fork the program, and report its PID and then its exit status. Never returns."""
     streams, status, ends = descriptors[:3], descriptors[3], descriptors[4:]
     for name in request["namespaces"]:
         kernel.enter(f"/proc/{request['inside']}/ns/{name}", _NAMESPACES[name])
@@ -269,7 +269,7 @@ def _watch(request: dict[str, Any], descriptors: Sequence[int]) -> None:
     if not pid:
         for number, stream in enumerate(streams):
             os.dup2(stream, number)
-        # The others keep the numbers that they have in the test's process.
+        # The extra descriptors keep the numbers that they have in the test's process.
         moved = [fcntl.fcntl(end, fcntl.F_DUPFD, _HIGH) for end in ends]
         os.closerange(3, _HIGH)
         for one, number in zip(moved, request["ends"], strict=True):
@@ -286,13 +286,13 @@ def _watch(request: dict[str, Any], descriptors: Sequence[int]) -> None:
 
 
 def _run(module: str, arguments: list[str], env: dict[str, str]) -> NoReturn:
-    """Be `python -m MODULE ARGUMENTS`."""
+    """Run as `python -m MODULE ARGUMENTS` in this process."""
     os.setsid()
     os.environ.clear()
     os.environ.update(env)
     set_command_line([sys.executable, "-m", module, *arguments])
     sys.argv = [module, *arguments]
-    # It is run anew: that it was imported before is no mistake here.
+    # Forget the earlier import, which runpy would warn about.
     for name in (f"{module}.__main__", module):
         if not hasattr(sys.modules.get(name), "__path__"):
             sys.modules.pop(name, None)

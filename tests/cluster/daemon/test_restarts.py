@@ -58,7 +58,7 @@ async def active(daemon: Daemon) -> InfoResponse | None:
     return info if info.state == InfoResponse.STATE_ACTIVE else None
 
 
-async def test_a_child_that_is_killed_is_back_at_once(one: Daemon) -> None:
+async def test_a_killed_child_is_restarted(one: Daemon) -> None:
     begun = await one.init()
     for name in ("manager", "worker"):
         before = one.child(name)
@@ -69,11 +69,11 @@ async def test_a_child_that_is_killed_is_back_at_once(one: Daemon) -> None:
 
         await eventually(is_back)
         assert (await one.info()).error == ""
-    # The worker has its session again, and the daemon hears it.
+    # The worker has a session again, and the daemon reports it.
     await eventually(lambda: active(one))
 
 
-async def test_a_daemon_that_is_killed_leaves_no_child_and_comes_back(daemons: list[Daemon]) -> None:
+async def test_a_killed_daemon_leaves_no_children_and_restarts(daemons: list[Daemon]) -> None:
     first, second, _ = daemons
     begun = await first.init()
     joined = await second.join(begun.tokens.manager, begun.address)
@@ -81,7 +81,7 @@ async def test_a_daemon_that_is_killed_leaves_no_child_and_comes_back(daemons: l
     await second.kill()
     for pid in children:
         await eventually(lambda pid=pid: gone(pid))
-    # Started again at once, while the former one's children may still be ending.
+    # Restart at once, while the old daemon's children may still be exiting.
     await first.kill()
     await asyncio.gather(first.start(), second.start())
 
@@ -92,7 +92,7 @@ async def test_a_daemon_that_is_killed_leaves_no_child_and_comes_back(daemons: l
     await eventually(whole)
 
 
-async def test_a_second_daemon_is_told_in_one_line(one: Daemon) -> None:
+async def test_a_second_daemon_fails_with_a_one_line_error(one: Daemon) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "tests.cluster.daemon.daemon", str(one.state), str(one.directory / "run2"),
         stdin=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE, cwd=ROOT,
@@ -105,7 +105,7 @@ async def test_a_second_daemon_is_told_in_one_line(one: Daemon) -> None:
 
 
 @pytest.mark.parametrize("role", [MANAGER, WORKER])
-async def test_a_role_that_changed_meanwhile_is_found_at_the_start(daemons: list[Daemon], role: int) -> None:
+async def test_a_role_change_during_downtime_is_applied_at_startup(daemons: list[Daemon], role: int) -> None:
     first, second, third = daemons
     begun = await first.init()
     token = begun.tokens.worker if role == MANAGER else begun.tokens.manager
@@ -150,7 +150,7 @@ async def test_a_daemon_that_is_killed_while_it_joins_is_no_member(daemons: list
     await second.join(begun.tokens.worker, begun.address)
 
 
-async def test_an_identity_that_cannot_be_read_is_told_and_can_be_left(one: Daemon) -> None:
+async def test_an_unreadable_identity_is_reported_and_a_forced_leave_clears_it(one: Daemon) -> None:
     await one.init()
     await one.stop()
     (one.state / "identity/key.pem").unlink()
@@ -162,24 +162,24 @@ async def test_an_identity_that_cannot_be_read_is_told_and_can_be_left(one: Daem
     assert (code, details) == (grpc.StatusCode.FAILED_PRECONDITION, info.error)
     assert (await refusal(one.leave()))[1] == info.error
     assert (await refusal(one.init()))[1].startswith("This node is already part of a swarm.")
-    # No worker runs: one without an identity would remove the containers of the node that this one still is.
+    # No worker runs: a worker without an identity would remove the node's containers.
     assert not one.child("worker")
     await one.leave(force=True)
     assert not one.left()
     await one.init()
 
 
-async def test_a_renewal_that_was_cut_short_is_finished_at_the_start(one: Daemon) -> None:
+async def test_an_interrupted_renewal_is_finished_at_startup(one: Daemon) -> None:
     begun = await one.init()
     await one.stop()
-    # The moment after the key was replaced, and before the certificate was.
+    # Simulate a crash after the key was replaced and before the certificate was.
     shutil.copy(one.state / "identity/cert.pem", one.state / "identity/cert.pem.new")
     (one.state / "identity/cert.pem").unlink()
     await one.start()
     assert begun.node_id in await eventually(one.nodes)
 
 
-async def test_a_manager_that_cannot_start_is_seen_in_info_and_starts_when_it_can(one: Daemon, tmp_path: Path) -> None:
+async def test_a_manager_that_cannot_start_is_reported_in_info_and_retried(one: Daemon, tmp_path: Path) -> None:
     await one.init()
     await one.stop()
     host, _, port = one.address.rpartition(":")
@@ -198,7 +198,7 @@ async def test_a_manager_that_cannot_start_is_seen_in_info_and_starts_when_it_ca
     await eventually(lambda: active(one))
 
 
-async def test_a_service_manager_hears_when_the_daemon_is_ready_and_when_it_stops(
+async def test_systemd_is_notified_of_readiness_and_shutdown(
     one: Daemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await one.init()
@@ -209,13 +209,13 @@ async def test_a_service_manager_hears_when_the_daemon_is_ready_and_when_it_stop
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
         await one.start()
         assert await asyncio.to_thread(manager.recv, 100) == b"READY=1"
-        # Ready means that it answers, children and all.
+        # READY means that the daemon and its children respond.
         assert len(await one.nodes()) == 1
         await one.stop()
         assert await asyncio.to_thread(manager.recv, 100) == b"STOPPING=1"
 
 
-async def test_a_call_that_breaks_with_its_process_is_no_riddle(one: Daemon) -> None:
+async def test_a_call_interrupted_by_a_manager_crash_gets_a_clear_error(one: Daemon) -> None:
     await one.init()
     async with one.channel() as channel:
         watching = ControlStub(channel).Watch(WatchRequest(include_existing=True))

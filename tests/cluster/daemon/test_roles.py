@@ -39,7 +39,7 @@ SETUP = f"""
     volume create --opt type=none --opt o=bind --opt device=/srv srv
     volume create {BANK} bank_spare
 """  # noqa: E501
-# The least role that may run a command | what the role below it is told | the command.
+# Columns: the lowest role that may run the command | the error for the next lower role | the command.
 TABLE = f"""
     viewer   | | service ps bank_web
     viewer   | | image ls --all-nodes
@@ -114,7 +114,7 @@ class Users:
         words = shlex.split(command.replace("$FILE", str(self.folder / "file")))
         argv = ["--host", f"tcp://{self.manager.address}", *words]
         if words[0] == "exec":
-            # It needs real standard streams.
+            # `exec` needs real standard streams.
             done = self.manager.exec(["env", f"FLOTA_CERT_PATH={self.folder / user}", "flota", *argv], check=False)
             return done.returncode, done.stdout + done.stderr
         status = main(argv)
@@ -137,8 +137,8 @@ class Users:
         )
 
     def visit(self, user, path, form=None):
-        """The dashboard's answer; without a user, as CI calls it."""
-        # The lab's manager has signed the dashboard's certificate itself.
+        """Return the dashboard's response body. With an empty `user`, send no client certificate, as a CI job would."""
+        # The dashboard's certificate is self-signed.
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
         if user:
@@ -170,7 +170,7 @@ def check_table(users):
 
 
 def check_webhook(users):
-    """It has the rights of its creator, and ends with that user."""
+    """Check that a webhook has its creator's permissions and is removed with that user."""
     users.must("shop", f"{NEW} --name shop_app busybox:latest")
     wait_until(lambda: 'name="csrf"' in users.visit("shop", "/services/shop_app"), "the dashboard", 60, 0.2)
     csrf = re.findall(r'name="csrf" value="([^"]*)', users.visit("shop", "/services/shop_app"))[0]
@@ -198,7 +198,7 @@ def check_webhook(users):
     wait_until(lambda: "no such webhook" in answer(hook), "the webhook is gone", 20, 0.1)
 
 
-def test_each_role_does_what_it_may_and_the_audit_log_says_so(
+def test_each_roles_permissions_are_enforced_and_audited(
     make_lab, tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
     m1 = make_lab(managers=1).nodes["m1"]

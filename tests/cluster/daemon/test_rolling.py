@@ -1,4 +1,4 @@
-"""All managers are restarted one after the other, as an upgrade does it, while clients go on asking."""
+"""All managers restart one by one, as in an upgrade, while clients keep sending requests."""
 
 import asyncio
 import itertools
@@ -12,7 +12,7 @@ from tests.cluster.daemon.daemons import Daemon, eventually, is_ready, is_voter
 
 
 class Client:
-    """Asks the managers in turn; a call that fails is made once more, through the next of them."""
+    """Calls the managers round-robin, and retries a failed call once on the next manager."""
 
     def __init__(self, daemons: list[Daemon], name: str) -> None:
         self._daemons = itertools.cycle(daemons)
@@ -43,7 +43,7 @@ class Client:
         try:
             await create_service(daemon, name)
         except grpc.aio.AioRpcError as error:
-            # The first try was carried out, and its answer was lost.
+            # The first attempt succeeded, but its response was lost.
             if error.code() != grpc.StatusCode.ALREADY_EXISTS:
                 raise
         self.written.add(name)
@@ -54,7 +54,7 @@ class Client:
             self.failures.append(f"written, and not read: {sorted(missing)}")
 
 
-async def test_a_rolling_restart_is_not_seen_by_clients_that_ask_twice(daemons: list[Daemon]) -> None:
+async def test_a_rolling_restart_is_invisible_to_clients_that_retry_once(daemons: list[Daemon]) -> None:
     first, second, third = daemons
     begun = await first.init()
     await asyncio.gather(*(daemon.join(begun.tokens.manager, begun.address) for daemon in (second, third)))

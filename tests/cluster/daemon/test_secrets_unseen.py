@@ -1,4 +1,4 @@
-"""A secret is where its task reads it, and nowhere else: in no log, on no disk, in no list of processes."""
+"""A secret is visible only in its task: not in logs, on disk or in the process list."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,7 +15,7 @@ def holding(places: Iterator[Path]) -> list[str]:
             if place.is_file() and not place.is_symlink() and PLANTED.encode() in place.read_bytes():
                 found.append(str(place))
         except OSError:
-            # Gone meanwhile, or a process of the kernel.
+            # The file has vanished, or belongs to a kernel thread.
             continue
     return found
 

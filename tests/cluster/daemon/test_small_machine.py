@@ -1,4 +1,4 @@
-"""A manager with ten small services on a machine of 512 MB. The kernel holds the limit: what needs more is killed."""
+"""A manager with ten small services on a 512 MB machine. A cgroup enforces the limit with the OOM killer."""
 
 from collections.abc import Callable, Iterator
 
@@ -17,7 +17,7 @@ SERVICES = 10
 
 @pytest.fixture
 def small(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
-    """m1, in no cluster yet. Its memory is its own: forked daemons share some with their lab's launcher."""
+    """m1, in no cluster yet. Its daemon is not forked, because a forked daemon shares memory with the lab's launcher."""
     with Swarm(make_lab(1, 0, swarm=False, forked=False)) as swarm:
         yield swarm
 
@@ -27,7 +27,7 @@ def updated(swarm: Swarm) -> int:
     return sum(one.update_status.state == UpdateStatus.STATE_COMPLETED for one in services)
 
 
-def test_a_manager_with_ten_small_services_has_room_on_a_small_machine(small: Swarm) -> None:
+def test_a_manager_with_ten_small_services_fits_in_512_mb(small: Swarm) -> None:
     group = memory_group(small, "m1")
     is_unified = (group / "memory.max").exists()
     (group / ("memory.max" if is_unified else "memory.limit_in_bytes")).write_text(str(MEMORY))

@@ -1,4 +1,4 @@
-"""A worker process that lives and does not answer."""
+"""A worker process that is running but does not respond."""
 
 import json
 import os
@@ -11,7 +11,7 @@ from tests.cluster.daemon.daemons import Daemon
 
 
 @pytest.mark.slow
-async def test_doctor_fails_and_names_it(one: Daemon) -> None:
+async def test_doctor_reports_an_unresponsive_worker(one: Daemon) -> None:
     async def failures() -> list[str]:
         rows = json.loads((await flota(one, "doctor", "--format", "json")).out)
         return [row["what"].partition(":")[0] for row in rows if row["verdict"] == "failure"]

@@ -1,4 +1,4 @@
-"""A dashboard with something to show: an application on a lab, the server beside it, Debian's Chromium before it."""
+"""Dashboard test setup: a sample application in a lab, the dashboard server, and Debian's Chromium."""
 
 import os
 import re
@@ -54,12 +54,12 @@ configs: {settings: {content: "currency=EUR"}}
 """
 _FAINT = (Path(__file__).parent / "faint.js").read_text()
 Theme = Literal["light", "dark"]
-# Chromium looks for nothing outside: there is nothing to reach.
+# Turn off Chromium's background traffic: no external host is reachable.
 _ARGUMENTS = ("--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync")
 
 
 def flota_at(host: str) -> Callable[..., None]:
-    """The command line of this machine, speaking to a node."""
+    """Return a function that runs the CLI on this machine against `host`."""
     environment = {**os.environ, "FLOTA_HOST": host}
 
     def run(*arguments: str) -> None:
@@ -70,7 +70,7 @@ def flota_at(host: str) -> Callable[..., None]:
 
 
 def deploy(lab: Lab, folder: Path, *, small: bool = False) -> None:
-    """The application, if `small` with single replicas, and a service on every node."""
+    """Deploy the shop stack and a global service. With `small`, each replicated service has one replica."""
     (folder / "key").write_text("f0e1d2c3\n")
     (folder / "compose.yml").write_text(re.sub(r"replicas: \d+", "replicas: 1", SHOP) if small else SHOP)
     flota = flota_at(lab.nodes["m1"].host)
@@ -80,7 +80,7 @@ def deploy(lab: Lab, folder: Path, *, small: bool = False) -> None:
 
 @contextmanager
 def dashboard(host: str, **environment: str) -> Iterator[str]:
-    """`flota dashboard`; gives its one-time link."""
+    """Run `flota dashboard` and yield its one-time link."""
     command = [sys.executable, "-m", "flota.cli", "-H", host, "dashboard", "--no-browser"]
     cache = tempfile.TemporaryDirectory()
     variables = {**os.environ, "XDG_CACHE_HOME": cache.name, **environment}
@@ -100,7 +100,7 @@ def dashboard(host: str, **environment: str) -> Iterator[str]:
 
 @contextmanager
 def chromium(*arguments: str) -> Iterator[Browser]:
-    """Debian's, without a window."""
+    """Launch Debian's Chromium in headless mode."""
     require("chromium")
     path = Path(__file__).with_name("steady_chromium.py")
     with sync_playwright() as playwright:
@@ -112,10 +112,10 @@ def chromium(*arguments: str) -> Iterator[Browser]:
 
 
 def new_page(browser: Browser, base: str, *, theme: Theme = "light", width: int = 1440, height: int = 900) -> Page:
-    """The page of a new browser, and the errors of its console in `page.errors`."""
+    """Open a page in a new browser context. Console errors are collected in `page.errors`."""
     context = browser.new_context(
         base_url=base,
-        # It has no root of the lab; team.ask verifies the certificates.
+        # The browser does not trust the lab's root CA. team.ask verifies the certificates.
         ignore_https_errors=True,
         viewport={"width": width, "height": height},
         color_scheme=theme,
@@ -142,7 +142,7 @@ def check_legible(page: Page) -> None:
 
 
 def visit(browser: Browser, link: str, **style: Any) -> Page:
-    """A page that came in by the one-time link."""
+    """Open a page and log in with the one-time link."""
     page = new_page(browser, link.partition("/enter")[0], **style)
     page.goto(link)
     page.wait_for_selector(".summary")

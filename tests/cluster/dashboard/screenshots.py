@@ -1,4 +1,4 @@
-"""The pictures of docs/reference/dashboard.md: `make screenshots`. A lab of its own, an update under way, Chromium."""
+"""Take the screenshots of docs/reference/dashboard.md in a dedicated lab. Run by `make screenshots`."""
 
 import base64
 import random
@@ -14,7 +14,7 @@ from tests.cluster.dashboard import team, wiki
 from tests.cluster.dashboard.scene import chromium, dashboard, deploy, visit
 from tests.cluster.waiting import wait_until
 
-# Chromium can make WebP of a PNG: a third of its size.
+# Chromium converts the PNG to WebP, which is a third of the size.
 _WEBP = """async (data) => {
   const image = await createImageBitmap(await (await fetch(data)).blob());
   const canvas = new OffscreenCanvas(image.width, image.height);
@@ -25,7 +25,7 @@ _WEBP = """async (data) => {
 
 
 def take(page: Page, browser: Browser, path: Path) -> None:
-    """What the page shows, as WebP."""
+    """Save a screenshot of the page as WebP."""
     data = base64.b64encode(page.screenshot()).decode()
     converter = browser.new_page()
     converter.goto("about:blank")
@@ -35,7 +35,7 @@ def take(page: Page, browser: Browser, path: Path) -> None:
 
 
 def screenshots(page: Page, browser: Browser, folder: Path) -> None:
-    """All of them, from a page of a dashboard of the shop."""
+    """Take the screenshots of the shop's overview, update and plan."""
     folder.mkdir(parents=True, exist_ok=True)
     page.goto("/")
     expect(page.locator(".summary")).to_contain_text("Everything runs", timeout=60_000)
@@ -59,7 +59,7 @@ def screenshots(page: Page, browser: Browser, folder: Path) -> None:
 
 
 def team_screenshots(lab: Lab, root: str, browser: Browser, folder: Path) -> None:
-    """Those at the dashboard's route."""
+    """Take the screenshots of the dashboard as served at its route."""
     operator = team.enter(browser, team.invite(lab, "ben", "--role=operator", "--stack=shop"), height=860)
     expect(operator.locator(".own")).to_contain_text("shop_site", timeout=60_000)
     expect(operator.locator(".summary")).to_contain_text("Everything runs", timeout=60_000)
@@ -99,7 +99,7 @@ def team_screenshots(lab: Lab, root: str, browser: Browser, folder: Path) -> Non
 
 
 def wiki_screenshots(lab: Lab, browser: Browser, scratch: Path, folder: Path) -> None:
-    """Runs of a schedule, and a volume whose node is unreachable."""
+    """Take the screenshots of scheduled runs and of a volume whose node is unreachable."""
     m1 = lab.nodes["m1"]
     wiki.follow(lab, scratch)
     m1.flota("volume", "backup", "create", "wiki_data")
@@ -125,7 +125,7 @@ def wiki_screenshots(lab: Lab, browser: Browser, scratch: Path, folder: Path) ->
 
 
 def main(folder: Path) -> None:
-    """Make them all."""
+    """Take all screenshots."""
     with tempfile.TemporaryDirectory() as scratch, team.lab_with_doors(managers=3, workers=2) as lab:
         deploy(lab, Path(scratch))
         root = team.give_route(lab)

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Chromium without netlink sockets.
+"""Start Chromium with netlink sockets blocked.
 
-With them it drops all connections and navigations whenever another lab adds an interface to this machine.
+With netlink, Chromium drops all connections and navigations whenever another lab adds an interface to this machine.
 """
 
 import ctypes

@@ -1,4 +1,4 @@
-"""The dashboard at its route in a lab: a browser that finds the host, invitations, and an OpenID provider."""
+"""Helpers for the dashboard at its route in a lab: host resolution, invitations and an OpenID provider."""
 
 import os
 import re
@@ -30,14 +30,14 @@ CLIENT_SECRET = "the client's secret"
 
 
 def lab_with_doors(managers: int, workers: int) -> Lab:
-    """Its nodes find HAProxy."""
+    """Start a lab whose nodes have HAProxy on their PATH."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=os.pathsep)
         return lab_up(managers, workers)
 
 
 def ask(lab: Lab, root: str, host: str, path: str = "/", method: str = "GET") -> int:
-    """The status from the front door of w1, whose certificate `root` must have signed; 0 without an answer."""
+    """Send a request to w1's reverse proxy, verified against `root`. Return the status, or 0 without a response."""
     try:
         with closing(HTTPConnection(host)) as connection:
             plain = socket.create_connection((lab.nodes["w1"].address, 443), timeout=30)
@@ -49,7 +49,7 @@ def ask(lab: Lab, root: str, host: str, path: str = "/", method: str = "GET") ->
 
 
 def give_route(lab: Lab) -> str:
-    """Returns the root of its certificate, once it answers."""
+    """Give the dashboard a route, wait until the route responds, and return the root certificate."""
     require("haproxy")
     m1 = lab.nodes["m1"]
     m1.flota("swarm", "update", "--internal-domain", DOMAIN)
@@ -61,7 +61,7 @@ def give_route(lab: Lab) -> str:
 
 
 def add_site(lab: Lab) -> None:
-    """A service of the shop with a route."""
+    """Add a service with a route to the shop stack."""
     lab.nodes["m1"].flota(
         "service", "create", "-d", "--name=shop_site", "--label=com.docker.stack.namespace=shop", f"--route={SITE}",
         "--replicas=2", "--env=CURRENCY=EUR", "--env=DB_PASSWORD=hush", "--limit-memory=64M", "--stop-grace-period=1s",
@@ -70,12 +70,12 @@ def add_site(lab: Lab) -> None:
 
 
 def resolving(lab: Lab, node: str = "w1") -> list[str]:
-    """Chromium's arguments: hosts of the domain are at this node."""
+    """Return Chromium arguments that resolve all hosts of the domain to `node`."""
     return ["--no-proxy-server", f"--host-resolver-rules=MAP *.{DOMAIN} {lab.nodes[node].address}"]
 
 
 def invite(lab: Lab, name: str, *rights: str) -> str:
-    """The link of a new invitation."""
+    """Invite a user and return the link."""
     said = lab.nodes["m1"].exec(["flota", "user", "invite", name, *rights]).stderr
     link = re.search(r"https://\S+", said)
     assert link is not None, said
@@ -83,19 +83,19 @@ def invite(lab: Lab, name: str, *rights: str) -> str:
 
 
 def enter(browser: Browser, link: str, **style: object) -> Page:
-    """A new browser that has accepted the invitation."""
+    """Accept the invitation in a new browser context, and return the page."""
     page = new_page(browser, f"https://{HOST}", **style)
     page.goto(link)
     page.get_by_role("button", name="Open the dashboard").click()
     page.wait_for_selector(".summary")
-    # Keys work once the scripts have run.
+    # Keyboard shortcuts work only after the scripts have run.
     page.wait_for_load_state()
     return page
 
 
 @contextmanager
 def provider(address: str, folder: Path, users: Sequence[str], inside: Sequence[str] = ()) -> Iterator[str]:
-    """Canaille at HOST:PORT, behind the command `inside`; gives its certificate. Users are NAME=GROUP."""
+    """Run Canaille at HOST:PORT, prefixed by the command `inside`, and yield its certificate. Users are NAME=GROUP."""
     require("canaille")
     certificate, key = server_certificate([address.rpartition(":")[0]])
     (folder / "cert.pem").write_bytes(certificate)
@@ -115,7 +115,7 @@ def provider(address: str, folder: Path, users: Sequence[str], inside: Sequence[
 
 
 def sign_on(browser: Browser, name: str, path: str = "/") -> Page:
-    """A new browser that has logged in at the provider, and is back."""
+    """Log in through the provider in a new browser context, and return the dashboard page."""
     page = new_page(browser, f"https://{HOST}")
     page.goto(path)
     page.get_by_role("link", name="Log in with single sign-on").click()
@@ -125,13 +125,13 @@ def sign_on(browser: Browser, name: str, path: str = "/") -> Page:
 
 
 def laptop(folder: Path) -> dict[str, str]:
-    """The variables of a user's command line that has its contexts in `folder`, no display and no proxy."""
+    """Return the environment of a user's CLI: contexts in `folder`, no display and no proxy."""
     return {"PATH": os.environ["PATH"], "XDG_CONFIG_HOME": str(folder), "SSL_CERT_FILE": str(folder / "root.pem")}
 
 
 @contextmanager
 def adding_context(lab: Lab, root: str, folder: Path) -> Iterator[tuple[subprocess.Popen[str], str, str]]:
-    """`flota context add prod --sso`, with the link and the check code that it has printed."""
+    """Run `flota context add prod --sso`. Yield the process, and the link and check code that it printed."""
     (folder / "root.pem").write_text(root)
     # No name server knows the lab's domain.
     script = f"""import runpy, socket

@@ -1,6 +1,6 @@
-"""What people do with a dashboard, done by clicks and keys in a real browser before a real swarm.
+"""Dashboard workflows, driven by clicks and keys in a real browser against a real swarm.
 
-All tests share one lab, so each leaves services and nodes as the next ones can use them. None may leave a word on the
+All tests share one lab, so each must leave the services and nodes usable. No test may leave an error or warning on the
 browser's console.
 """
 
@@ -54,7 +54,7 @@ def first_page(lab: Lab, browser: Browser) -> Iterator[Page]:
 
 @pytest.fixture
 def page(first_page: Page) -> Iterator[Page]:
-    """On the overview; the console stays empty."""
+    """A page on the overview. The test fails if the console logs an error or warning."""
     first_page.goto("/")
     yield first_page
     errors = first_page.errors  # type: ignore[attr-defined]
@@ -62,7 +62,7 @@ def page(first_page: Page) -> Iterator[Page]:
     assert told == []
 
 
-def test_logs_of_all_nodes_live_with_search(page: Page) -> None:
+def test_logs_of_all_nodes_are_streamed_and_searchable(page: Page) -> None:
     page.keyboard.press("/")
     page.keyboard.type("shop_web")
     expect(page.locator("#found [aria-selected=true]")).to_contain_text("shop_web")
@@ -83,7 +83,7 @@ def test_logs_of_all_nodes_live_with_search(page: Page) -> None:
     expect(lines.first).to_contain_text("<img src=x onerror=alert(1)> sent")
 
 
-def test_why_a_task_waits_as_a_chart(page: Page) -> None:
+def test_a_chart_explains_why_a_task_is_pending(page: Page) -> None:
     page.keyboard.press("g")
     page.keyboard.press("t")
     page.get_by_role("link", name="New stack").click()
@@ -108,7 +108,7 @@ def test_why_a_task_waits_as_a_chart(page: Page) -> None:
     expect(page.get_by_text("lost_it")).to_have_count(0)
 
 
-def test_a_stack_is_edited_with_the_plan_first(page: Page) -> None:
+def test_editing_a_stack_shows_the_plan_before_deploying(page: Page) -> None:
     page.goto("/stacks/shop")
     page.get_by_role("link", name="Edit").click()
     text = page.get_by_label("Compose file")
@@ -158,7 +158,7 @@ def test_a_held_release_is_aborted_and_promoted(page: Page, lab: Lab, tmp_path: 
     m1.flota("stack", "rm", "gated")
 
 
-def test_back_to_a_revision_that_says_what_it_changes(page: Page) -> None:
+def test_a_rollback_to_a_revision_shows_its_changes(page: Page) -> None:
     page.goto("/services/shop_mail/revisions")
     expect(page.locator(".changes ins").first).to_have_text("3")
     page.get_by_text("Go back to 1").click()
@@ -168,11 +168,11 @@ def test_back_to_a_revision_that_says_what_it_changes(page: Page) -> None:
     expect(page.locator("tbody .cell.ok, tbody .cell.new")).to_have_count(2)
 
 
-def test_the_newest_image_by_a_click_and_an_address_for_ci(page: Page) -> None:
+def test_buttons_update_to_the_newest_image_and_create_a_webhook(page: Page) -> None:
     page.goto("/services/shop_mail")
     page.get_by_role("button", name="Take the newest image").click()
     page.get_by_role("button", name="Yes").click()
-    # Labs have it from a file: no registry knows of a newer one.
+    # The lab loads the image from a file, so no registry has a newer one.
     expect(page.locator("#notes")).to_contain_text("has the newest image")
     page.get_by_text("More", exact=True).click()
     page.get_by_role("button", name="Make a webhook").click()
@@ -189,7 +189,7 @@ def test_a_shell_in_a_task(page: Page) -> None:
     expect(page.locator("#ended")).to_have_text("The shell has ended with status 0.")
 
 
-def test_use_over_time_of_service_task_and_node(page: Page) -> None:
+def test_usage_charts_of_service_task_and_node(page: Page) -> None:
     for path in ("/", "/services/shop_web", "/nodes/w1"):
         page.goto(path)
         expect(page.locator(".plot .line").first).to_have_attribute("d", re.compile("L"))
@@ -217,7 +217,7 @@ def test_scale_stop_start_restart(page: Page) -> None:
     expect(page.locator("h1")).to_contain_text("Running")
 
 
-def test_the_form_changes_a_service_and_the_editor_says_so(page: Page, lab: Lab) -> None:
+def test_the_form_updates_a_service_and_the_stack_editor_warns_of_the_drift(page: Page, lab: Lab) -> None:
     m1 = lab.nodes["m1"]
     assert m1.exec(["flota", "run", "shop_mail", "false"], check=False).returncode == 1
     page.goto("/services/shop_mail")
@@ -257,7 +257,7 @@ def test_nodes_are_drained_labelled_promoted_and_added(page: Page) -> None:
 
 
 @pytest.mark.slow
-def test_updates_of_a_page_neither_hide_nor_change_what_forms_do(page: Page, lab: Lab) -> None:
+def test_live_updates_keep_form_input_and_pending_confirmations(page: Page, lab: Lab) -> None:
     m1 = lab.nodes["m1"]
     page.goto("/nodes/m3")
     page.get_by_label("New label").fill("half=")
@@ -272,7 +272,7 @@ def test_updates_of_a_page_neither_hide_nor_change_what_forms_do(page: Page, lab
     expect(page.get_by_label("Replicas", exact=True)).to_have_value("2")
     page.get_by_role("button", name="One more").click()
     page.get_by_role("button", name="Stop").click()
-    # Somebody else is quicker, so Start takes the place of the button that the question is about.
+    # Another user stops the service first, so Start replaces the Stop button while the confirmation is open.
     m1.flota("service", "stop", "-d", "idle")
     expect(page.locator("h1")).to_contain_text("Stopped")
     expect(page.locator("#replicas")).to_have_value("3")
@@ -282,7 +282,7 @@ def test_updates_of_a_page_neither_hide_nor_change_what_forms_do(page: Page, lab
     m1.flota("service", "rm", "idle")
 
 
-def test_who_uses_secrets_configs_networks_and_volumes(page: Page) -> None:
+def test_resource_pages_list_the_services_that_use_each_resource(page: Page) -> None:
     page.keyboard.press("g")
     page.keyboard.press("r")
     for kind, name, user in (
@@ -305,7 +305,7 @@ def test_who_uses_secrets_configs_networks_and_volumes(page: Page) -> None:
         pytest.param("light", 375, marks=pytest.mark.slow),
     ],
 )
-def test_all_pages_can_be_read(lab: Lab, browser: Browser, theme: str, width: int) -> None:
+def test_all_pages_are_legible(lab: Lab, browser: Browser, theme: str, width: int) -> None:
     with dashboard(lab.nodes["m2"].host) as link:
         page = visit(browser, link, theme=theme, width=width)
         for path in ("/", "/services", "/services/shop_web", "/services/shop_web/logs", "/services/shop_web/placement",
@@ -318,7 +318,7 @@ def test_all_pages_can_be_read(lab: Lab, browser: Browser, theme: str, width: in
         page.context.close()
 
 
-def test_managers_serve_it_to_users(lab: Lab, tmp_path: Path) -> None:
+def test_managers_serve_the_dashboard_to_users(lab: Lab, tmp_path: Path) -> None:
     m1, m3 = lab.nodes["m1"], lab.nodes["m3"]
     m1.flota("swarm", "update", "--dashboard", "8443")
     flota_at(lab.nodes["m1"].host)("user", "create", "ann", str(tmp_path / "ann"), "--role", "viewer")
@@ -339,14 +339,14 @@ def test_managers_serve_it_to_users(lab: Lab, tmp_path: Path) -> None:
     wait_until(lambda: "shop_web" in page(), "m3 shows the services to ann")
 
 
-def test_an_invitation_leads_through_the_front_door(lab: Lab) -> None:
+def test_an_invitation_works_once_through_the_reverse_proxy(lab: Lab) -> None:
     """test_team.py has the roles, single sign-on and the loss of a manager."""
     root = team.give_route(lab)
     path = team.invite(lab, "vera", "--role", "viewer").removeprefix(f"https://{team.HOST}")
     assert [team.ask(lab, root, team.HOST, path, method) for method in ("GET", "POST", "POST")] == [200, 303, 401]
 
 
-def test_without_a_quorum_it_says_what_it_knows(page: Page, lab: Lab) -> None:
+def test_without_a_quorum_the_dashboard_shows_stale_data_with_a_warning(page: Page, lab: Lab) -> None:
     lab.kill("m2")
     expect(page.locator(".tile", has_text="m2")).to_contain_text(re.compile("cannot be reached|Down"))
     lab.kill("m3")

@@ -40,7 +40,7 @@ def browser(lab: Lab, root: str) -> Iterator[Browser]:
 
 
 def offered(page: Page, path: str) -> list[str]:
-    """The buttons and links that would change something."""
+    """Return the labels of the page's buttons and links that modify something."""
     page.goto(path)
     found = page.locator("main :is(form[method=post] button, a[href$='/edit'], a[href$='/shell'], a[href^='/new-'])")
     return [text.strip() for text in found.all_text_contents()]
@@ -68,7 +68,7 @@ def check_admin(page: Page) -> None:
     assert "Invite" in offered(page, "/users")
 
 
-def test_a_viewer_finds_the_first_answers(lab: Lab, root: str, browser: Browser) -> None:
+def test_a_viewer_sees_routes_and_crashes_but_cannot_change_anything(lab: Lab, root: str, browser: Browser) -> None:
     link = invite(lab, "vera", "--role", "viewer")
     assert ask(lab, root, HOST, link.removeprefix(f"https://{HOST}")) == 200, "a preview does not use the link up"
     page = enter(browser, link)
@@ -113,13 +113,13 @@ def test_a_double_click_sends_a_form_once(lab: Lab, browser: Browser) -> None:
     page.get_by_role("form", name="Invite a user").get_by_label("Name").fill("dirk")
     page.get_by_role("button", name="Invite", exact=True).evaluate(twice)
     expect(page.locator("#link")).to_be_visible()
-    # Records are stored in order, and a moment late.
+    # Audit records are stored in order, after a short delay, so wait for a later record.
     invite(lab, "dieter", "--role", "viewer")
     audit = wait_until(lambda: "dieter" in (text := lab.nodes["m1"].flota("audit")) and text, "the last is recorded")
     assert len(re.findall(r"InviteUser.*dirk", audit)) == 1
 
 
-def test_an_operator_changes_the_own_stack(lab: Lab, root: str, browser: Browser) -> None:
+def test_an_operator_can_change_only_their_own_stack(lab: Lab, root: str, browser: Browser) -> None:
     m1 = lab.nodes["m1"]
     page = enter(browser, invite(lab, "otto", "--role", "operator", "--stack", "shop"))
     check_operator(page)
@@ -265,9 +265,9 @@ def test_groups_of_a_provider_become_roles(lab: Lab, root: str, browser: Browser
     expect(admin.locator("h1")).to_have_text("Log in to flota")
 
 
-def test_a_manager_that_is_cut_off_makes_way(lab: Lab, browser: Browser) -> None:
+def test_the_dashboard_fails_over_from_a_partitioned_manager(lab: Lab, browser: Browser) -> None:
     page = enter(browser, invite(lab, "pia", "--role", "viewer"))
-    # Front doors try the managers in the order of their addresses.
+    # Reverse proxies try the managers in the order of their addresses.
     lab.partition(["m1"], ["m2", "m3"])
     try:
         wait_until(lambda: lab.nodes["m2"].flota("service", "scale", "-d", "shop_mail=2", check=False), "m2 decides")
@@ -294,13 +294,13 @@ class Counting:
         return [int(text) for text in self.page.locator("#lines li > span").all_inner_texts()]
 
     def goes_on(self) -> None:
-        """More lines come, and none is missing or doubled."""
+        """Wait for more lines, and check that none is missing or duplicated."""
         self.page.locator("#lines li > span").nth(len(self.numbers()) + 20).wait_for(timeout=120_000)
         numbers = self.numbers()
         assert numbers == list(range(1, len(numbers) + 1))
 
 
-def test_a_session_holds_on_whichever_manager_lives(lab: Lab, browser: Browser) -> None:
+def test_a_session_survives_manager_failures(lab: Lab, browser: Browser) -> None:
     page = enter(browser, invite(lab, "max", "--role", "operator"))
     page.goto("/services/shop_mail")
     logs = Counting(lab, page.context.new_page())
@@ -310,7 +310,7 @@ def test_a_session_holds_on_whichever_manager_lives(lab: Lab, browser: Browser) 
         logs.goes_on()
         lab.start(leader)
         wait_until(lambda: lab.nodes[leader].flota("node", "ls", check=False).count("Reachable") == 2, "it is back")
-    # The front door has stayed with it since m1 was cut off.
+    # The reverse proxy has used m2 since m1 was partitioned.
     lab.kill("m2")
     logs.goes_on()
     expect(page.locator("#lost")).to_be_hidden()

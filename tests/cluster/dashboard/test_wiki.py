@@ -1,6 +1,6 @@
-"""Volumes, backups, runs, commits and an unreachable node in the browser, and what `doctor` says of the route.
+"""Volumes, backups, runs, commits and an unreachable node in the browser, and `doctor`'s check of the route.
 
-The tests share a lab, and follow each other.
+The tests share a lab and depend on their order.
 """
 
 import re
@@ -50,7 +50,7 @@ def browser(lab: Lab, root: str, repository: Repository) -> Iterator[Browser]:
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab, browser: Browser) -> Page:
-    """On a phone, in the dark."""
+    """An operator's page at phone width, with the dark theme."""
     return team.enter(browser, team.invite(lab, "otto", "--role=operator", "--stack=wiki"), width=375, theme="dark")
 
 
@@ -61,7 +61,7 @@ def viewer(lab: Lab, browser: Browser) -> Page:
     return page
 
 
-def test_a_volume_has_its_home_copy_and_backups(operator: Page, viewer: Page, folder: Path) -> None:
+def test_a_volumes_home_copy_and_backups_are_shown(operator: Page, viewer: Page, folder: Path) -> None:
     operator.goto("/resources/volumes")
     expect(operator.locator("[data-label=Node]")).to_contain_text("home")
     expect(operator.locator("[data-label=Copies]")).to_contain_text(re.compile("w[12]"))
@@ -123,7 +123,7 @@ def test_runs_have_their_results_and_logs(operator: Page) -> None:
     expect(operator.locator("#lines .err")).to_contain_text("no room on /export")
 
 
-def test_a_commit_that_fails_is_told_from_the_one_that_runs(
+def test_a_failed_commit_is_shown_beside_the_running_commit(
     operator: Page, viewer: Page, repository: Repository
 ) -> None:
     good = repository.git("rev-parse", "HEAD")[:10]
@@ -147,7 +147,7 @@ def test_usage_survives_a_restart_of_the_dashboard(lab: Lab, root: str, viewer: 
     m1, line = lab.nodes["m1"], viewer.locator(".plot", has_text="Memory").locator(".line")
     viewer.goto("/services/wiki_db")
     expect(line).to_have_attribute("d", re.compile("(L.*){8}"))
-    # Another port needs another process.
+    # Changing the port restarts the dashboard process.
     m1.flota("swarm", "update", "--dashboard", "8444")
     wait_until(lambda: "8444" in m1.exec(["ss", "-ltn"]).stdout, "the new process listens")
     wait_until(lambda: viewer.goto("/services/wiki_db").ok, "it answers")
@@ -172,7 +172,9 @@ def test_doctor_and_status_say_why_the_route_does_not_answer(lab: Lab, root: str
     wait_until(lambda: "dashboard" not in m1.flota("status", check=False), "the report ends without a visitor")
 
 
-def test_an_unreachable_node_with_a_volume(lab: Lab, browser: Browser, operator: Page, viewer: Page) -> None:
+def test_a_volumes_unreachable_node_is_removed_and_its_copy_promoted(
+    lab: Lab, browser: Browser, operator: Page, viewer: Page
+) -> None:
     viewer.goto("/services/wiki_db")
     home = viewer.locator("#tasks [data-label=Node]").inner_text()
     lab.kill(home)

@@ -24,7 +24,7 @@ volumes: {data: {}}
 
 
 def follow(lab: Lab, folder: Path) -> Repository:
-    """The repository, which m1 serves. Backups go to `folder`/nas."""
+    """Serve a repository from m1, follow it as the stack `wiki`, and return it. Backups go to `folder`/nas."""
     require("git")
     require("restic")
     m1, repository = lab.nodes["m1"], Repository(folder / "served/wiki")

@@ -1,4 +1,4 @@
-"""Simulated workers of real manager processes: through followers, and across the death of the leader."""
+"""Simulated workers with real manager processes: sessions through followers and across a leader failover."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -37,7 +37,7 @@ class Crowd:
         assert [await first.init(), await second.join(first), await third.join(first)] == ["ready"] * 3
 
     async def worker(self, via: ManagerProcess) -> Agent:
-        """A new node whose worker talks to one manager."""
+        """Join a new node whose worker connects to the manager `via`."""
         async with self.managers[0].control() as control:
             tokens = (await control.GetJoinTokens(GetJoinTokensRequest())).tokens
         issued = await request_certificate(tokens.worker, [self.managers[0].address])
@@ -73,7 +73,7 @@ async def crowd(tmp_path: Path) -> AsyncIterator[Crowd]:
 
 
 async def beat(agent: Agent) -> None:
-    """Heartbeats for as long as the session lives."""
+    """Send heartbeats until the session ends."""
     try:
         while True:
             period = await agent.heartbeat()
@@ -119,7 +119,7 @@ async def test_a_task_outlives_the_leader_and_is_not_moved(crowd: Crowd) -> None
     assert agent.held.ids("task") == {task_id}
     (node,) = [node for node in await other.nodes() if node.id == agent.node_id]
     assert node.status.state == READY
-    # The same task, and no other one beside it.
+    # The same task is still running, and no replacement was created.
     assert [(task.id, task.status.state) for task in await crowd.tasks(other)] == [(task_id, RUNNING)]
     update = UpdateTaskStatusRequest.Update(task_id=task_id)
     update.status.state = TaskState.TASK_STATE_FAILED

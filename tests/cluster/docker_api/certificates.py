@@ -1,4 +1,4 @@
-"""Certificates as dockerd's users make them: an authority, and one certificate for server and client."""
+"""Certificates as dockerd's users create them: a CA, and one certificate for both server and client."""
 
 import datetime
 from ipaddress import IPv4Address
@@ -11,7 +11,7 @@ from cryptography.x509.oid import NameOID
 
 
 def write_certificates(directory: Path, address: str = "127.0.0.1") -> None:
-    """ca.pem, key.pem and, last of all, cert.pem for an address: good for servers and clients."""
+    """Write ca.pem, key.pem and, last, cert.pem. The certificate is valid for servers at `address` and for clients."""
     directory.mkdir()
     now = datetime.datetime.now(datetime.UTC)
     authority, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())

@@ -1,4 +1,4 @@
-"""One swarm for all that needs a manager and no more."""
+"""A shared swarm for the tests that need only one manager."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -13,14 +13,14 @@ from tests.cluster.waiting import wait_until
 
 @pytest.fixture(scope="session")
 def swarm() -> Iterator[Lab]:
-    """One manager; whoever uses it is of the group `gateway`."""
+    """A swarm of one manager. Tests that use it belong to the xdist group `gateway`."""
     with lab_up(managers=1, workers=0) as lab:
         yield lab
 
 
 @pytest.fixture
 def client(swarm: Lab) -> Iterator[Any]:
-    """docker-py at its manager. No service is left."""
+    """A docker-py client of the manager. All services are removed after the test."""
     made = docker.DockerClient(base_url=f"unix://{swarm.nodes['m1'].run_directory}/flota/docker.sock", timeout=60)
     yield made
     for service in made.services.list():

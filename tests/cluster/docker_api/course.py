@@ -1,8 +1,8 @@
-"""A transcript of what people type, played against a lab: the same lines, the same answers as Docker Swarm gives.
+"""Play a transcript of shell commands against a lab, and compare the output with Docker Swarm's recorded output.
 
-    python -m tests.cluster.docker_api.course [FILE…]     records answers anew, from real dockerds on this machine
+    python -m tests.cluster.docker_api.course [FILE…]     records the output again, from real dockerds on this machine
 
-Ids, times, addresses and widths of columns are made equal on both sides before they are compared.
+Ids, times, addresses and column widths are normalized on both sides before the comparison.
 """
 
 from __future__ import annotations
@@ -42,17 +42,17 @@ _SETTLED = 3.0
 
 @dataclass
 class Step:
-    """One line, and what was answered."""
+    """One command and its expected output."""
 
     machine: str
-    # $ once, ? until it is so, ~ refused, ! the machine loses power and boots again
+    # $ run once, ? retry until the output matches, ~ expect an error, ! power-cycle the machine
     kind: str
     line: str
     expected: list[str] = field(default_factory=list)
 
 
 def steps(transcript: Path) -> list[Step]:
-    """What a transcript has."""
+    """Parse a transcript into steps."""
     found: list[Step] = []
     for line in transcript.read_text().splitlines():
         if match := _STEP.fullmatch(line):
@@ -63,7 +63,7 @@ def steps(transcript: Path) -> list[Step]:
 
 
 class Machines:
-    """The lab's nodes as `docker` reaches them."""
+    """Runs `docker` commands against the lab's nodes."""
 
     def __init__(self, lab: Lab, program: Path, socket: str, scratch: Path) -> None:
         self._lab = lab
@@ -88,25 +88,25 @@ class Machines:
 
     @contextmanager
     def registry(self, machine: str, directory: Path) -> Iterator[None]:
-        """A registry on the loopback of a machine, $REGISTRY in lines, for who is $REGISTRY_USER; until the end."""
+        """Run a registry on a machine's loopback. Commands see it as $REGISTRY, with $REGISTRY_USER as the login."""
         made = Registry(directory, auth=True)
         self._environment |= {"REGISTRY": made.address, "REGISTRY_USER": USER, "REGISTRY_PASSWORD": PASSWORD}
         with made.serving(self._lab.nodes[machine].pid):
             yield
 
     def boot_again(self, machine: str) -> None:
-        """A machine loses power and comes back, until its daemon answers."""
+        """Power-cycle a machine and wait until its daemon responds."""
         self._lab.kill(machine)
         self._lab.start(machine)
         self.wait_until_up(machine)
 
     def wait_until_up(self, machine: str) -> None:
-        """Until its daemon answers."""
+        """Wait until the machine's daemon responds."""
         ask = "docker version -f '{{.Server.Os}}'"
         wait_until(lambda: self.run(machine, ask) == ["linux"], f"the daemon of {machine}", _LIMIT, 0.3)
 
     def run(self, machine: str, line: str) -> list[str]:
-        """What a line prints, both streams, made equal."""
+        """Run a command and return its normalized stdout and stderr."""
         done = subprocess.run(
             ["bash", "-c", line],
             env=self._environment | {"DOCKER_HOST": self.host(machine)},
@@ -120,7 +120,7 @@ class Machines:
         return self.normal(done.stdout)
 
     def begin(self, machine: str, line: str) -> subprocess.Popen[str]:
-        """A line that goes on, with both of its streams in one."""
+        """Start a command in the background, with stderr merged into stdout."""
         return subprocess.Popen(
             ["bash", "-c", f"exec {line}"],
             env=self._environment | {"DOCKER_HOST": self.host(machine)},
@@ -131,7 +131,7 @@ class Machines:
         )
 
     def normal(self, text: str) -> list[str]:
-        """Without what differs each time."""
+        """Split output into lines, and mask the parts that vary between runs."""
         for name, node in self._lab.nodes.items():
             text = text.replace(node.address, f"<{name}>")
         if address := self._environment.get("REGISTRY"):
@@ -146,19 +146,19 @@ _NORMAL = (
     (r"SWMTKN-1-\w+-\w+", "TOKEN"),
     (r"\b[0-9a-z]{25}\b", "ID"),
     (r"\b[0-9a-f]{64}\b", "ID"),
-    # One id of fifty has no digit. These are words that transcripts have.
+    # One id in fifty has no digit, so match letters too, and exclude the 12-letter words that transcripts contain.
     (r"\b(?!availability\b|disconnected\b)[0-9a-z]{12}\b", "ID"),
     (r"@sha256:[0-9a-f]+", ""),
     (r"(Less than a second|About an? \w+|\d+ \w+) ago", "AGO"),
-    # What only one of both says.
+    # Error prefixes that differ between Docker and flota.
     (r"rpc error: code = \w+ desc = ", ""),
     (r"Error response from daemon: ", "Error: "),
     (r"(?m)^(Error: )?[Nn]o such", "Error: no such"),
     (r"(?m)^error: ", "Error: "),
-    # What only older clients say.
+    # Only older clients print this.
     (r"(?m)^Status: (.*), Code: \d+$", r"\1"),
 )
-# Neither is there a registry to ask.
+# Client warnings to ignore. Neither Docker nor flota can reach a registry here.
 _CHATTER = (
     "image busybox:latest could not be accessed",
     "its digest. Each node will access",
@@ -170,7 +170,7 @@ _CHATTER = (
 
 
 def play(machines: Machines, transcript: Path = COURSE) -> None:
-    """Every step; fails at the first whose answer is not the expected one."""
+    """Run every step, and fail at the first unexpected output."""
     for number, step in enumerate(steps(transcript), 1):
         what = f"step {number}, {step.machine}: {step.line}"
         if step.kind == "!":
@@ -209,7 +209,7 @@ def real_docker(scratch: Path, workers: int) -> Iterator[Machines]:
 
 
 def _record(transcript: Path) -> None:
-    """Write the answers of real dockerds into a transcript."""
+    """Record the output of real dockerds in a transcript."""
     with (
         tempfile.TemporaryDirectory() as scratch,
         real_docker(Path(scratch), 1) as machines,

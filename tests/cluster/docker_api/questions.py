@@ -1,6 +1,6 @@
-"""What dashboards and proxies ask, as their public sources have it: none of them may get an error.
+"""The requests that dashboards and proxies send, according to their public sources. None may fail.
 
-Portainer without an agent, Swarmpit, Traefik's and Caddy's swarm providers.
+Covers Portainer without an agent, Swarmpit, and the swarm providers of Traefik and Caddy.
 """
 
 import http.client
@@ -72,7 +72,7 @@ class Connection(http.client.HTTPConnection):
 
 
 def ask_all(path: Path) -> None:
-    """Ask everything at the socket `path`; fails at the first error."""
+    """Send all requests to the socket `path`, and fail at the first error."""
     connection = Connection(path)
     for who, questions in QUESTIONS.items():
         for page, filters in questions:
@@ -87,7 +87,7 @@ def ask_all(path: Path) -> None:
 
 
 def asked(path: Path, page: str, filters: dict[str, Any] | None = None) -> Any:
-    """The JSON that the socket `path` answers to one question of today's version."""
+    """Send a GET request with API version 1.48 to the socket `path`, and return the JSON response."""
     connection = Connection(path)
     try:
         connection.request("GET", f"/v1.48{page}" + (f"?filters={quote(json.dumps(filters))}" if filters else ""))
@@ -97,7 +97,7 @@ def asked(path: Path, page: str, filters: dict[str, Any] | None = None) -> Any:
 
 
 def traefik_sees(path: Path, service_name: str) -> dict[str, Any]:
-    """What Traefik's swarm provider (v3) makes of a service, by the same steps: its addresses and its tasks'."""
+    """Discover a service's and its tasks' addresses with the same requests as Traefik's swarm provider (v3)."""
     names = {each["Id"]: each["Name"] for each in asked(path, "/networks", {"scope": {"swarm": True}})}
     (service,) = [each for each in asked(path, "/services") if each["Spec"]["Name"] == service_name]
     wanted = {"service": {service["ID"]: True}, "desired-state": {"running": True}}
@@ -117,7 +117,7 @@ def traefik_sees(path: Path, service_name: str) -> dict[str, Any]:
 
 
 def portainer_snapshot(path: Path) -> dict[str, int]:
-    """What Portainer's home page says of an environment, by the steps of its snapshot."""
+    """Compute the summary on Portainer's home page with the same requests as its snapshot."""
     info = asked(path, "/info")
     assert info["Swarm"]["ControlAvailable"]
     services, nodes = asked(path, "/services"), asked(path, "/nodes")
@@ -134,7 +134,7 @@ def portainer_snapshot(path: Path) -> dict[str, int]:
 
 
 def ask_about(path: Path, service: str) -> None:
-    """What the pages of one service, its tasks and containers, its network and image ask; fails at the first error."""
+    """Send a dashboard's requests for one service and its tasks, containers, network and image. Fail on any error."""
     found = asked(path, f"/services/{service}")
     (task, *_) = asked(path, "/tasks", {"service": [found["ID"]]})
     assert asked(path, f"/tasks/{task['ID']}")["ServiceID"] == found["ID"]

@@ -1,4 +1,4 @@
-"""aiodocker against real daemons and containers, one kind of thing after the other."""
+"""aiodocker against real daemons and containers, one test for each kind of object."""
 
 import asyncio
 import time
@@ -34,7 +34,7 @@ async def test_the_swarm_and_its_nodes(aio: aiodocker.Docker) -> None:
     assert refused.value.status == 500
 
 
-async def test_services_tasks_their_logs_and_commands_in_them(client: Any, aio: aiodocker.Docker) -> None:
+async def test_services_tasks_logs_and_exec(client: Any, aio: aiodocker.Docker) -> None:
     container = {"Image": "busybox", "Command": ["sh", "-c", "echo hello; exec sleep 1000"], "Init": True}
     asked = {"service": "aio", "desired-state": "running"}
     await aio.services.create(task_template={"ContainerSpec": container}, name="aio")
@@ -100,7 +100,7 @@ async def test_images(aio: aiodocker.Docker) -> None:
 
 
 async def test_events(aio: aiodocker.Docker) -> None:
-    # Nobody is told when the subscription has reached the server: what was before it counts, too.
+    # The client cannot tell when the subscription has reached the server, so request earlier events too.
     since = str(time.time() - 10)
     told = aio.events.subscribe(filters='{"type":["config"],"config":["told"]}', since=since)
     made = await aio.configs.create("told", "x")

@@ -42,7 +42,7 @@ CMD ["sh", "-c", "cat /greeting; exec sleep 1000"]
 
 @pytest.fixture(autouse=True)
 def _images_go(client: Any) -> Iterator[None]:
-    """Other tests of this lab count its images."""
+    """Remove the images that the test built, because other tests of this lab count its images."""
     before = {tag for image in client.images.list() for tag in image.tags}
     yield
     for tag in {tag for image in client.images.list() for tag in image.tags} - before:
@@ -59,7 +59,7 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_docker_build_and_a_service_of_it(swarm: Lab, client: Any, project: Path) -> None:
+def test_docker_build_creates_an_image_that_a_service_runs(swarm: Lab, client: Any, project: Path) -> None:
     require("docker")
     node = swarm.nodes["m1"]
     environment = {"DOCKER_BUILDKIT": "0", "DOCKER_HOST": f"unix://{node.run_directory}/flota/docker.sock"}
@@ -126,7 +126,7 @@ def test_clients_with_buildx_need_no_setting(swarm: Lab, client: Any, project: P
     assert greeting.startswith("12345")
     assert "\n192.0.2.7\tfar\n" in greeting
     assert greeting.endswith("\nkept\n")
-    # Both at once: they share a session for the files, and each has one for its secrets.
+    # bake builds both images at once. They share a session for the files, and each has a session for its secrets.
     (project / "compose.yml").write_text("""
 services:
   one: {image: "one:1", build: {context: ., dockerfile_inline: FROM busybox, labels: [a=b]}}
@@ -189,7 +189,7 @@ def test_flota_image_build(swarm: Lab, project: Path) -> None:
     assert node.flota("image", "ls", "-q", "--no-trunc", "m").strip() == built.strip()
 
 
-def test_what_is_unchanged_is_not_done_again(swarm: Lab, client: Any, project: Path) -> None:
+def test_unchanged_steps_are_cached_until_the_cache_is_pruned(swarm: Lab, client: Any, project: Path) -> None:
     (project / "Dockerfile").write_text(
         "FROM busybox\nRUN date +%s%N >/when\nRUN --mount=type=secret,id=token wc -c </run/secrets/token >/size\n"
     )
@@ -213,7 +213,7 @@ def test_what_is_unchanged_is_not_done_again(swarm: Lab, client: Any, project: P
     assert build()[0] != first
 
 
-def test_what_fails_says_why(client: Any, project: Path) -> None:
+def test_a_failed_build_reports_the_cause(client: Any, project: Path) -> None:
     (project / "Dockerfile").write_text("FROM busybox\nRUN echo before; exit 7\n")
     with pytest.raises(BuildError, match="exit status 7") as failure:
         client.images.build(path=str(project))
@@ -227,7 +227,7 @@ def test_what_fails_says_why(client: Any, project: Path) -> None:
             client.images.build(**options)
 
 
-def test_nothing_is_left_when_the_client_goes_away(swarm: Lab, project: Path) -> None:
+def test_a_build_is_cancelled_and_cleaned_up_when_the_client_disconnects(swarm: Lab, project: Path) -> None:
     (project / "Dockerfile").write_text("FROM busybox\nRUN echo it runs; exec sleep 98765\n")
     node = swarm.nodes["m1"]
     environment = os.environ | {"FLOTA_HOST": node.host}

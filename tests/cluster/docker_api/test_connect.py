@@ -1,4 +1,4 @@
-"""`docker network connect` and `disconnect` of containers that run, with Docker's own clients."""
+"""`docker network connect` and `disconnect` on running containers, with Docker's own clients."""
 
 import json
 import sys
@@ -23,11 +23,11 @@ together = pytest.mark.xdist_group("connect")
 
 
 @pytest.mark.needs("docker")
-def test_networks_are_changed_as_docker_changes_them(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
-    """Each answer is the one that Docker 20.10.24 gave."""
+def test_connect_and_disconnect_behave_as_in_docker(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    """The expected output was recorded from Docker 20.10.24."""
     lab = make_lab(managers=1, workers=1, swarm=False)
     with closing(_client(lab, "m1")) as client:
-        # In no swarm there are networks of the node, too; this one lives on when the node is in one.
+        # A node outside a swarm has local networks too. This network must survive when the node joins a swarm.
         lan = client.networks.create("alone", driver="bridge")
         out = client.containers.run("busybox", _HTTPD, detach=True, name="lone", ports={"80/tcp": 8096})
         wait_until(lambda: _answers(lab, 8096), "the port answers")
@@ -51,7 +51,7 @@ def _client(lab: Lab, node: str) -> Any:
 
 @pytest.fixture
 def m1(lab: Lab) -> Iterator[Any]:
-    """The manager's Docker API; what was made through it is gone afterwards."""
+    """A client of the manager's Docker API. Standalone containers are removed after the test."""
     with closing(_client(lab, "m1")) as client:
         yield client
         _clean(client)
@@ -59,7 +59,7 @@ def m1(lab: Lab) -> Iterator[Any]:
 
 @pytest.fixture
 def w1(lab: Lab) -> Iterator[Any]:
-    """The worker's."""
+    """A client of the worker's Docker API. Standalone containers are removed after the test."""
     with closing(_client(lab, "w1")) as client:
         yield client
         _clean(client)
@@ -93,13 +93,13 @@ def _networks(container: Any) -> dict[str, Any]:
 
 
 def _leads_to(container: Any, name: str) -> str:
-    """The address that a name leads to in the container; empty if to none."""
+    """Resolve a name in the container. Return the address, or an empty string."""
     script = f"ping -c 1 -W 1 {name} 2>&1 | sed -n '1s/.*(\\(.*\\)):.*/\\1/p'"
     return bytes(container.exec_run(["sh", "-c", script]).output).decode().strip()
 
 
 def _used(lab: Lab, network: str) -> int:
-    """Addresses of the network that are given out."""
+    """Return the number of allocated addresses in the network."""
     listed = lab.nodes["m1"].flota("network", "ls", "--filter", f"name={network}", "--format", "{{.Use}}")
     return int(listed.partition("/")[0])
 
@@ -117,9 +117,7 @@ def _goes(network: Any) -> bool:
 
 
 @together
-def test_a_container_that_runs_joins_a_network_of_another_node_s_service_and_leaves_it(
-    lab: Lab, m1: Any, w1: Any
-) -> None:
+def test_a_running_container_joins_and_leaves_the_network_of_a_remote_service(lab: Lab, m1: Any, w1: Any) -> None:
     one = m1.networks.create("one", driver="overlay", attachable=True)
     two = m1.networks.create("two", driver="overlay", attachable=True)
     where: dict[str, Any] = {"networks": ["two"], "constraints": ["node.hostname==w1"]}
@@ -166,8 +164,8 @@ def test_a_container_that_runs_joins_a_network_of_another_node_s_service_and_lea
 
 
 @together
-def test_addresses_are_given_back_however_often_a_container_comes_and_goes(lab: Lab, m1: Any, w1: Any) -> None:
-    """A network of five addresses for containers; the worker knows networks by their names alone."""
+def test_addresses_are_released_on_every_disconnect(lab: Lab, m1: Any, w1: Any) -> None:
+    """The network has five addresses for containers. The worker knows networks only by name."""
     ipam = docker.types.IPAMConfig(pool_configs=[docker.types.IPAMPool(subnet="10.85.0.0/29")])
     small = m1.networks.create("small", driver="overlay", attachable=True, ipam=ipam)
     lan = w1.networks.create("lan", driver="bridge", ipam=ipam_of("172.30.8.0/29"))
@@ -197,12 +195,12 @@ def test_addresses_are_given_back_however_often_a_container_comes_and_goes(lab: 
 
 
 def ipam_of(subnet: str) -> Any:
-    """For a network's creation."""
+    """Return an IPAM configuration with one subnet."""
     return docker.types.IPAMConfig(pool_configs=[docker.types.IPAMPool(subnet=subnet)])
 
 
 @together
-def test_the_way_out_and_published_ports_follow(lab: Lab, m1: Any) -> None:
+def test_the_default_route_and_published_ports_follow_network_changes(lab: Lab, m1: Any) -> None:
     left, right = (m1.networks.create(name, driver="bridge") for name in ("left", "right"))
     out = m1.containers.run(
         "busybox", _HTTPD, detach=True, name="out", hostname="box", network="left", ports={"80/tcp": 8097}
@@ -245,7 +243,7 @@ _JSON = {"Content-Type": "application/json"}
 
 
 @together
-def test_ipv6_comes_and_goes_with_its_network(m1: Any, w1: Any) -> None:
+def test_ipv6_is_added_and_removed_with_its_network(m1: Any, w1: Any) -> None:
     m1.networks.create("lan4", driver="bridge")
     ipam = docker.types.IPAMConfig(
         pool_configs=[docker.types.IPAMPool(subnet="10.86.0.0/24"), docker.types.IPAMPool(subnet="fd00:86::/64")]
@@ -265,7 +263,7 @@ def test_ipv6_comes_and_goes_with_its_network(m1: Any, w1: Any) -> None:
 
 
 @together
-def test_changes_at_the_same_time_leave_one_truth(m1: Any) -> None:
+def test_concurrent_network_changes_leave_a_consistent_state(m1: Any) -> None:
     lan = m1.networks.create("lan1", driver="bridge")
     others = [m1.networks.create(f"other{n}", driver="overlay", attachable=True) for n in range(3)]
     al = _sleeper(m1, "busy", "lan1")
@@ -282,7 +280,7 @@ def test_changes_at_the_same_time_leave_one_truth(m1: Any) -> None:
     assert [sum(results[n::3]) for n in range(3)] == [1, 1, 1]
     assert set(_networks(al)) == {"lan1", "other0", "other1", "other2"}
 
-    # While it stops: it is either on the network until it has ended, or from its next start on.
+    # A change during a stop applies either to the stopping container or from its next start.
     others[0].disconnect(al)
     stopping = threading.Thread(target=lambda: al.stop(timeout=1))
     stopping.start()
@@ -306,7 +304,7 @@ def _is_on(container: Any, wanted: set[str]) -> bool:
 
 
 @together
-def test_what_was_changed_outlives_the_worker_and_a_loss_of_power(lab: Lab, m1: Any, w1: Any) -> None:
+def test_network_changes_survive_a_worker_crash_and_a_power_loss(lab: Lab, m1: Any, w1: Any) -> None:
     lan = m1.networks.create("lan2", driver="bridge")
     span = m1.networks.create("span2", driver="overlay", attachable=True)
     gone = m1.networks.create("gone2", driver="overlay", attachable=True)

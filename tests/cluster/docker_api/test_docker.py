@@ -24,8 +24,8 @@ pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.mark.needs("docker")
-def test_a_course_of_docker_swarm_from_end_to_end(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
-    """Each answer is the one that Docker Swarm 20.10.24 gave."""
+def test_a_docker_swarm_tutorial_runs_end_to_end(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    """The expected output was recorded from Docker Swarm 20.10.24."""
     lab = make_lab(managers=1, workers=1, swarm=False)
     machines = Machines(lab, DEBIAN, "flota/docker.sock", tmp_path)
     with machines.registry("m1", tmp_path / "registry"):
@@ -34,7 +34,7 @@ def test_a_course_of_docker_swarm_from_end_to_end(make_lab: Callable[..., Lab], 
 
 @pytest.mark.slow
 @pytest.mark.needs("docker-newest")
-def test_the_same_course_with_the_newest_client(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_the_swarm_tutorial_runs_with_the_newest_client(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     """Tried with 28.2 and 29.5."""
     lab = make_lab(managers=1, workers=1, swarm=False)
     machines = Machines(lab, Path(TOOLS["docker-newest"]), "flota/docker.sock", tmp_path)
@@ -46,7 +46,7 @@ together = pytest.mark.xdist_group("gateway")
 
 
 @together
-def test_docker_py_knows_the_swarm(client: Any) -> None:
+def test_docker_py_inspects_the_swarm_and_updates_nodes(client: Any) -> None:
     assert client.ping()
     assert client.version()["Platform"]["Name"] == "flota"
     assert client.info()["Swarm"]["ControlAvailable"] is True
@@ -57,7 +57,7 @@ def test_docker_py_knows_the_swarm(client: Any) -> None:
     node.reload()
     assert node.attrs["Spec"]["Labels"] == {"zone": "east"}
     spec = node.attrs["Spec"]
-    # A client that does not know the reservation keeps it.
+    # An update that omits the reservation leaves it unchanged.
     for given, kept in (({"ReservedFor": "db"}, "db"), ({}, "db"), ({"ReservedFor": ""}, None)):
         node.update(spec | given)
         node.reload()
@@ -89,7 +89,7 @@ def test_docker_py_runs_services(client: Any) -> None:
 
 
 @together
-def test_docker_py_talks_to_containers(client: Any) -> None:
+def test_docker_py_execs_in_and_inspects_task_containers(client: Any) -> None:
     client.services.create("busybox", ["sleep", "1000"], name="one", init=True)
     (container,) = wait_until(client.containers.list, "a container")
     assert container.labels["com.docker.swarm.service.name"] == "one"
@@ -114,8 +114,8 @@ def test_docker_py_talks_to_containers(client: Any) -> None:
 
 
 @together
-def test_a_container_is_shown_with_what_its_image_says(client: Any) -> None:
-    """`docker inspect` of a task's container, while it runs and after it."""
+def test_container_inspect_includes_the_images_configuration(client: Any) -> None:
+    """`docker inspect` of a task's container, while it runs and after it has exited."""
     image = client.images.get("busybox")
     volume = client.volumes.create("kept")
     mount = docker.types.Mount("/kept", "kept", type="volume")
@@ -140,7 +140,7 @@ def test_a_container_is_shown_with_what_its_image_says(client: Any) -> None:
     inside = found.exec_run(["cat", "/sys/class/net/eth0/address"]).output.decode().strip()
     assert shown["NetworkSettings"]["Networks"]["flota"]["MacAddress"] == inside
 
-    # Whoever inspects "something" asks for a container by that id first: a task's is not its container's.
+    # An untyped `docker inspect ID` tries containers first, so a task's id must not match its container.
     (task,) = service.tasks()
     assert task["Status"]["ContainerStatus"]["ContainerID"] == found.id
     assert re.fullmatch("[0-9a-f]{64}", found.id)
@@ -155,13 +155,13 @@ def test_a_container_is_shown_with_what_its_image_says(client: Any) -> None:
     assert (state["StartedAt"], state["ExitCode"], state["Pid"], ended["Image"]) == (began, 137, 0, image.id)
     assert state["FinishedAt"] > began
     service.remove()
-    # An ended one uses its volumes, too.
+    # An exited container still uses its volumes.
     wait_until(lambda: not client.containers.list(all=True, ignore_removed=True), "no containers")
     volume.remove(force=True)
 
 
 @together
-def test_docker_py_keeps_secrets_configs_networks_and_volumes(client: Any) -> None:
+def test_docker_py_manages_secrets_configs_networks_and_volumes(client: Any) -> None:
     secret = client.secrets.create(name="password", data=b"hidden")
     config = client.configs.create(name="page", data=b"shown")
     assert [each.name for each in client.secrets.list()] == ["password"]
@@ -184,7 +184,7 @@ def test_docker_py_keeps_secrets_configs_networks_and_volumes(client: Any) -> No
 
 @together
 @pytest.mark.parametrize("kind", ["secrets", "configs"])
-def test_labels_of_secrets_and_configs_change_and_nothing_else(client: Any, kind: str) -> None:
+def test_only_labels_of_secrets_and_configs_can_be_updated(client: Any, kind: str) -> None:
     made = getattr(client, kind).create(name="labelled", data=b"content")
     stored = getattr(client, kind).get(made.id).attrs
 
@@ -205,14 +205,14 @@ def test_labels_of_secrets_and_configs_change_and_nothing_else(client: Any, kind
 
 
 @together
-def test_docker_py_sees_what_happens(client: Any) -> None:
+def test_docker_py_receives_live_events(client: Any) -> None:
     seen: list[dict[str, Any]] = []
     with closing(client.events(decode=True, filters={"type": ["secret", "container"]})) as events:
         client.secrets.create(name="token", data=b"x").remove()
         client.services.create("busybox", ["sleep", "1000"], name="brief", init=True)
         for event in events:
             if event["Actor"]["Attributes"].get("com.docker.swarm.service.name", "brief") != "brief":
-                # An earlier test's container goes.
+                # Ignore the removal of an earlier test's container.
                 continue
             seen.append(event)
             if event["Action"] == "start":
@@ -223,7 +223,7 @@ def test_docker_py_sees_what_happens(client: Any) -> None:
 
 
 @together
-def test_docker_py_sees_what_has_happened(client: Any) -> None:
+def test_docker_py_receives_past_events(client: Any) -> None:
     client.secrets.create(name="past", data=b"x").remove()
     now = time.time()
     everything = client.events(decode=True, since=0, until=now + 1, filters={"secret": "past"})
@@ -246,14 +246,14 @@ def test_images_are_tagged_saved_loaded_and_removed(client: Any) -> None:
 
 @pytest.fixture
 def registry(swarm: Lab, tmp_path: Path) -> Iterator[str]:
-    """host:port of a registry on the node, which asks who one is."""
+    """host:port of a registry on the node that requires a login."""
     made = Registry(tmp_path / "registry", auth=True)
     with made.serving(swarm.nodes["m1"].pid):
         yield made.address
 
 
 @together
-def test_a_private_registry_gets_an_image_and_gives_it_to_a_service(client: Any, registry: str) -> None:
+def test_an_image_is_pushed_to_a_private_registry_and_pulled_for_a_service(client: Any, registry: str) -> None:
     with pytest.raises(APIError):
         client.login("reader", "wrong", registry=registry)
     assert client.login("reader", "secret", registry=registry)["Status"] == "Login Succeeded"
@@ -270,7 +270,7 @@ def test_a_private_registry_gets_an_image_and_gives_it_to_a_service(client: Any,
 
 
 @together
-def test_a_swarm_is_read_through_its_api_to_be_taken_over(client: Any, swarm: Lab) -> None:
+def test_migrate_reads_a_swarm_through_the_docker_api(client: Any, swarm: Lab) -> None:
     config = client.configs.create(name="page", data=b"shown")
     told = swarm.nodes["m1"].flota("migrate", "--from", "unix:///run/flota/docker.sock")
     assert "= config page: is here already" in told.splitlines()
@@ -278,8 +278,8 @@ def test_a_swarm_is_read_through_its_api_to_be_taken_over(client: Any, swarm: La
 
 
 @together
-def test_a_stacks_past_is_no_config_of_a_persons(client: Any, swarm: Lab, tmp_path: Path) -> None:
-    """What `flota stack deploy` keeps is shown to who asks for the stack's things, as `docker stack rm` does."""
+def test_stack_records_are_hidden_from_the_config_list(client: Any, swarm: Lab, tmp_path: Path) -> None:
+    """The records of `flota stack deploy` are listed only with the stack's label filter, which `docker stack rm` uses."""
     compose = "services: {one: {image: busybox, command: sleep 1000, init: true}}"
     (tmp_path / "compose.yml").write_text(compose)
     swarm.nodes["m1"].flota("stack", "deploy", "--detach", "-c", str(tmp_path / "compose.yml"), "past")
@@ -325,8 +325,8 @@ def test_traefik_finds_a_services_labels_and_addresses(client: Any, swarm: Lab) 
 
 @together
 @pytest.mark.needs("docker")
-def test_what_shepherd_runs_is_understood(client: Any, swarm: Lab, tmp_path: Path) -> None:
-    """Its script's commands, one by one; `docker manifest inspect` asks the registry by itself."""
+def test_shepherds_commands_work(client: Any, swarm: Lab, tmp_path: Path) -> None:
+    """Run the commands of Shepherd's script, except `docker manifest inspect`, which contacts the registry directly."""
     machines = Machines(swarm, DEBIAN, "flota/docker.sock", tmp_path)
     client.services.create("busybox", ["sleep", "1000"], name="kept", labels={"shepherd": "yes"}, init=True)
     image = "{{.Spec.TaskTemplate.ContainerSpec.Image}}"
@@ -345,7 +345,7 @@ def test_what_shepherd_runs_is_understood(client: Any, swarm: Lab, tmp_path: Pat
 
 
 @together
-def test_readers_get_no_errors(client: Any, swarm: Lab) -> None:
+def test_requests_of_dashboards_and_proxies_succeed(client: Any, swarm: Lab) -> None:
     client.services.create("busybox", ["sleep", "1000"], name="seen", init=True)
     wait_until(client.api.containers, "a container")
     path = swarm.nodes["m1"].run_directory / "flota/docker.sock"
@@ -357,7 +357,7 @@ def test_readers_get_no_errors(client: Any, swarm: Lab) -> None:
 
 
 @together
-def test_what_is_there_no_longer_or_never_was_is_said_as_docker_says_it(client: Any, swarm: Lab) -> None:
+def test_errors_match_dockers_and_unknown_fields_are_ignored(client: Any, swarm: Lab) -> None:
     path = swarm.nodes["m1"].run_directory / "flota/docker.sock"
     for page in ("/nothing", "/containers/x/nothing", "/plugins/x/json"):
         assert asked(path, page) == {"message": "page not found"}
@@ -375,7 +375,7 @@ def test_what_is_there_no_longer_or_never_was_is_said_as_docker_says_it(client: 
 
 
 @together
-def test_the_process_that_answers_may_die(client: Any, swarm: Lab) -> None:
+def test_the_docker_api_server_is_restarted_after_a_crash(client: Any, swarm: Lab) -> None:
     assert client.ping()
     swarm.nodes["m1"].exec(
         [

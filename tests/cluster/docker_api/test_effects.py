@@ -1,4 +1,4 @@
-"""When a call has been answered its effect is there; links, IPv6 and mounted sockets work as Docker's tools expect."""
+"""A call's effect is visible when it returns. Links, IPv6 and mounted sockets work as Docker's tools expect."""
 
 import http.client
 import socket
@@ -25,7 +25,7 @@ SLEEP = ["sleep", "1000"]
 
 @pytest.fixture
 def run(client: Any) -> Iterator[Callable[..., Any]]:
-    """Starts containers, which are gone afterwards, as are new networks."""
+    """A function that starts containers. All containers and new networks are removed after the test."""
     before = {network.id for network in client.networks.list()}
     yield lambda command=SLEEP, **options: client.containers.run("busybox", command, detach=True, init=True, **options)
     for each in client.api.containers(all=True):
@@ -86,7 +86,7 @@ def test_links_follow_the_other_container(client: Any, run: Callable[..., Any]) 
     assert client.api.inspect_container("app")["HostConfig"]["Links"] == ["/db:/app/store"]
     assert _said(app, "echo $STORE_ENV_FORMAT $STORE_PORT_5432_TCP_PORT") == "{{.Name}} 5432"
     db.kill()
-    # This one gets the address that db had.
+    # This container takes db's former address.
     run()
     db.start()
     db.reload()
@@ -104,7 +104,7 @@ def test_a_bridge_has_ipv6_and_links_are_names_for_one_container(client: Any, ru
     assert "bad address" in _said(other, "ping -c 1 store")
 
 
-def test_options_that_services_lack_take_effect(run: Callable[..., Any]) -> None:
+def test_container_only_options_take_effect(run: Callable[..., Any]) -> None:
     first = run(["sleep", "1234"])
     second = run(pid_mode=f"container:{first.id}", device_cgroup_rules=["c 240:* rm"], ipc_mode="none")
     assert [_said(one, "grep -c /dev/shm /proc/mounts") for one in (first, second)] == ["1", "0"]

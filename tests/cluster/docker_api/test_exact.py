@@ -1,4 +1,4 @@
-"""What `docker run`, `ps`, `rm` and prunes do: what is asked for happens, and nothing else is touched."""
+"""`docker run`, `ps`, `rm` and the prune commands do exactly what is requested, and nothing more."""
 
 import io
 import json
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("gateway")]
 
 @pytest.fixture
 def clean(client: Any) -> Iterator[Any]:
-    """The client; containers, volumes and networks that were not there before are gone afterwards."""
+    """The client. All containers and volumes are removed after the test."""
     yield client
     for each in client.containers.list(all=True):
         with suppress(APIError):
@@ -33,7 +33,7 @@ def _names(things: list[Any]) -> set[str]:
     return {thing.name for thing in things}
 
 
-def test_filters_spare_what_they_name(clean: Any) -> None:
+def test_list_and_prune_filters_match_exactly(clean: Any) -> None:
     made = [
         clean.containers.create("busybox", ["true"], name=f"c{number}", labels={"n": str(number)}) for number in "123"
     ]
@@ -72,7 +72,7 @@ def test_filters_spare_what_they_name(clean: Any) -> None:
     network.remove()
 
 
-def test_volumes_without_a_name_outlive_their_container(clean: Any) -> None:
+def test_anonymous_volumes_outlive_their_container(clean: Any) -> None:
     first = clean.containers.create("busybox", ["true"], name="first")
     first.commit("keeping", changes=["VOLUME /data"])
     command = ["sh", "-c", "echo kept >/data/state"]
@@ -103,7 +103,7 @@ def test_volumes_without_a_name_outlive_their_container(clean: Any) -> None:
     clean.images.remove("keeping")
 
 
-def test_volumes_of_a_container_that_has_not_run_are_its_own_and_take_files(clean: Any) -> None:
+def test_volumes_of_a_created_container_are_in_use_and_accept_copied_files(clean: Any) -> None:
     """`docker create`, `docker cp`, `docker start` fills a volume."""
     clean.volumes.create("kept")
     made = clean.containers.create("busybox", ["cat", "/d/file", "/new/file"], volumes=["kept:/d", "fresh:/new"])
@@ -144,7 +144,7 @@ def test_a_container_shares_the_network_and_the_volumes_of_another(clean: Any) -
         beside.start()
 
 
-def test_what_run_is_asked_for_is_so(clean: Any) -> None:
+def test_run_options_take_effect(clean: Any) -> None:
     def said(command: list[str], **options: Any) -> str:
         return clean.containers.run("busybox", command, remove=True, **options).decode().strip()
 
@@ -170,7 +170,7 @@ def test_what_run_is_asked_for_is_so(clean: Any) -> None:
     clean.images.remove("entered")
 
 
-def test_streams_are_those_that_are_asked_for(clean: Any) -> None:
+def test_exec_and_attach_return_only_the_requested_streams(clean: Any) -> None:
     both = ["sh", "-c", "echo out; echo err >&2"]
     busy = clean.containers.run("busybox", ["sh", "-c", "echo out; echo err >&2; sleep 1d"], detach=True, name="busy")
     assert busy.exec_run(both, stderr=False).output == b"out\n"
@@ -181,7 +181,7 @@ def test_streams_are_those_that_are_asked_for(clean: Any) -> None:
     attached = busy.attach(logs=True, stream=True, demux=True)
     assert {next(attached) for _ in range(2)} == {(None, b"err\n"), (b"out\n", None)}
     attached.close()
-    # Made with a terminal, begun by a request that wants frames.
+    # The exec is created with a TTY, but started by a request that expects multiplexed frames.
     api = clean.api
     made = api.exec_create(busy.id, ["echo", "framed"], tty=True)
     assert api.exec_start(made, demux=True) == (b"framed\r\n", None)
@@ -196,7 +196,7 @@ def test_streams_are_those_that_are_asked_for(clean: Any) -> None:
     assert again.wait(timeout=60)["StatusCode"] == 3, "at its first exit, not when it restarts no more"
 
 
-def test_a_service_is_published_at_the_address_that_is_asked_for(clean: Any, swarm: Lab) -> None:
+def test_a_service_is_published_only_on_the_requested_host_ip(clean: Any, swarm: Lab) -> None:
     node = swarm.nodes["m1"]
     for mode, number in (("ingress", 8101), ("host", 8102)):
         port = f"target=80,published={number},mode={mode},host-ip=127.0.0.1"
@@ -213,7 +213,7 @@ def test_a_service_is_published_at_the_address_that_is_asked_for(clean: Any, swa
         assert got(node.address) == "", f"{mode} does not answer elsewhere"
 
 
-def test_options_of_a_bridge_hold(clean: Any) -> None:
+def test_bridge_options_take_effect(clean: Any) -> None:
     options = {
         "com.docker.network.bridge.host_binding_ipv4": "127.0.0.1",
         "com.docker.network.bridge.enable_icc": "false",
@@ -233,7 +233,7 @@ def test_options_of_a_bridge_hold(clean: Any) -> None:
         clean.networks.create("named", options={"com.docker.network.bridge.name": "br-x"})
 
 
-def test_any_free_port_of_a_range_is_taken_and_images_are_told_of(clean: Any) -> None:
+def test_port_ranges_allocate_free_ports_and_image_events_are_emitted(clean: Any) -> None:
     begun = int(time.time())
     for name, port in (("one", "8120"), ("two", "8121")):
         each = clean.containers.run("busybox", ["sleep", "1d"], detach=True, name=name, ports={"80/tcp": "8120-8121"})
@@ -252,8 +252,8 @@ def test_any_free_port_of_a_range_is_taken_and_images_are_told_of(clean: Any) ->
     ]  # fmt: skip
 
 
-def test_gpus_are_dealt_out_as_their_makers_describe_them(clean: Any, swarm: Lab) -> None:
-    """`/dev/zero` stands for one."""
+def test_gpus_are_allocated_from_cdi_specs(clean: Any, swarm: Lab) -> None:
+    """`/dev/zero` serves as the GPU."""
     node = swarm.nodes["m1"]
     edits = {"deviceNodes": [{"path": "/dev/gpu0", "hostPath": "/dev/zero"}], "env": ["GPU=here"]}
     described = {"cdiVersion": "0.6.0", "kind": "example.com/gpu", "devices": [{"name": "0", "containerEdits": edits}]}
@@ -287,7 +287,7 @@ def test_a_privileged_container_has_the_devices_of_its_node(clean: Any) -> None:
     assert (usual[1], privileged[1]) == (b"1", b"0")
 
 
-def test_a_program_gets_another_config_while_it_runs(clean: Any, swarm: Lab) -> None:
+def test_a_config_is_replaced_in_a_running_container(clean: Any, swarm: Lab) -> None:
     flota = swarm.nodes["m1"].flota
     for name, content in (("page-1", b"first"), ("page-2", b"second, and longer than the room there was" * 5000)):
         clean.configs.create(name=name, data=content)
@@ -312,7 +312,7 @@ def removed(thing: Any) -> bool:
     return True
 
 
-def test_what_an_image_has_can_be_mounted(clean: Any, swarm: Lab) -> None:
+def test_an_image_can_be_mounted(clean: Any, swarm: Lab) -> None:
     made = clean.containers.run("busybox", ["sh", "-c", "mkdir /site; echo page >/site/index"], detach=True)
     made.wait()
     made.commit("site", "1")

@@ -25,10 +25,10 @@ pytestmark = [
 
 @pytest.fixture
 def lab(make_lab: Callable[..., Lab], tmp_path: Path) -> Lab:
-    """A machine whose daemon answers where Docker's tools look, and other machines with certificates."""
+    """A machine whose daemon serves Docker's default socket, and mutual TLS for remote clients."""
     tls = tmp_path / "tls"
     listening = f"--docker-listen=0.0.0.0:2376 --docker-tls-dir={tls} --docker-socket={DOCKER_SOCKET}"
-    # Its address is known once the machine is there; the certificates follow then.
+    # The certificates need the machine's address, which is known only after boot, so the daemon waits for them.
     wait = f"until [ -e {tls}/cert.pem ]; do sleep 0.05; done"
     daemon = f"{wait}; exec flota daemon --state-dir=/run/state {listening}"
     lab = make_lab(managers=1, workers=0, command=["/bin/sh", "-c", daemon])
@@ -41,7 +41,7 @@ def lab(make_lab: Callable[..., Lab], tmp_path: Path) -> Lab:
 
 @contextmanager
 def sshd(lab: Lab, scratch: Path) -> Iterator[Path]:
-    """Serves SSH on m1, where `docker` is Debian's; gives a directory in which `ssh` is a program that may come in."""
+    """Run sshd on m1 with Debian's `docker` on the PATH. Yield a directory with an `ssh` wrapper that can log in."""
     scratch.mkdir()
     for name in ("host", "user"):
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", scratch / name], check=True)
@@ -57,7 +57,7 @@ def sshd(lab: Lab, scratch: Path) -> Iterator[Path]:
         f'-o UserKnownHostsFile={scratch}/known "$@"\n'
     )
     (scratch / "bin/ssh").chmod(0o755)
-    # In mounts of its own: this machine's accounts stay as they are.
+    # A private mount namespace keeps this machine's accounts unchanged.
     serve = (
         f"mkdir -p /run/sshd && mount --bind {scratch}/accounts /etc/passwd "
         f"&& mount --bind {scratch}/shadow /etc/shadow && exec {SSHD} -D -e -f {scratch}/sshd_config"
@@ -96,14 +96,14 @@ def test_a_context_over_mutual_tls(lab: Lab, tmp_path: Path) -> None:
     assert machines.run("m1", f"{far} --context far node ls --format '{{{{.Hostname}}}} {{{{.Status}}}}'") == [
         "m1 Ready"
     ]
-    # Who has no certificate is not heard.
+    # A client without a certificate is refused.
     answer = machines.run("m1", f"{far} --tlsverify --tlscacert {tls}/ca.pem -H tcp://{address}:2376 node ls")
     assert len(answer) == 1
     assert answer[0].startswith("error during connect")
 
 
-def test_a_context_of_a_user(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
-    """With the line that `flota user create` prints; what a user may is the managers' word, on this machine, too."""
+def test_a_users_context_enforces_the_users_role(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    """Uses the command that `flota user create` prints. The managers also authorize calls on the local node."""
     daemon = "exec flota daemon --state-dir=/run/state --docker-listen=0.0.0.0:2376"
     lab = make_lab(managers=1, workers=0, command=["/bin/sh", "-c", daemon])
     m1 = lab.nodes["m1"]
@@ -150,7 +150,7 @@ def test_a_context_of_a_user(make_lab: Callable[..., Lab], tmp_path: Path) -> No
     assert re.search(r"^ExecIn [\d.]+ \w+$", recorded(), re.MULTILINE), recorded()
 
 
-def test_what_is_at_dockers_path_already_is_left_alone(lab: Lab) -> None:
+def test_an_existing_docker_socket_is_not_replaced(lab: Lab) -> None:
     node = lab.nodes["m1"]
     other = ["flota", "daemon", "--state-dir=/run/b", "--run-dir=/run/b/run", f"--docker-socket={DOCKER_SOCKET}"]
     refused = node.exec(other, check=False)

@@ -1,4 +1,4 @@
-"""From a real Docker swarm to flota: read, planned, made, and running."""
+"""Migration from a real Docker swarm to flota: read, plan, apply and run."""
 
 import os
 import subprocess
@@ -29,7 +29,7 @@ THERE = (
 
 
 def migrate(node: LabNode, source: str, *more: str) -> subprocess.CompletedProcess[str]:
-    """`flota migrate` of this machine, to the swarm of `node`."""
+    """Run `flota migrate` on this machine against the swarm of `node`."""
     command = [sys.executable, "-m", "flota.cli", "migrate", "--from", source, *more]
     environment = os.environ | {"FLOTA_HOST": node.host}
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
@@ -38,7 +38,7 @@ def migrate(node: LabNode, source: str, *more: str) -> subprocess.CompletedProce
 @pytest.mark.slow
 @pytest.mark.needs("dockerd", "docker", "runc")
 @pytest.mark.timeout(600)
-def test_a_docker_swarm_is_taken_over(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_a_docker_swarm_is_migrated(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     node = make_lab(managers=1, workers=0).nodes["m1"]
     (tmp_path / "password").write_text("hidden")
     with real_docker(tmp_path, workers=0) as machines:
@@ -46,7 +46,7 @@ def test_a_docker_swarm_is_taken_over(make_lab: Callable[..., Lab], tmp_path: Pa
             machines.run("m1", line)
         source = machines.host("m1")
         asked = migrate(node, source, "--apply")
-        # What Docker does not give away is asked for, and nothing is made by halves.
+        # Docker does not export secret data, so migrate asks for it and creates nothing.
         assert asked.returncode != 0
         assert "    Docker does not give its data away: --secret password=FILE" in asked.stdout.splitlines()
         assert "    flota node update --label-add zone=east m1" in asked.stdout.splitlines()
@@ -54,7 +54,7 @@ def test_a_docker_swarm_is_taken_over(make_lab: Callable[..., Lab], tmp_path: Pa
 
         made = migrate(node, source, "--secret", f"password={tmp_path}/password", "--apply")
         assert made.returncode == 0, made.stdout + made.stderr
-        # Nothing is changed there.
+        # The source swarm is unchanged.
         assert machines.run("m1", "docker service ls -q | wc -l") == ["3"]
 
     def replicas() -> list[str]:

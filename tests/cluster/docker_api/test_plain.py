@@ -1,4 +1,4 @@
-"""`docker run`: containers that belong to no service, with Docker's own clients."""
+"""`docker run`: standalone containers, with Docker's own clients."""
 
 import io
 import json
@@ -25,15 +25,15 @@ pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.mark.needs("docker")
-def test_containers_answer_as_docker_s_do(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
-    """Each answer is the one that Docker 20.10.24 gave."""
+def test_standalone_containers_behave_as_in_docker(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    """The expected output was recorded from Docker 20.10.24."""
     lab = make_lab(managers=1, workers=1, swarm=False)
     play(Machines(lab, DEBIAN, "flota/docker.sock", tmp_path), PLAIN)
 
 
 @pytest.mark.needs("docker")
-def test_what_else_is_done_to_containers(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
-    """Paused, updated, committed, exported, watched, inspected: each answer is the one that Docker 20.10.24 gave."""
+def test_further_container_commands_behave_as_in_docker(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    """pause, update, commit, export, events and inspect. The expected output was recorded from Docker 20.10.24."""
     lab = make_lab(managers=1, workers=0)
     machines = Machines(lab, DEBIAN, "flota/docker.sock", tmp_path)
     play(machines, ENGINE)
@@ -41,8 +41,8 @@ def test_what_else_is_done_to_containers(make_lab: Callable[..., Lab], tmp_path:
 
 
 @pytest.mark.needs("docker")
-def test_lines_as_people_type_them(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
-    """Thirty habits of scripts and fingers: each answer is the one that Docker 20.10.24 gave."""
+def test_common_command_idioms_behave_as_in_docker(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    """Thirty idioms from scripts and interactive use. The expected output was recorded from Docker 20.10.24."""
     lab = make_lab(managers=1, workers=0, swarm=False)
     play(Machines(lab, DEBIAN, "flota/docker.sock", tmp_path), HABITS)
 
@@ -82,7 +82,7 @@ def test_a_container_and_services_share_an_attachable_network(make_lab: Callable
         wait_until(network_goes, "nothing is left on the network")
 
 
-def test_a_node_in_no_swarm_runs_containers_and_goes_on_with_them_in_one_and_after_it(
+def test_standalone_containers_keep_running_across_swarm_init_and_leave(
     make_lab: Callable[..., Lab],
 ) -> None:
     lab = make_lab(managers=1, workers=0, swarm=False)
@@ -118,7 +118,7 @@ def test_a_node_in_no_swarm_runs_containers_and_goes_on_with_them_in_one_and_aft
         of_the_swarm.reload()
         assert of_the_swarm.status == "exited"
         assert (node.run_directory / "flota/worker.pid").read_text() == worker, "one worker looks after them all along"
-        # And once more, into another swarm.
+        # Repeat with a second swarm.
         client.swarm.init(advertise_addr=node.address)
         goes_on()
         client.services.create("busybox", name="again", command=["sleep", "1000"])
@@ -140,7 +140,7 @@ def lab() -> Iterator[Lab]:
 def client(lab: Lab) -> Iterator[Any]:
     made = docker.DockerClient(base_url=f"unix://{lab.nodes['m1'].run_directory}/flota/docker.sock", timeout=60)
     yield made
-    # A task's may be gone meanwhile.
+    # A task's container may disappear concurrently.
     for container in made.containers.list(all=True, ignore_removed=True):
         with suppress(NotFound):
             container.remove(force=True)
@@ -224,7 +224,7 @@ def test_the_health_of_an_image_s_own_check_is_shown(client: Any) -> None:
 
 
 @together
-def test_files_go_in_and_out_of_a_container_that_runs_and_one_that_does_not(client: Any) -> None:
+def test_files_are_copied_to_and_from_running_and_stopped_containers(client: Any) -> None:
     def tar_of(name: str, content: bytes) -> bytes:
         made = io.BytesIO()
         with tarfile.open(fileobj=made, mode="w") as archive:
@@ -257,7 +257,7 @@ def test_files_go_in_and_out_of_a_container_that_runs_and_one_that_does_not(clie
 
 
 @together
-def test_events_tell_of_them(client: Any) -> None:
+def test_standalone_containers_emit_lifecycle_events(client: Any) -> None:
     with closing(client.events(decode=True, filters={"type": ["container"]})) as events:
         container = client.containers.run(
             "busybox", ["sh", "-c", "exit 3"], detach=True, name="short", labels={"a": "b"}
@@ -267,7 +267,7 @@ def test_events_tell_of_them(client: Any) -> None:
         seen = []
         for event in events:
             if event["Actor"]["Attributes"].get("a") != "b":
-                # An earlier test's container goes.
+                # Ignore the removal of an earlier test's container.
                 continue
             seen.append((event["Action"], event["Actor"]["Attributes"].get("exitCode")))
             if event["Action"] == "destroy":
@@ -276,7 +276,7 @@ def test_events_tell_of_them(client: Any) -> None:
 
 
 @together
-def test_they_outlive_the_worker_and_a_loss_of_power(client: Any, lab: Lab) -> None:
+def test_standalone_containers_survive_a_worker_crash_and_a_power_loss(client: Any, lab: Lab) -> None:
     script = ["sh", "-c", "echo x >>/runs; wc -l </runs; exec sleep 1000"]
     always = client.containers.run("busybox", script, detach=True, restart_policy={"Name": "always"})
     never = client.containers.run("busybox", script, detach=True)
@@ -319,7 +319,7 @@ def test_they_outlive_the_worker_and_a_loss_of_power(client: Any, lab: Lab) -> N
 
 
 @together
-def test_before_a_shutdown_they_end_with_their_own_signal_and_are_back_when_it_is_over(client: Any, lab: Lab) -> None:
+def test_a_handover_stops_containers_with_their_stop_signal_and_a_cancel_restarts_them(client: Any, lab: Lab) -> None:
     script = ["sh", "-c", "trap 'echo told; exit 0' USR1; echo up; while :; do sleep 0.1; done"]
     how = {"detach": True, "stop_signal": "SIGUSR1"}
     always = client.containers.run("busybox", script, restart_policy={"Name": "unless-stopped"}, **how)
@@ -333,7 +333,7 @@ def test_before_a_shutdown_they_end_with_their_own_signal_and_are_back_when_it_i
 
 
 @together
-def test_networks_can_be_changed_while_it_does_not_run(client: Any) -> None:
+def test_networks_of_a_stopped_container_can_be_changed(client: Any) -> None:
     first, second = (client.networks.create(name, driver="bridge") for name in ("first", "second"))
     container = client.containers.create("busybox", ["sleep", "1000"], network="first")
     second.connect(container, aliases=["known"])
@@ -354,7 +354,7 @@ def test_networks_can_be_changed_while_it_does_not_run(client: Any) -> None:
 
 
 @together
-def test_a_port_of_one_address_is_reached_by_that_one_only(client: Any, lab: Lab) -> None:
+def test_a_port_published_on_one_address_is_reachable_only_there(client: Any, lab: Lab) -> None:
     node = lab.nodes["m1"]
     serve = ["sh", "-c", "echo inside >/index.html; exec httpd -f -p 80 -h /"]
     ports = {"80/tcp": ("127.0.0.1", 8085)}
@@ -371,8 +371,8 @@ def test_a_port_of_one_address_is_reached_by_that_one_only(client: Any, lab: Lab
 
 
 @together
-def test_what_takes_room_is_counted_once(client: Any) -> None:
-    """Layers that two images share; what a container wrote; what its removal gives back."""
+def test_disk_usage_counts_shared_layers_once(client: Any) -> None:
+    """Also covers a container's writable layer and the space that its removal reclaims."""
     written = client.containers.run("busybox", ["dd", "if=/dev/zero", "of=/data", "bs=1024", "count=300"], detach=True)
     assert written.wait()["StatusCode"] == 0
     layered = written.commit("layered", "1")
@@ -393,7 +393,7 @@ def test_what_takes_room_is_counted_once(client: Any) -> None:
 
 
 @together
-async def test_a_web_socket_leads_to_a_container_s_program(client: Any, lab: Lab) -> None:
+async def test_attach_works_over_a_websocket(client: Any, lab: Lab) -> None:
     container = client.containers.run("busybox", ["cat"], detach=True, stdin_open=True)
     connector = aiohttp.UnixConnector(f"{lab.nodes['m1'].run_directory}/flota/docker.sock")
     async with aiohttp.ClientSession(connector=connector) as session:

@@ -1,4 +1,4 @@
-"""The gateway's process by itself: mutual TLS, and its end when nobody asks."""
+"""The Docker API server process alone: mutual TLS, and exit when idle."""
 
 import asyncio
 import socket
@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @asynccontextmanager
 async def gateway(listening: socket.socket, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
-    """A process that accepts on `listening`; its daemon is nowhere."""
+    """Run a Docker API server on the socket `listening`. Its daemon socket does not exist."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "flota.docker_api", "--daemon=unix:///nowhere/flota.sock", *arguments,
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, pass_fds=[listening.fileno()], cwd=ROOT,
@@ -36,7 +36,7 @@ async def gateway(listening: socket.socket, *arguments: str) -> AsyncIterator[as
             await process.wait()
 
 
-async def test_only_who_has_a_certificate_is_heard(tmp_path: Path) -> None:
+async def test_only_clients_with_a_trusted_certificate_are_served(tmp_path: Path) -> None:
     write_certificates(tmp_path / "tls")
     write_certificates(tmp_path / "stranger")
     with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -54,7 +54,7 @@ async def test_only_who_has_a_certificate_is_heard(tmp_path: Path) -> None:
             context = ssl.create_default_context(cafile=tmp_path / "tls/ca.pem")
             context.load_cert_chain(tmp_path / "tls/cert.pem", tmp_path / "tls/key.pem")
             async with session.get(url, ssl=context) as answer:
-                # Its daemon is nowhere, and it says so in Docker's form.
+                # The daemon is unreachable, which the server reports in Docker's error format.
                 assert answer.status == 503
                 assert answer.headers["Api-Version"] == "1.56"
                 assert set(await answer.json()) == {"message"}
@@ -80,7 +80,7 @@ async def test_a_daemon_serves_other_machines_too(tmp_path: Path) -> None:
     assert not (daemon.run / "docker.sock").exists()
 
 
-async def test_versions_and_pages_are_checked(tmp_path: Path) -> None:
+async def test_unsupported_versions_and_unknown_paths_are_refused(tmp_path: Path) -> None:
     path = tmp_path / "docker.sock"
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(str(path))
@@ -100,7 +100,7 @@ async def test_versions_and_pages_are_checked(tmp_path: Path) -> None:
                     assert words in (await answer.json())["message"]
 
 
-async def test_it_ends_when_nobody_asks(tmp_path: Path) -> None:
+async def test_the_server_exits_when_idle(tmp_path: Path) -> None:
     path = tmp_path / "docker.sock"
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(str(path))

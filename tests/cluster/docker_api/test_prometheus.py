@@ -1,4 +1,4 @@
-"""Debian's Prometheus finds a swarm's nodes, services and tasks through the Docker Engine API, and asks its nodes."""
+"""Debian's Prometheus discovers a swarm's nodes, services and tasks through the Docker API, and scrapes the nodes."""
 
 import json
 import subprocess
@@ -13,7 +13,7 @@ from flota.lab import Lab, machine
 from tests.cluster.docker_api.prometheus import PROMETHEUS
 from tests.cluster.waiting import wait_until
 
-# As docs/reference/docker-api.md shows it; the seconds are for tests.
+# The configuration of docs/reference/docker-api.md, with shorter intervals.
 CONFIGURATION = """
 global: {scrape_interval: 1s}
 scrape_configs:
@@ -39,7 +39,7 @@ def test_prometheus_finds_a_swarm(make_lab: Callable[..., Lab], tmp_path: Path) 
     node = lab.nodes["m1"]
     (tmp_path / "prometheus.yml").write_text(CONFIGURATION)
     arguments = [f"--config.file={tmp_path}/prometheus.yml", f"--storage.tsdb.path={tmp_path}/data"]
-    # Whatever runs on the node ends with the lab.
+    # Prometheus runs on the node, so it stops with the lab.
     command = machine.entering(node.pid, [str(PROMETHEUS), *arguments, "--web.listen-address=0.0.0.0:9090"])
     with (tmp_path / "log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
         try:
@@ -52,7 +52,7 @@ def test_prometheus_finds_a_swarm(make_lab: Callable[..., Lab], tmp_path: Path) 
 
 
 def finds_all_of_it(page: str) -> None:
-    """Wait until Prometheus says so, then look at what it knows of each."""
+    """Wait until Prometheus has discovered all nodes, services and tasks with the expected labels."""
 
     def targets(job: str) -> list[dict[str, Any]]:
         try:
@@ -71,7 +71,7 @@ def finds_all_of_it(page: str) -> None:
     nodes = ("node_hostname", "node_role", "node_status", "node_availability", "node_manager_leader")
     expected = {("m1", "manager", "ready", "active", "true"), ("w1", "worker", "ready", "active", "")}
     wait_until(lambda: known("nodes", *nodes) == expected, "both nodes", 60, 0.2)
-    # Their metrics are there, too.
+    # Both nodes' metrics are scraped.
     wait_until(
         lambda: (
             {(one["labels"]["instance"], one["health"]) for one in targets("nodes")} == {("m1", "up"), ("w1", "up")}

@@ -1,4 +1,4 @@
-"""Tools that others made for Docker, run as they are: docker-compose of Debian, python-on-whales, testcontainers."""
+"""Unmodified third-party Docker tools: Debian's docker-compose, python-on-whales and testcontainers."""
 
 import os
 import shutil
@@ -53,7 +53,7 @@ def host() -> Iterator[str]:
 
 @pytest.mark.needs("compose-1")
 def test_docker_compose_runs_an_application(host: str, tmp_path: Path) -> None:
-    """Version 1, which speaks by docker-py 5."""
+    """Compose version 1, which uses docker-py 5."""
     file = tmp_path / "docker-compose.yml"
     file.write_text(SHOP)
 
@@ -89,10 +89,10 @@ def test_docker_compose_runs_an_application(host: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("compose_name", ["compose-1", "compose-newest"])
-def test_compose_takes_data_over_to_the_container_that_it_makes_anew(
+def test_compose_keeps_anonymous_volume_data_when_it_recreates_a_container(
     host: str, tmp_path: Path, compose_name: str
 ) -> None:
-    """In a volume that an image asks for and nobody gave a name."""
+    """The anonymous volume comes from the image's VOLUME instruction."""
     require(compose_name)
     program = [str(TOOLS[compose_name])]
     client = docker.DockerClient(base_url=host)
@@ -137,8 +137,8 @@ def test_compose_takes_data_over_to_the_container_that_it_makes_anew(
 
 
 @pytest.mark.needs("docker")
-def test_python_on_whales_reads_all_that_it_asks_for(host: str, tmp_path: Path) -> None:
-    """It checks every answer against models of its own."""
+def test_python_on_whales_parses_every_response(host: str, tmp_path: Path) -> None:
+    """The library validates every response against its own models."""
     whale = DockerClient(client_call=[str(DEBIAN)], host=host)
     assert whale.run("busybox", ["echo", "hi"], remove=True) == "hi"
     container = whale.run(
@@ -181,7 +181,7 @@ def test_python_on_whales_reads_all_that_it_asks_for(host: str, tmp_path: Path) 
     whale.swarm.leave(force=True)
 
 
-def test_testcontainers_waits_for_what_it_starts(host: str) -> None:
+def test_testcontainers_starts_a_container_and_waits_for_its_log(host: str) -> None:
     story = """
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network

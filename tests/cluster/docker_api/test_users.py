@@ -1,4 +1,4 @@
-"""A node whose containers have users of their own: what Docker's clients do there, and a service with a port."""
+"""A node with --userns-remap: Docker's clients, and a service with a published port."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +15,7 @@ IDS = "containers:1000000:65536"
 
 
 @pytest.mark.needs("docker")
-def test_all_goes_on_with_other_users(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_containers_and_services_work_with_userns_remap(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     ids = tmp_path / "ids"
     ids.write_text(f"{IDS}\n")
     places = f"mount --bind {ids} /etc/subuid && mount --bind {ids} /etc/subgid"
@@ -46,7 +46,7 @@ def test_all_goes_on_with_other_users(make_lab: Callable[..., Lab], tmp_path: Pa
     assert run("--read-only --tmpfs /tmp -u 1000 busybox sh -c 'echo x > /tmp/x; stat -c %u /tmp/x'") == ["1000"]
     assert run("--cap-add NET_ADMIN busybox sh -c 'ip link set lo down && echo mine'")[-1] == "mine"
     assert run("--init --sysctl net.ipv4.ip_forward=0 busybox cat /proc/sys/net/ipv4/ip_forward") == ["0"]
-    # Of the node's own files a container sees the owners, and has none of root's rights.
+    # The container's root has no root privileges on the node's files.
     assert run("-v /etc/shadow:/x:ro busybox cat /x") == ["cat: can't open '/x': Permission denied"]
     machines.run("m1", "docker run -d --name long busybox sleep 1000")
     assert machines.run("m1", "docker exec long id -u") == ["0"]
@@ -56,7 +56,7 @@ def test_all_goes_on_with_other_users(make_lab: Callable[..., Lab], tmp_path: Pa
 
 
 def files_are_the_services_own(m1: LabNode) -> None:
-    """Of a service with a secret, a config that is replaced while it runs, and a mounted image."""
+    """Check the file owners in a service with a secret, a config that is replaced at run time, and a mounted image."""
     for kind, name in (("secret", "key"), ("config", "page-1"), ("config", "page-2")):
         m1.exec(["flota", kind, "create", name, "-"], input=f"{name}\n")
     poll = "stat -c '%u %a %n'"

@@ -1,4 +1,4 @@
-"""The waits of Docker's own client end when flota's do."""
+"""Docker's CLI stops waiting for convergence at the same point as flota's CLI."""
 
 import json
 

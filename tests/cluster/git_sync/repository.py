@@ -15,7 +15,7 @@ class Repository:
         return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
 
     def commit(self, files: dict[str, str | Path], *flags: str) -> str:
-        """A value that is a Path makes a link. Returns the commit as tables show it."""
+        """Commit the files and return the short commit id. A value that is a Path creates a symlink."""
         for name, content in files.items():
             (file := self.folder / name).parent.mkdir(exist_ok=True)
             file.unlink(missing_ok=True)

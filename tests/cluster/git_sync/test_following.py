@@ -37,7 +37,10 @@ FIRST = {
 
 
 def check_builds_on_the_worker(shop: Shop) -> None:
-    """A build runs on the worker with a memory limit and a base image of the manager, and a newer commit ends it."""
+    """Check that builds run on the worker with a memory limit and the manager's base image.
+
+    A newer commit must cancel a running build.
+    """
     (base := shop.folder / "base").mkdir()
     (base / "Dockerfile").write_text("FROM busybox:latest\nENV BASE=m1\n")
     shop.flota("image", "build", "--tag", "base:1", str(base))
@@ -68,7 +71,7 @@ def check_image_is_kept_from_another_stack(shop: Shop) -> None:
     as_eve = partial(shop.as_operator, user="eve")
     create = ("service", "create", "-d", "--restart-condition=none", "--constraint=node.role==manager", "--name=look")
     assert "was built for the stack shop" in as_eve(*create, image).stderr
-    # Only a node can tell what the beginning of an id means.
+    # Only a node can resolve an id prefix, so the service is created and its task is rejected.
     assert as_eve(*create, "--no-resolve-image", id[7:19], "cat", "/page").returncode == 0
     errors = ("service", "ps", "--no-trunc", "--format", "{{.Error}}", "look")
     wait_until(lambda: "was built for the stack shop" in shop.flota(*errors), "the task is rejected")
@@ -143,7 +146,7 @@ def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., La
 
 
 @pytest.mark.slow
-def test_a_webhook_makes_it_poll_and_a_new_leader_finishes_the_deploy(make_lab, tmp_path: Path) -> None:
+def test_a_webhook_triggers_a_poll_and_a_new_leader_finishes_the_deploy(make_lab, tmp_path: Path) -> None:
     with Swarm(make_lab(3, 1)) as swarm:
         shop = Shop(swarm, tmp_path)
         shop.via = "m2"

@@ -1,4 +1,4 @@
-"""A followed stack behind a real sshd and a registry that wants a login; and what an operator's builds may do."""
+"""A followed stack behind a real sshd and a private registry, and the isolation of an operator's builds."""
 
 import base64
 import json
@@ -57,7 +57,7 @@ def test_ssh_and_a_private_registry(make_lab, tmp_path: Path, monkeypatch) -> No
         registry.stop()
 
 
-def test_an_operators_build_gets_nothing_of_the_node_or_of_other_builds(make_lab, tmp_path: Path) -> None:
+def test_an_operators_build_is_isolated_from_the_node_and_other_builds(make_lab, tmp_path: Path) -> None:
     with Swarm(make_lab(1, 1)) as swarm:
         shop = Shop(swarm, tmp_path)
         cached = "FROM busybox:latest\nRUN --mount=type=cache,target=/c "

@@ -1,4 +1,4 @@
-"""What the leader makes of a commit: git's own client against servers on loopback, and files of the real SOPS."""
+"""How the leader reads a commit, with the real git client, loopback servers and files encrypted by the real SOPS."""
 
 import asyncio
 import base64
@@ -25,7 +25,7 @@ WEB = "services: {web: {image: busybox, %s}}\n"
 
 @pytest.fixture
 def read(tmp_path: Path, monkeypatch):
-    """Commits files, and reads them over HTTP from a server that wants a login."""
+    """A function that commits files and reads the commit over HTTP from a server that requires a login."""
 
     class Backend(BaseHTTPRequestHandler):
         def do_GET(self):
@@ -94,13 +94,13 @@ def read(tmp_path: Path, monkeypatch):
         ({"compose.yml": "include: [a/b.yml]", "a/b.yml": WEB % "user: $WHO"}, "a/b.yml:1: the variable WHO"),
     ],
 )
-def test_a_commit_that_would_do_harm_is_refused(read, files, why):
+def test_an_invalid_or_unsafe_commit_is_refused(read, files, why):
     answer = read(files)
     assert (why in answer.error, answer.may_pass, answer.HasField("stack")) == (True, False, False), answer.error
 
 
 @pytest.mark.parametrize("key", ["env_file: first", "build: {context: ., dockerfile: first}", "build: first"])
-def test_a_loop_of_links_hides_no_way_out(read, tmp_path: Path, key):
+def test_a_symlink_loop_cannot_escape_the_repository(read, tmp_path: Path, key):
     (tmp_path / "canary").write_text("CANARY=sings\n")
     links = {"first": Path("loop/../second"), "loop": Path("loop"), "second": tmp_path / "canary"}
     answer = read({"compose.yml": WEB % key, **links})
@@ -117,11 +117,11 @@ def test_links_and_includes_within_the_repository_are_followed(read):
 
 
 @pytest.mark.parametrize("key", ["env_file: [{path: lib/env, required: false}]", "build: ."])
-def test_what_needs_a_submodule_is_refused_and_not_deployed_without_it(read, key):
+def test_a_commit_that_needs_a_submodule_is_refused(read, key):
     assert "not fetched" in read({"compose.yml": WEB % key, "Dockerfile": "FROM scratch"}, submodule="lib").error
 
 
-def test_a_wrong_login_is_not_the_commits_fault(read):
+def test_a_wrong_login_is_a_retryable_error(read):
     answer = read({"compose.yml": WEB % ""}, login=b"wrong")
     assert (answer.may_pass, answer.commit, "403" in answer.error) == (True, "", True)
 
@@ -142,7 +142,7 @@ def test_files_of_sops_are_decrypted_before_they_are_parsed(read, tmp_path: Path
 
 
 @pytest.mark.needs("sops")
-def test_beside_older_nodes_encrypted_variables_stay_plain_with_a_warning(read, tmp_path: Path):
+def test_with_older_nodes_decrypted_variables_stay_plaintext_with_a_warning(read, tmp_path: Path):
     files = {"compose.yml": WEB % "environment: [A]", ".env": encrypted(tmp_path, ".env", "A=sesame\n")}
     stack = read(files, keeps_plain=True).stack
     assert (stack.services[0].task.container.env, "viewers can read" in stack.warnings[0]) == (["A=sesame"], True)
@@ -153,7 +153,7 @@ def test_beside_older_nodes_encrypted_variables_stay_plain_with_a_warning(read, 
 @pytest.mark.parametrize(
     "flags", [(), ("--encrypted-regex", "^b$"), ("--encrypted-regex", "^b$", "--mac-only-encrypted")]
 )
-def test_values_come_back_and_a_changed_file_or_another_key_is_refused(tmp_path: Path, name, flags):
+def test_values_round_trip_and_a_modified_file_or_wrong_key_is_refused(tmp_path: Path, name, flags):
     values = {"z": [1, 2.5, True, None, "", "22:22"], "b": {"c": ["x\ny", {"d": False, "e": 7}]}, "f_unencrypted": "g"}
     (tmp_path / ".sops.yaml").write_text(
         f"creation_rules: [{{mac_only_encrypted: {len(flags) == 3}}}]".replace("True", "true")
@@ -173,12 +173,12 @@ def test_variables_of_the_flag_override_the_secret_which_overrides_the_repositor
 
 
 @pytest.mark.parametrize("secret", [b"N=sesame\n", b"N=1\nopen sesame\n"])
-def test_no_error_quotes_the_secret_with_variables(read, secret):
+def test_errors_do_not_quote_the_variables_secret(read, secret):
     answer = read({"compose.yml": WEB % "deploy: {replicas: $N}"}, secret=secret)
     assert (bool(answer.error), "sesame" in str(answer)) == (True, False), answer
 
 
-def test_without_a_path_the_file_is_the_one_that_compose_prefers_and_warnings_are_kept(read):
+def test_the_default_file_follows_compose_precedence_and_warnings_are_kept(read):
     files = {"docker-compose.yaml": WEB % "container_name: a", "docker-compose.yml": "", "compose.override.yml": ""}
     warnings = "\n".join(read(files, paths=[]).stack.warnings)
     for expected in ("docker-compose.yml is ignored", "compose.override.yml is ignored", "container_name"):

@@ -50,14 +50,14 @@ def document(rng, ending):
 
 
 def yaml_values(data):
-    """Each scalar with whether it is a string. Two files with the same result differ only in layout."""
+    """Parse YAML into scalars with their tags. Two files with the same result differ only in layout."""
 
     def value(node):
         if isinstance(node, nodes.MappingNode):
             return [(value(one), value(other)) for one, other in node.value]
         if isinstance(node, nodes.SequenceNode):
             return [value(one) for one in node.value]
-        # sops leaves the string "=" unquoted, which this reader alone gives another tag.
+        # sops leaves the string "=" unquoted, and only this parser gives it a tag other than str.
         return node.tag.replace(":value", ":str"), b64decode(node.value) if node.tag.endswith("binary") else node.value
 
     return [value(node) for node in YAML(typ="safe", pure=True).compose_all(data.decode())]

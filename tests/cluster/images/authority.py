@@ -1,4 +1,4 @@
-"""Certificates for a registry, and a server of tokens that one trusts (the token specification of distribution)."""
+"""Certificates for a registry, and a token server that the registry trusts (distribution's token specification)."""
 
 import base64
 import datetime
@@ -22,7 +22,7 @@ SERVICE, ISSUER = "test registry", "test issuer"
 
 
 class Authority:
-    """A certificate that vouches for itself, with its key: DIRECTORY/cert.pem and key.pem."""
+    """A self-signed certificate and its key: DIRECTORY/cert.pem and key.pem."""
 
     def __init__(self, directory: Path, host: str) -> None:
         directory.mkdir()
@@ -48,7 +48,7 @@ class Authority:
         )
 
     def token(self, user: str, scopes: list[str], lasts: int = 300) -> str:
-        """A JSON web token for these scopes (repository:NAME:pull,push); registries take it for a minute more."""
+        """Return a JWT for the scopes (repository:NAME:pull,push). Registries accept it for a minute after expiry."""
         now = int(time.time())
         access = []
         for scope in scopes:
@@ -80,7 +80,7 @@ def _coded(data: bytes) -> str:
 def token_server(
     authority: Authority, user: str, password: str, *, lasts: int = 300, given: list[str] | None = None
 ) -> Iterator[str]:
-    """Gives tokens to who is `user`, and notes them in `given`; its address."""
+    """Run a token server and yield its URL. It issues tokens only to `user`, and records them in `given`."""
     expected = "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
 
     class Handler(BaseHTTPRequestHandler):
@@ -99,7 +99,7 @@ def token_server(
             self.wfile.write(answer.encode())
 
         def log_message(self, format: str, *args: object) -> None:
-            """Not on the terminal."""
+            """Suppress request logging."""
 
     with serving(Handler) as address:
         yield f"http://{address}/token"
@@ -107,7 +107,7 @@ def token_server(
 
 @contextmanager
 def serving(handler: type[BaseHTTPRequestHandler], host: str = "127.0.0.1") -> Iterator[str]:
-    """Serve HTTP, a thread for each connection; the address."""
+    """Serve HTTP with a thread for each connection, and yield the address."""
     server = ThreadingHTTPServer((host, 0), handler)
     thread = threading.Thread(target=server.serve_forever, args=(0.05,))
     thread.start()

@@ -14,7 +14,7 @@ from tests.cluster.runtime.world import private_mounts
 
 @contextmanager
 def serving(registry: Registry) -> Iterator[Registry]:
-    """As long as the block lasts."""
+    """Run the registry for the duration of the block."""
     registry.start()
     try:
         yield registry
@@ -24,21 +24,21 @@ def serving(registry: Registry) -> Iterator[Registry]:
 
 @pytest.fixture(scope="module")
 def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
-    """Gives everything to everybody."""
+    """A registry without authentication."""
     with serving(Registry(tmp_path_factory.mktemp("registry") / "open")) as made:
         yield made
 
 
 @pytest.fixture(scope="module")
 def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
-    """Wants to know who asks."""
+    """A registry that requires a login."""
     with serving(Registry(tmp_path_factory.mktemp("guarded") / "registry", auth=True)) as made:
         yield made
 
 
 @pytest.fixture(scope="module")
 def small_disk(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """3 MiB."""
+    """A 3 MiB tmpfs."""
     place = tmp_path_factory.mktemp("disk")
     with private_mounts():
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=3m", "tmpfs", str(place)], check=True)
@@ -48,10 +48,10 @@ def small_disk(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture
 async def store(tmp_path: Path) -> AsyncIterator[ImageStore]:
-    """An empty one."""
+    """An empty image store."""
     made = ImageStore(tmp_path / "images", pull_limit=60)
     await made.start()
     yield made
     await made.stop()
-    # Nothing of any pull is left, but what the next try needs.
+    # No pull may leave temporary files in `incoming`.
     assert list((tmp_path / "images/incoming").iterdir()) == []

@@ -1,4 +1,4 @@
-"""Between a puller and a registry: passes requests on, but for what is held back, cut off or sent elsewhere."""
+"""A proxy in front of a registry that can stall, truncate or redirect selected requests."""
 
 import threading
 import urllib.error
@@ -13,7 +13,7 @@ from tests.cluster.images.authority import serving
 
 @dataclass
 class Sent:
-    """What a blob was asked with, and how much of it went out."""
+    """A blob request, and the number of bytes sent in response."""
 
     path: str
     range: str
@@ -23,17 +23,17 @@ class Sent:
 
 
 class Proxy:
-    """`address` is where it serves. What is asked for is in `paths`, and of blobs in `sent`."""
+    """Listens on `address`. Records all request paths in `paths`, and blob requests in `sent`."""
 
     def __init__(self, registry: str) -> None:
         self.address = ""
         self.paths: list[str] = []
         self.sent: list[Sent] = []
         self.registry = registry
-        # Ends of paths whose requests wait for `give_up`, and then fail.
+        # Requests whose path ends with one of these suffixes block until `give_up` is set, and then fail.
         self.held: set[str] = set()
         self.give_up = threading.Event()
-        # After so many bytes a blob's connection is closed; one for each request, then none.
+        # Each blob request consumes one entry, and its connection is closed after that many bytes.
         self.cuts: list[int] = []
         # Called before a blob is asked for, and where it is cut off.
         self.before: Callable[[BaseHTTPRequestHandler], None] = lambda _: None

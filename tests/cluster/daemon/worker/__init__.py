@@ -1,1 +1,1 @@
-"""A package, as flota.worker is one, so that daemons of tests fork it as they fork that."""
+"""A package like flota.worker, so that test daemons fork it in the same way."""

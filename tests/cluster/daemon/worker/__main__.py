@@ -1,5 +1,5 @@
-"""A worker that runs nothing: the words of process.proto, the Agent's socket and a real session, so that tests of the
-daemon need neither containers nor namespaces.
+"""A fake worker that runs no tasks. It speaks process.proto, serves the Agent socket and holds a real session, so that
+tests of the daemon need neither containers nor namespaces.
 
     python -m tests.cluster.daemon.worker
 """
@@ -73,7 +73,7 @@ class Agent(local_pb2_grpc.AgentServicer):
     async def RemoveAllTasks(self, request: RemoveAllTasksRequest, context: Any) -> RemoveAllTasksResponse:
         self.removed = True
         for address in self._managers if self._session_id else ():
-            # On a channel of its own: the session's is closed with the session.
+            # Open a separate channel, because the session's channel closes with the session.
             async with node_channel(Identity(Path(self.config.identity_directory)), address) as channel:
                 with contextlib.suppress(grpc.aio.AioRpcError):
                     await DispatcherStub(channel).EndSession(EndSessionRequest(session_id=self._session_id))
