@@ -1,4 +1,4 @@
-"""Labs of tests: their names, which say whose they are, and heartbeats that a busy machine can keep."""
+"""Labs for tests, with names that identify the test process and heartbeats that suit a busy machine."""
 
 import itertools
 import os
@@ -14,22 +14,22 @@ from tests.runner import cpu
 
 Run = Callable[[Sequence[str], str | None, float | None], subprocess.CompletedProcess[str]]
 
-# Labs of this process begin with it.
+# The name prefix of this process's labs.
 PREFIX = f"t{os.getpid()}-"
-# Seconds. With the default of one, a machine that stands still for three loses its nodes, and their tasks move: what
-# most tests are not about. Those that wait for a node to be missed have a shorter one.
+# Seconds. With the default of 1, a stall of 3 s on the test machine marks nodes down and moves their tasks. Tests that
+# wait for a node to go down set a shorter heartbeat.
 HEARTBEAT = 5.0
 _numbers = itertools.count(1)
 machine.Launcher.start = staticmethod(forking.launch)  # type: ignore[method-assign]
 
 
 def lab_name() -> str:
-    """A name no other test has now."""
+    """Return a lab name that no other running test uses."""
     return f"{PREFIX}{next(_numbers)}"
 
 
 def lab_up(managers: int, workers: int, *, heartbeat: float = HEARTBEAT, forked: bool = True, **options: object) -> Lab:
-    """Lab.up, with a name of this process."""
+    """Call Lab.up with a unique name."""
     lab = Lab.up(lab_name(), managers, workers, heartbeat=heartbeat, forked=forked, **options)  # type: ignore[arg-type]
     fork_commands(lab)
     return lab
@@ -44,7 +44,7 @@ def fork_commands(lab: Lab) -> None:
 def _run(
     node: LabNode, run: Run, argv: Sequence[str], input: str | None, timeout: float | None
 ) -> subprocess.CompletedProcess[str]:
-    """As LabNode.run, but `flota` is forked: there are hundreds of commands, and most of their time they import."""
+    """Like LabNode.run, but fork `flota`: tests run hundreds of commands, and imports take most of their time."""
     if argv[0] != "flota" or layout.interpreter(node.disk):
         return run(argv, input, timeout)
     return forking.run("flota.cli", argv, input, timeout, node.variables(), node.pid)

@@ -17,7 +17,7 @@ SERVICES = 10
 
 @pytest.fixture
 def small(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
-    """m1, in no cluster yet. Its daemon is not forked, because a forked daemon shares memory with the lab's launcher."""
+    """m1, in no cluster yet. Its daemon is not forked: a fork shares memory with the lab launcher."""
     with Swarm(make_lab(1, 0, swarm=False, forked=False)) as swarm:
         yield swarm
 

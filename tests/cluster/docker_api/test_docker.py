@@ -279,7 +279,7 @@ def test_migrate_reads_a_swarm_through_the_docker_api(client: Any, swarm: Lab) -
 
 @together
 def test_stack_records_are_hidden_from_the_config_list(client: Any, swarm: Lab, tmp_path: Path) -> None:
-    """The records of `flota stack deploy` are listed only with the stack's label filter, which `docker stack rm` uses."""
+    """Stack records are listed only with the stack's label filter, which `docker stack rm` uses."""
     compose = "services: {one: {image: busybox, command: sleep 1000, init: true}}"
     (tmp_path / "compose.yml").write_text(compose)
     swarm.nodes["m1"].flota("stack", "deploy", "--detach", "-c", str(tmp_path / "compose.yml"), "past")

@@ -35,11 +35,11 @@ class Proxy:
         self.give_up = threading.Event()
         # Each blob request consumes one entry, and its connection is closed after that many bytes.
         self.cuts: list[int] = []
-        # Called before a blob is asked for, and where it is cut off.
+        # Hooks that run before each blob request, and after a blob is truncated.
         self.before: Callable[[BaseHTTPRequestHandler], None] = lambda _: None
         self.at_cut: Callable[[], None] = lambda: None
         self.knows_ranges = True
-        # Another server that blobs are at.
+        # If set, blob requests are redirected to this address.
         self.elsewhere = ""
 
     def answer(self, request: BaseHTTPRequestHandler) -> None:
@@ -90,7 +90,7 @@ class Proxy:
             status,
         )
         self.sent.append(one)
-        # Configurations are blobs, too.
+        # Image configurations are blobs too. Truncate only large blobs, which are layers.
         cut = self.cuts.pop(0) if self.cuts and len(body) > 100_000 else len(body)
         with suppress(OSError):
             request.wfile.write(body[:cut])
@@ -102,7 +102,7 @@ class Proxy:
 
 @contextmanager
 def proxy(registry: str, host: str = "127.0.0.1") -> Iterator[Proxy]:
-    """One in front of a registry."""
+    """Run a Proxy in front of a registry."""
     made = Proxy(registry)
 
     class Handler(BaseHTTPRequestHandler):
@@ -112,7 +112,7 @@ def proxy(registry: str, host: str = "127.0.0.1") -> Iterator[Proxy]:
         do_HEAD = do_GET
 
         def log_message(self, format: str, *args: object) -> None:
-            """Not on the terminal."""
+            """Suppress request logging."""
 
     with serving(Handler, host) as made.address:
         try:

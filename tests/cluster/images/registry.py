@@ -21,18 +21,21 @@ from tests.unit.worker.images.making import INDEX, MadeImage, sha256
 from tests.unit.worker.images.signing import Signatures
 
 USER, PASSWORD = "reader", "secret"
-# As `htpasswd -B` makes it of both.
+# The output of `htpasswd -B` for USER and PASSWORD.
 _HTPASSWD = "reader:$2b$04$.8zsnOrHdq3syfdGGP9oteAx9qOliudNHppcnFb0VwRXQhZFcSCu2"
 
 
 def registry_auth(user: str = USER, password: str = PASSWORD) -> str:
-    """X-Registry-Auth."""
+    """Return the value of an X-Registry-Auth header."""
     return base64.urlsafe_b64encode(json.dumps({"username": user, "password": password}).encode()).decode()
 
 
 class Registry:
-    """Serves until `stop`; what was pushed stays. With `auth`, only to who is USER; with `tls` as that; with `tokens`
-    only to who has one of that authority, which are to be had at that address."""
+    """A registry whose pushed images survive `stop`.
+
+    `auth` requires a login as USER. `tls` is the certificate to serve with. `tokens` requires a token signed by the
+    given authority, from the given URL.
+    """
 
     def __init__(
         self,
@@ -47,7 +50,7 @@ class Registry:
         directory.mkdir()
         self._directory = directory
         self._auth = auth
-        # It may be stopped and started again: the port must stay its own meanwhile.
+        # Reserve the port, so that it stays free while the registry is stopped and restarted.
         self.address = free_address(host)
         (directory / "htpasswd").write_text(f"{_HTPASSWD}\n")
         config: dict[str, Any] = {
@@ -87,7 +90,7 @@ class Registry:
 
     @contextmanager
     def serving(self, pid: int) -> Iterator[None]:
-        """Serves on a lab's machine, whose process 1 is `pid`, in place of `start` and `stop`."""
+        """Run the registry on the lab machine whose init process is `pid`. Replaces `start` and `stop`."""
         command = ["docker-registry", "serve", str(self._directory / "config.yml")]
         process = subprocess.Popen(machine.entering(pid, command), stderr=subprocess.DEVNULL)
         ask = ["python3", "-c", f"import urllib.request as u; u.urlopen('http://{self.address}/v2/')"]
@@ -112,7 +115,7 @@ class Registry:
         return (self._directory / "log").read_text()
 
     def requests(self) -> list[str]:
-        """What it was asked for: method and path."""
+        """Return the method and path of each request in the registry's log."""
         found = []
         for line in self.log().splitlines():
             _, quote, rest = line.partition('"')
@@ -121,17 +124,17 @@ class Registry:
         return found
 
     def push(self, image: MadeImage, name: str) -> str:
-        """Push an image as NAME:TAG; gives back its manifest's digest."""
+        """Push an image as NAME:TAG and return its manifest's digest."""
         return self._push([image], image.manifest, name)
 
     def push_index(self, images: Sequence[MadeImage], name: str) -> str:
-        """Push an index of images for several platforms; gives back its digest."""
+        """Push a multi-platform index and return its digest."""
         entries = [image.descriptor(platform=True) for image in images]
         index = json.dumps({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries}).encode()
         return self._push(images, index, name)
 
     def push_signatures(self, signatures: Signatures, name: str, digest: str) -> None:
-        """Push those of the image that has this digest there."""
+        """Push the signatures of the image with this digest."""
         self._push([signatures], signatures.manifest, f"{name}:{digest.replace(':', '-')}.sig")
 
     def _push(self, images: Sequence[MadeImage | Signatures], top: bytes, name: str) -> str:

@@ -24,7 +24,7 @@ pytestmark = [
 ROOT = Path(__file__).resolve().parents[3]
 EXAMPLE = ROOT / "stacks/examples/microservices"
 DEBIAN = ROOT / ".cache/docker/docker"
-# The example's Dockerfile gets Python from Debian; here the image that it begins with has it, and nothing to install.
+# The example's Dockerfile installs Python with apt-get. This base image already has Python, and a no-op apt-get.
 SLIM = """FROM busybox AS tools
 FROM microservices:1.0
 COPY --from=tools /bin/ /bin/
@@ -49,7 +49,7 @@ def test_an_image_is_built_on_one_node_and_runs_on_three(make_lab: Callable[...,
 
 
 async def builds_where_the_leader_chooses(lab: Lab, folder: Path) -> None:
-    """What `stack deploy --build` does for another architecture, through the leader and through other managers."""
+    """Build on another node, as `stack deploy --build` does for another architecture, through each manager."""
     (folder / "Dockerfile").write_text("FROM shop\nCOPY large /\nRUN wc -c /large /shop\n")
     for number, node in enumerate(lab.nodes.values(), 5):
         (folder / "large").write_bytes(os.urandom(number << 20))
@@ -62,7 +62,7 @@ async def builds_where_the_leader_chooses(lab: Lab, folder: Path) -> None:
 
 
 def keeps_the_newer_build(lab: Lab, folder: Path) -> None:
-    """A deploy without a build keeps another node's newer build, until the name is given to an image again."""
+    """Check that a deploy without --build keeps another node's newer build, until an image is tagged again."""
     m1, m2 = lab.nodes["m1"], lab.nodes["m2"]
     (folder / "compose.yml").write_text("services: {web: {image: web, build: ., deploy: {replicas: 0}}}")
     deploy = ("stack", "deploy", "-d", "-c", str(folder / "compose.yml"), "site")
@@ -89,7 +89,7 @@ def keeps_the_newer_build(lab: Lab, folder: Path) -> None:
 
 
 def keeps_the_build_of_its_stack(lab: Lab, folder: Path) -> None:
-    """After staging has taken the name, a deploy of production leaves its services and their mounts as they are."""
+    """Check that redeploying production keeps its images and mounts after staging has rebuilt the same tag."""
     m1, file = lab.nodes["m1"], folder / "compose.yml"
     mount = "{type: image, source: app, target: /app}"
     file.write_text(f"services:\n  web: {{image: app, build: ., volumes: [{mount}], deploy: {{replicas: 0}}}}\n")
@@ -122,7 +122,7 @@ def keeps_different_builds_of_one_name(lab: Lab, folder: Path) -> None:
     assert len(set(built.split())) == 2
 
 
-# Most of its time goes into making, packing and unpacking Debian's Python.
+# Most of the time goes into building, packing and unpacking Debian's Python.
 @pytest.mark.slow
 def test_the_example_is_built_on_one_node_and_runs_on_three(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     archive = tmp_path / "base.tar"
@@ -149,7 +149,7 @@ def runs_on_three(lab: Lab) -> None:
     assert image.startswith("shop:latest@sha256:")
     assert image.endswith(m1.flota("image", "ls", "-q", "--no-trunc", "shop").strip())
 
-    # Asked for on a node that has no image of that name.
+    # Create the service on a node that has no image of that name.
     done = lab.nodes["m3"].flota("service", "create", "--name", "again", "-d", "debian:bookworm-slim", "sleep", "1000")
     assert "Warning" not in done
     with Swarm(lab) as swarm:
@@ -157,7 +157,7 @@ def runs_on_three(lab: Lab) -> None:
 
 
 def docker(run_directory: Path, *words: str) -> str:
-    """What docker's own client says."""
+    """Run Docker's CLI and return its stdout."""
     require("docker")
     environment = {"DOCKER_BUILDKIT": "0", "DOCKER_HOST": f"unix://{run_directory}/flota/docker.sock"}
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""Pruning on all nodes, and what rollbacks need."""
+"""Pruning on all nodes keeps the images that rollbacks need."""
 
 import os
 from collections.abc import Callable
@@ -27,7 +27,7 @@ def test_a_prune_on_all_nodes_keeps_what_rollbacks_need(make_lab: Callable[..., 
     change()
     m1.flota("stack", "deploy", "--build", "-c", str(tmp_path / "compose.yml"), "shop")
     deployed = m1.flota("image", "ls", "-q", "--no-trunc", "app").strip()
-    # Only the stack's revision names it now.
+    # Now only the stack's revision references the image.
     m1.flota("service", "rm", "shop_web")
     built = []
     for node in (m1, m1, m1, m2):

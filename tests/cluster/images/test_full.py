@@ -1,4 +1,4 @@
-"""A disk without room: what does not fit is refused, and what was made of it gone. In a mount namespace of its own."""
+"""A full disk: an image that does not fit is refused and its partial data removed. Uses a private mount namespace."""
 
 import asyncio
 import os
@@ -26,8 +26,8 @@ def image(size: int) -> MadeImage:
 
 
 @pytest.mark.parametrize("size", [2 << 20, 4 << 20])
-async def test_what_does_not_fit_leaves_nothing(small_disk: Path, size: int) -> None:
-    # The smaller one fits as it comes, but not once more as a layer.
+async def test_a_load_or_import_that_does_not_fit_leaves_no_files(small_disk: Path, size: int) -> None:
+    # The smaller image fits as an archive, but not a second time as an unpacked layer.
     store = ImageStore(small_disk / str(size))
     await store.start()
     try:
@@ -45,7 +45,7 @@ async def test_what_does_not_fit_leaves_nothing(small_disk: Path, size: int) -> 
 
 @pytest.mark.parametrize("size", [2 << 20, 4 << 20])
 async def test_a_pull_that_does_not_fit_leaves_nothing(small_disk: Path, registry: Registry, size: int) -> None:
-    # The smaller one fits as it comes, but not once more as a layer.
+    # The smaller image fits as a download, but not a second time as an unpacked layer.
     store = ImageStore(small_disk / f"pulled-{size}", pull_limit=60)
     await store.start()
     try:
@@ -62,17 +62,17 @@ async def test_a_pull_that_does_not_fit_leaves_nothing(small_disk: Path, registr
 
 
 async def nothing_incoming(store: ImageStore) -> None:
-    """Until what was given up is deleted."""
+    """Wait until the files of the failed operation are deleted."""
     async with asyncio.timeout(60):
         while os.listdir(store.layers_directory.parent / "incoming"):  # noqa: ASYNC110
             await asyncio.sleep(0.005)
     assert os.listdir(store.layers_directory.parent / "partial") == []
 
 
-async def test_a_pull_that_finds_the_disk_full_makes_room_and_tries_again(
+async def test_a_pull_that_fills_the_disk_frees_space_and_retries(
     small_disk: Path, registry: Registry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What a task pulls takes the place of what no task needs any longer, never of what one needs."""
+    """A pull may evict unused images, but never an image that a task uses."""
     monkeypatch.setattr(gc_policy, "MOMENT", -1.0)
     store = ImageStore(small_disk / "collected", pull_limit=60, rules=gc_policy.Rules(high=100, low=99))
     await store.start()
@@ -83,7 +83,7 @@ async def test_a_pull_that_finds_the_disk_full_makes_room_and_tries_again(
         first = await store.provide(names[0])
         store.hold("task", first.id)
         with pytest.raises(ResourceExhausted):
-            # As it comes and as a layer, beside the first.
+            # The download and its unpacked layer do not fit beside the first image.
             await store.provide(names[1])
         assert [one.id for one in store.images()] == [first.id]
         store.release("task")
@@ -93,7 +93,7 @@ async def test_a_pull_that_finds_the_disk_full_makes_room_and_tries_again(
         await store.stop()
 
 
-async def test_space_that_one_has_freed_counts_for_all(small_disk: Path, registry: Registry, monkeypatch) -> None:
+async def test_concurrent_callers_all_see_the_freed_space(small_disk: Path, registry: Registry, monkeypatch) -> None:
     monkeypatch.setattr(gc_policy, "MOMENT", -1.0)
     store = ImageStore(small_disk / "together", rules=gc_policy.Rules(high=20, low=10))
     await store.start()
@@ -108,7 +108,7 @@ async def test_space_that_one_has_freed_counts_for_all(small_disk: Path, registr
         await store.stop()
 
 
-async def test_a_node_that_is_never_to_remove_images_keeps_them(
+async def test_a_node_with_image_gc_disabled_keeps_its_images(
     small_disk: Path, registry: Registry, monkeypatch
 ) -> None:
     monkeypatch.setattr(gc_policy, "MOMENT", -1.0)

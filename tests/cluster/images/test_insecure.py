@@ -1,5 +1,4 @@
-"""Registries that speak plain HTTP: only where it is allowed. This machine has another name meanwhile, which is none of
-loopback's."""
+"""Plain HTTP registries work only when allowed. The tests give this machine a second, non-loopback hostname."""
 
 import subprocess
 from collections.abc import Iterator
@@ -19,7 +18,7 @@ ONE = MadeImage([tar([("x", b"x")])])
 
 @pytest.fixture(scope="module")
 def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
-    """At registry.test, for this module's processes alone."""
+    """A registry at registry.test. Only this module's processes can resolve that name."""
     directory = tmp_path_factory.mktemp("registry")
     hosts = directory / "hosts"
     hosts.write_text("127.0.0.1 localhost registry.test\n")
@@ -31,7 +30,9 @@ def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Registry]:
 
 
 @pytest.mark.parametrize("allowed", [False, True])
-async def test_plain_http_only_where_it_is_allowed(tmp_path: Path, registry: Registry, allowed: bool) -> None:
+async def test_plain_http_requires_an_insecure_registry_setting(
+    tmp_path: Path, registry: Registry, allowed: bool
+) -> None:
     registry.push(ONE, "plain:1")
     host = f"registry.test:{registry.address.rpartition(':')[2]}"
     store = ImageStore(tmp_path / "images", insecure_registries=[host] if allowed else [], pull_limit=60)

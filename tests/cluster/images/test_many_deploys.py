@@ -35,7 +35,7 @@ def test_many_deploys_on_small_disks(make_lab, tmp_path, monkeypatch, capfd, dep
         fullest = 0.0
         for number in range(deploys):
             (tmp_path / "data").write_bytes(os.urandom(layer_size))
-            # Most get a tag of their own, as from a commit's hash; the others take one from an earlier image.
+            # Most deploys get a unique tag, like a commit hash. The others move `latest` from an earlier image.
             monkeypatch.setenv("TAG", str(number) if number % 4 else "latest")
             # A rollback returns to the newest version whose update completed, so the last two deploys wait.
             flags = ["--build", "-c", f"{tmp_path}/compose.yml", *(["-d"] if number < deploys - 2 else [])]

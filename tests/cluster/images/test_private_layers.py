@@ -24,7 +24,7 @@ UNLABELLED = MadeImage([BASE, SOURCE], compression="gzip")
 
 
 class Claiming(MadeImage):
-    """Has the configuration of `claimed`, and another top layer."""
+    """An image with the configuration of `claimed`, but a different top layer."""
 
     def __init__(self, claimed: MadeImage) -> None:
         super().__init__([BASE, tar([("other", b"")])], compression="gzip")
@@ -48,7 +48,7 @@ async def load(store: ImageStore, image: MadeImage, name: str) -> None:
     ],
     ids=["without the label", "the same id", "built by 0.2.0"],
 )
-async def test_a_registry_or_archive_must_have_the_content(
+async def test_a_registry_or_archive_must_supply_the_content_of_private_layers(
     store: ImageStore, registry: Registry, built: MadeImage, name: str, claimed: MadeImage
 ) -> None:
     await load(store, built, name)
@@ -70,7 +70,7 @@ async def test_only_private_layers_are_fetched_again(store: ImageStore, registry
     assert [sum(line.endswith(end) for line in lines) for end in ("Already exists", "Download complete")] == [1, 1]
 
 
-async def test_a_node_relays_them_only_for_their_own_image(store: ImageStore) -> None:
+async def test_a_node_relays_private_layers_only_for_their_own_image(store: ImageStore) -> None:
     await load(store, BANK, "registry.example.com/bank:1")
 
     async def relayed(reference: str) -> str:
@@ -81,7 +81,7 @@ async def test_a_node_relays_them_only_for_their_own_image(store: ImageStore) ->
     assert await relayed(f"registry.example.com/shop@{UNLABELLED.digest}") == ""
 
 
-async def test_a_pull_gets_none_of_them_from_a_copy_that_is_under_way(
+async def test_a_pull_does_not_reuse_private_layers_of_a_copy_in_progress(
     cluster: Cluster, registry: Registry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")

@@ -1,4 +1,4 @@
-"""Pulling from a real registry: what comes, what does not come twice, and what is said when it does not come."""
+"""Pulling from a real registry: results, reuse of local layers, and error messages."""
 
 import asyncio
 import json
@@ -26,7 +26,7 @@ TWO = MadeImage([BASE, tar([("two", b"2" * 1000)])], {"Cmd": ["two"]}, compressi
 OTHER = MadeImage([BASE], {"Cmd": ["other"]}, architecture="s390x", compression="gzip")
 
 
-async def test_by_tag(store: ImageStore, registry: Registry) -> None:
+async def test_pull_by_tag(store: ImageStore, registry: Registry) -> None:
     digest = registry.push(TWO, "by/tag:1")
     name = f"{registry.address}/by/tag"
     words: list[Progress] = []
@@ -41,7 +41,9 @@ async def test_by_tag(store: ImageStore, registry: Registry) -> None:
     assert sum(line.endswith("Download complete") for line in lines) == 2
 
 
-async def test_of_an_index_this_machines_image_under_both_digests(store: ImageStore, registry: Registry) -> None:
+async def test_an_index_pulls_the_local_platforms_image_under_both_digests(
+    store: ImageStore, registry: Registry
+) -> None:
     digest = registry.push_index([OTHER, ONE], "an/index:1")
     name = f"{registry.address}/an/index"
     pulled = await store.pull(f"{name}:1")
@@ -53,21 +55,21 @@ async def test_of_an_index_this_machines_image_under_both_digests(store: ImageSt
         await store.pull(f"{name}:2")
 
 
-async def test_by_digest_it_is_asked_for_once_and_has_no_tag(store: ImageStore, registry: Registry) -> None:
+async def test_a_pull_by_digest_is_untagged_and_not_repeated(store: ImageStore, registry: Registry) -> None:
     digest = registry.push(ONE, "by/digest:1")
     name = f"{registry.address}/by/digest"
     pulled = await store.pull(f"{name}:ignored@{digest}")
     assert pulled.references == (f"{name}@{digest}",)
     registry.stop()
     try:
-        # Nobody is asked for what cannot be anything else.
+        # A digest is immutable, so the registry is not contacted again.
         assert await store.pull(f"{name}@{digest}") == pulled
         assert await store.provide(f"{name}:1@{digest}") == pulled
     finally:
         registry.start()
 
 
-async def test_what_is_here_is_used_when_the_registry_is_gone(store: ImageStore, registry: Registry) -> None:
+async def test_a_local_image_is_used_when_the_registry_is_down(store: ImageStore, registry: Registry) -> None:
     registry.push(ONE, "here:1")
     name = f"{registry.address}/here:1"
     pulled = await store.provide(name)
@@ -82,7 +84,7 @@ async def test_what_is_here_is_used_when_the_registry_is_gone(store: ImageStore,
         registry.start()
 
 
-async def test_a_tag_that_moved_is_pulled_anew(store: ImageStore, registry: Registry) -> None:
+async def test_a_moved_tag_is_pulled_again(store: ImageStore, registry: Registry) -> None:
     registry.push(ONE, "moving:1")
     name = f"{registry.address}/moving:1"
     assert (await store.pull(name)).id == ONE.id
@@ -92,7 +94,7 @@ async def test_a_tag_that_moved_is_pulled_anew(store: ImageStore, registry: Regi
     assert (await store.find(name)).id == TWO.id
 
 
-async def test_layers_that_are_here_are_not_fetched(store: ImageStore, registry: Registry) -> None:
+async def test_local_layers_are_not_fetched(store: ImageStore, registry: Registry) -> None:
     await store.load(parts(docker_save([(ONE, ["one"])])))
     registry.push(TWO, "shared/two:1")
     base, top = (json.loads(TWO.manifest)["layers"][number]["digest"] for number in (0, 1))
@@ -104,14 +106,14 @@ async def test_layers_that_are_here_are_not_fetched(store: ImageStore, registry:
     assert any(top in one for one in fetched)
     assert not any(base in one for one in fetched)
     assert f"{base[7:19]}: Already exists" in [word.line for word in words]
-    # And nothing at all when everything is here.
+    # No layer is fetched when all are local.
     registry.push(TWO, "shared/again:1")
     before = len(registry.requests())
     assert (await store.pull(f"{registry.address}/shared/again:1")).id == TWO.id
     assert not any(base in one or top in one for one in registry.requests()[before:])
 
 
-async def test_many_who_need_it_pull_it_once(store: ImageStore, registry: Registry) -> None:
+async def test_concurrent_requests_share_one_pull(store: ImageStore, registry: Registry) -> None:
     registry.push(TWO, "many:1")
     before = len(registry.requests())
     pulled = await asyncio.gather(*(store.provide(f"{registry.address}/many:1") for _ in range(20)))
@@ -120,7 +122,7 @@ async def test_many_who_need_it_pull_it_once(store: ImageStore, registry: Regist
     assert sum(f"/blobs/{layer}" in one and one.startswith("GET") for one in registry.requests()[before:]) == 1
 
 
-async def test_who_gives_up_does_not_take_it_from_others(store: ImageStore, registry: Registry) -> None:
+async def test_a_cancelled_caller_does_not_cancel_a_shared_pull(store: ImageStore, registry: Registry) -> None:
     registry.push(ONE, "patience:1")
     name = f"{registry.address}/patience:1"
     impatient, patient = asyncio.create_task(store.pull(name)), asyncio.create_task(store.pull(name))
@@ -131,20 +133,22 @@ async def test_who_gives_up_does_not_take_it_from_others(store: ImageStore, regi
         await impatient
 
 
-async def test_when_nobody_needs_it_any_more_it_ends(store: ImageStore, registry: Registry) -> None:
+async def test_a_pull_succeeds_after_the_only_caller_cancelled_the_previous_one(
+    store: ImageStore, registry: Registry
+) -> None:
     registry.push(TWO, "nobody:1")
     name = f"{registry.address}/nobody:1"
     begun = asyncio.Event()
     only = asyncio.create_task(store.pull(name, report=lambda _: begun.set()))
     await begun.wait()
     only.cancel()
-    # One that comes just then begins anew.
+    # A pull that arrives right after the cancellation starts from scratch.
     with pytest.raises(asyncio.CancelledError):
         await only
     assert (await store.pull(name)).id == TWO.id
 
 
-async def test_credentials(store: ImageStore, guarded: Registry) -> None:
+async def test_a_private_registry_requires_valid_credentials(store: ImageStore, guarded: Registry) -> None:
     guarded.push(ONE, "private/web:1")
     name = f"{guarded.address}/private/web:1"
     for auth in ("", registry_auth(password="wrong")):
@@ -155,7 +159,7 @@ async def test_credentials(store: ImageStore, guarded: Registry) -> None:
     assert (await store.pull(name, registry_auth())).id == ONE.id
 
 
-async def test_what_is_not_there(store: ImageStore, registry: Registry) -> None:
+async def test_missing_images_and_invalid_references_are_reported(store: ImageStore, registry: Registry) -> None:
     registry.push(ONE, "there:1")
     for name in ("there:2", "nowhere:1", f"there@sha256:{'0' * 64}"):
         reference = f"{registry.address}/{name}"
@@ -199,7 +203,9 @@ async def test_damaged_content_is_not_kept(store: ImageStore, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("document", ["manifest", "configuration"])
-async def test_what_is_not_what_its_digest_says_is_refused(store: ImageStore, tmp_path: Path, document: str) -> None:
+async def test_a_document_that_does_not_match_its_digest_is_refused(
+    store: ImageStore, tmp_path: Path, document: str
+) -> None:
     registry = Registry(tmp_path / "registry")
     registry.start()
     try:
@@ -214,7 +220,7 @@ async def test_what_is_not_what_its_digest_says_is_refused(store: ImageStore, tm
         registry.stop()
 
 
-async def test_stopping_ends_pulls(tmp_path: Path, registry: Registry) -> None:
+async def test_stopping_the_store_fails_running_pulls(tmp_path: Path, registry: Registry) -> None:
     registry.push(TWO, "stopped:1")
     store = ImageStore(tmp_path / "images")
     await store.start()

@@ -1,4 +1,4 @@
-"""To a registry and back; and pulls that go on where another one failed."""
+"""Push and pull round trips, and pulls that resume after a failure."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from tests.unit.worker.images.making import MadeImage, docker_save, parts, tar
 
 @pytest.fixture(autouse=True)
 def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody waits long for the next try."""
+    """Shorten the retry delay."""
     monkeypatch.setattr(fetching, "FIRST_WAIT", 0.001)
 
 
@@ -26,9 +26,7 @@ BASE = tar([("data", os.urandom(300_000))])
 TWO = MadeImage([BASE, tar([("two", b"2" * 1000)])], {"Cmd": ["two"]}, compression="gzip")
 
 
-async def test_what_was_pushed_is_pulled_as_the_same_image(
-    store: ImageStore, guarded: Registry, tmp_path: Path
-) -> None:
+async def test_a_pushed_image_is_pulled_with_the_same_id(store: ImageStore, guarded: Registry, tmp_path: Path) -> None:
     name = f"{guarded.address}/shop/web:1"
     await store.load(parts(docker_save([(TWO, ["web:1"])])))
     await store.tag("web:1", name)
@@ -44,7 +42,7 @@ async def test_what_was_pushed_is_pulled_as_the_same_image(
         pulled = await other.pull(name, registry_auth())
         assert (pulled.id, pulled.references) == (TWO.id, (name, f"{guarded.address}/shop/web@{digest}"))
         assert (other.layers_directory / pulled.layers[0] / "data").stat().st_size == 300_000
-        # Once more: layers that are there are not made again, and the digest is what it was.
+        # A second push skips existing layers and gives the same digest.
         del words[:]
         assert await store.push(name, registry_auth(), words.append) == digest
         assert [word.line.partition(": ")[2] for word in words[1:3]] == ["Layer already exists"] * 2
@@ -53,7 +51,7 @@ async def test_what_was_pushed_is_pulled_as_the_same_image(
     assert list((tmp_path / "images/incoming").iterdir()) == []
 
 
-async def test_pushes_that_come_to_nothing(store: ImageStore, guarded: Registry) -> None:
+async def test_failed_pushes_report_the_cause(store: ImageStore, guarded: Registry) -> None:
     name = f"{guarded.address}/shop/api:1"
     await store.load(parts(docker_save([(TWO, [name, "127.0.0.1:1/none:1"])])))
     for auth in ("", registry_auth(password="wrong")):
@@ -67,7 +65,7 @@ async def test_pushes_that_come_to_nothing(store: ImageStore, guarded: Registry)
         await store.push(TWO.id, "")
 
 
-async def test_credentials_are_tried(store: ImageStore, guarded: Registry) -> None:
+async def test_credentials_are_checked_against_the_registry(store: ImageStore, guarded: Registry) -> None:
     await store.check(guarded.address, registry_auth())
     with pytest.raises(PullRefused, match="does not take these credentials"):
         await store.check(guarded.address, registry_auth(password="wrong"))
@@ -77,12 +75,12 @@ async def test_credentials_are_tried(store: ImageStore, guarded: Registry) -> No
         await store.check(guarded.address, registry_auth(password=""))
 
 
-async def test_a_pull_goes_on_where_another_one_failed(store: ImageStore, registry: Registry) -> None:
+async def test_a_pull_reuses_layers_downloaded_by_a_failed_pull(store: ImageStore, registry: Registry) -> None:
     registry.push(TWO, "resumed/lower:1")
     base, top = (one["digest"] for one in json.loads(TWO.manifest)["layers"])
     with proxy(registry.address) as between:
         name = f"{between.address}/resumed/lower:1"
-        # The upper layer comes, the lower one, without which nothing can be unpacked, does not.
+        # The upper layer arrives. The lower layer does not, so nothing can be unpacked.
         between.held = {base}
 
         def say(word: Progress) -> None:
@@ -100,7 +98,7 @@ async def test_a_pull_goes_on_where_another_one_failed(store: ImageStore, regist
         assert not any(path.endswith(top) for path in again)
 
 
-async def test_layers_that_were_unpacked_stay_for_the_next_try(store: ImageStore, registry: Registry) -> None:
+async def test_a_pull_reuses_layers_unpacked_by_a_failed_pull(store: ImageStore, registry: Registry) -> None:
     registry.push(TWO, "resumed/upper:1")
     base, top = (one["digest"] for one in json.loads(TWO.manifest)["layers"])
     with proxy(registry.address) as between:

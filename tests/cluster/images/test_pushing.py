@@ -1,4 +1,4 @@
-"""What is sent to a registry, and what need not be; connections that break, registries and disks that are full."""
+"""Pushing: which blobs are uploaded, broken connections, and full disks on the registry or the node."""
 
 import asyncio
 import os
@@ -26,7 +26,7 @@ IMAGE = MadeImage([BIG], {"Cmd": ["pushed"]})
 
 @pytest.fixture(autouse=True)
 def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody waits long for the next try."""
+    """Shorten the retry delays."""
     monkeypatch.setattr(fetching, "FIRST_WAIT", 0.001)
     monkeypatch.setattr(fetching, "WAITS", (0.001, 0.001, 0.001))
 
@@ -36,12 +36,12 @@ def lines(words: list[Progress]) -> list[str]:
 
 
 def sent(registry: Registry, since: int) -> list[str]:
-    """Methods by which something was sent."""
+    """Return the methods of the upload requests, from request number `since` on."""
     methods = [one.partition(" ")[0] for one in registry.requests()[since:]]
     return [one for one in methods if one in ("POST", "PATCH", "PUT")]
 
 
-async def test_what_a_registry_has_under_another_name_is_mounted(store: ImageStore, registry: Registry) -> None:
+async def test_a_layer_in_another_repository_is_mounted(store: ImageStore, registry: Registry) -> None:
     first, second = f"{registry.address}/mounted/one:1", f"{registry.address}/mounted/two:1"
     await store.load(parts(docker_save([(IMAGE, [first])])))
     digest = await store.push(first)
@@ -50,12 +50,12 @@ async def test_what_a_registry_has_under_another_name_is_mounted(store: ImageSto
     since = len(registry.requests())
     assert await store.push(second, report=words.append) == digest
     assert "Mounted from mounted/one" in lines(words)
-    # The configuration is small and sent: asked for a place, for the mount, and put, as the manifest.
+    # POST for the layer's mount, POST and PUT for the configuration, and PUT for the manifest.
     assert sorted(sent(registry, since)) == ["POST", "POST", "PUT", "PUT"]
 
 
 async def test_an_image_that_was_pulled_keeps_its_digest(store: ImageStore, registry: Registry, tmp_path: Path) -> None:
-    """Its layers were compressed by somebody else, in another way."""
+    """Another tool compressed the layers, with a different algorithm."""
     image = MadeImage([BASE, BIG], {"Cmd": ["kept"]}, compression="zstd")
     digest = registry.push(image, "kept/one:1")
     await store.pull(f"{registry.address}/kept/one:1")
@@ -65,7 +65,7 @@ async def test_an_image_that_was_pulled_keeps_its_digest(store: ImageStore, regi
 
 
 async def test_a_layer_of_another_image_is_not_sent_again(store: ImageStore, registry: Registry) -> None:
-    """At another registry it has to be: what it is called there nobody knows."""
+    """Only within one registry: the layer's digest at another registry is unknown."""
     lower = MadeImage([BASE], {"Cmd": ["lower"]}, compression="gzip")
     upper = MadeImage([BASE, tar([("more", b"more")])], {"Cmd": ["upper"]})
     registry.push(lower, "shared/lower:1")
@@ -84,9 +84,9 @@ async def test_a_layer_of_another_image_is_not_sent_again(store: ImageStore, reg
 
 @asynccontextmanager
 async def cutting(registry: Registry, cuts: list[int]) -> AsyncIterator[tuple[str, list[int]]]:
-    """In front of a registry: each of the first connections that send much ends after so many bytes.
+    """Run a proxy that closes the first large uploads after the byte counts in `cuts`.
 
-    Its address, and how much each of those has sent.
+    Yields the proxy's address and the number of bytes that each large upload has sent.
     """
     counts: list[int] = []
     host, _, port = registry.address.rpartition(":")
@@ -138,7 +138,7 @@ async def cutting(registry: Registry, cuts: list[int]) -> AsyncIterator[tuple[st
         server.close()
 
 
-async def test_what_breaks_off_is_sent_again(store: ImageStore, registry: Registry) -> None:
+async def test_an_interrupted_upload_is_retried(store: ImageStore, registry: Registry) -> None:
     async with cutting(registry, [1_000_000, 700_000]) as (address, counts):
         name = f"{address}/cut/layer:1"
         await store.load(parts(docker_save([(IMAGE, [name])])))
@@ -149,7 +149,9 @@ async def test_what_breaks_off_is_sent_again(store: ImageStore, registry: Regist
     assert (await store.pull(f"{registry.address}/cut/layer@{digest}")).id == IMAGE.id
 
 
-async def test_a_registry_that_goes_in_the_middle(store: ImageStore, tmp_path: Path) -> None:
+async def test_a_push_fails_when_the_registry_stops_and_succeeds_after_its_restart(
+    store: ImageStore, tmp_path: Path
+) -> None:
     with serving(Registry(tmp_path / "registry")) as going:
         async with cutting(going, [1_000_000]) as (address, _):
             name = f"{address}/went/away:1"
@@ -163,11 +165,11 @@ async def test_a_registry_that_goes_in_the_middle(store: ImageStore, tmp_path: P
             with pytest.raises(RegistryUnavailable, match=message):
                 await store.push(name, report=say)
             going.start()
-            # Nothing of it is named there.
+            # The failed push does not prevent the next one.
             assert await store.push(name)
 
 
-async def test_who_gives_up_ends_it(store: ImageStore, registry: Registry) -> None:
+async def test_a_push_can_be_cancelled(store: ImageStore, registry: Registry) -> None:
     name = f"{registry.address}/given/up:1"
     await store.load(parts(docker_save([(IMAGE, [name])])))
     begun = asyncio.Event()
@@ -176,10 +178,10 @@ async def test_who_gives_up_ends_it(store: ImageStore, registry: Registry) -> No
     pushing.cancel()
     with pytest.raises(asyncio.CancelledError):
         await pushing
-    # And what was made for it is gone (the fixture looks).
+    # The `store` fixture checks that the temporary files are gone.
 
 
-async def test_no_space_at_the_registry(store: ImageStore, small_disk: Path) -> None:
+async def test_a_push_to_a_full_registry_reports_the_cause(store: ImageStore, small_disk: Path) -> None:
     with serving(Registry(small_disk / "registry")) as full:
         name = f"{full.address}/too/much:1"
         await store.load(parts(docker_save([(MadeImage([BASE, BIGGER]), [name])])))
@@ -188,7 +190,7 @@ async def test_no_space_at_the_registry(store: ImageStore, small_disk: Path) -> 
     shutil.rmtree(small_disk / "registry")
 
 
-async def test_no_space_on_this_node(small_disk: Path, registry: Registry) -> None:
+async def test_a_push_from_a_full_disk_fails_cleanly(small_disk: Path, registry: Registry) -> None:
     store = ImageStore(small_disk / "node", pull_limit=60)
     await store.start()
     try:
@@ -208,8 +210,8 @@ async def test_no_space_on_this_node(small_disk: Path, registry: Registry) -> No
         await store.stop()
 
 
-async def test_what_a_registry_gets_is_what_it_was(store: ImageStore, registry: Registry, tmp_path: Path) -> None:
-    """As others take it: skopeo checks all digests."""
+async def test_skopeo_accepts_a_pushed_image(store: ImageStore, registry: Registry, tmp_path: Path) -> None:
+    """skopeo verifies all digests."""
     name = f"{registry.address}/others/take:1"
     await store.load(parts(docker_save([(MadeImage([BASE, BIG, BASE], {"Cmd": ["thrice"]}), [name])])))
     await store.push(name)

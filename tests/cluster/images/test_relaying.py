@@ -32,7 +32,7 @@ CONTENT = Random(1).randbytes(3 << 20)
 BASE = tar([("first", b"early"), ("big", CONTENT)])
 _LINK = tarfile.TarInfo("link")
 _LINK.type, _LINK.linkname = tarfile.LNKTYPE, "first"
-# Its top layer cannot be finished before the one below.
+# The top layer has a hard link into the base layer, so it cannot be finished first.
 APP = MadeImage([BASE, tar([("app", b"1"), _LINK])], compression="gzip")
 OTHER = MadeImage([BASE, tar([("other", b"2")])], compression="gzip")
 PACKED = APP.stored[0]
@@ -48,7 +48,7 @@ def filled(registry: Registry) -> Registry:
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy machine must not make nodes try the registry."""
+    """Lengthen the relay timeout, so that a busy machine does not make nodes fall back to the registry."""
     monkeypatch.setattr(relaying, "_FIRST_WINDOW", 60.0)
 
 
@@ -116,7 +116,7 @@ async def test_a_layer_that_two_images_share_is_served_once(cluster: Cluster, wa
     assert served(way)[sha256(PACKED)] == len(PACKED)
 
 
-async def test_the_others_go_on_when_the_first_node_gives_up(cluster: Cluster, way: Proxy) -> None:
+async def test_other_nodes_continue_when_the_first_node_cancels_its_pull(cluster: Cluster, way: Proxy) -> None:
     first, *others = await nodes(cluster, "n1", "n2", "n3")
     name = f"{way.address}/app@{APP.digest}"
     go_on = hold_half(way)
@@ -134,7 +134,7 @@ async def test_the_others_go_on_when_the_first_node_gives_up(cluster: Cluster, w
 
 
 @pytest.mark.parametrize("fault", ["another layer", "endless", "half and wrong", "silent", "slow"])
-async def test_a_bad_node_only_costs_time(
+async def test_a_pull_succeeds_despite_a_faulty_relaying_node(
     cluster: Cluster, way: Proxy, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relaying, "_FIRST_WINDOW", 0.3)

@@ -1,4 +1,4 @@
-"""What a real registry has under a name, without pulling it."""
+"""Resolving a reference at a real registry without pulling the image."""
 
 import pytest
 
@@ -13,7 +13,7 @@ HERE = MadeImage([LAYER], {"Cmd": ["here"]}, compression="gzip")
 THERE = MadeImage([LAYER], {"Cmd": ["there"]}, architecture="s390x", compression="gzip")
 
 
-async def test_one_image_by_tag_and_by_digest(store: ImageStore, guarded: Registry) -> None:
+async def test_an_image_resolves_by_tag_and_by_digest(store: ImageStore, guarded: Registry) -> None:
     digest = guarded.push(HERE, "one:1")
     found = await store.resolve(f"{guarded.address}/one:1", registry_auth())
     assert found.digest == digest
@@ -22,21 +22,21 @@ async def test_one_image_by_tag_and_by_digest(store: ImageStore, guarded: Regist
     assert store.images() == []
 
 
-async def test_an_index_is_for_several_platforms(store: ImageStore, guarded: Registry) -> None:
+async def test_an_index_resolves_to_several_platforms(store: ImageStore, guarded: Registry) -> None:
     digest = guarded.push_index([HERE, THERE], "many:1")
     found = await store.resolve(f"{guarded.address}/many:1", registry_auth())
     assert (found.digest, found.media_type) == (digest, INDEX)
     assert {each.architecture for each in found.platforms} == {"amd64", "s390x"}
 
 
-async def test_who_may_not_and_what_is_not_there(store: ImageStore, guarded: Registry) -> None:
+async def test_resolving_fails_without_credentials_or_for_a_missing_image(store: ImageStore, guarded: Registry) -> None:
     with pytest.raises(PullRefused):
         await store.resolve(f"{guarded.address}/one:1")
     with pytest.raises(ImageNotFound):
         await store.resolve(f"{guarded.address}/nothing:1", registry_auth())
 
 
-async def test_another_platform_and_every_tag(store: ImageStore, guarded: Registry) -> None:
+async def test_pulling_another_platform_and_listing_all_tags(store: ImageStore, guarded: Registry) -> None:
     index = guarded.push_index([HERE, THERE], "both:1")
     guarded.push(HERE, "both:2")
     name = f"{guarded.address}/both"

@@ -1,4 +1,4 @@
-"""Layers that come over connections that break: each goes on where the last one ended, and what comes out is right."""
+"""Layer downloads over broken connections resume at the last byte received, and yield correct content."""
 
 import asyncio
 import os
@@ -29,7 +29,7 @@ FAR = 1_000_000
 
 @pytest.fixture(autouse=True)
 def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody waits long for the next try."""
+    """Shorten the retry delay."""
     monkeypatch.setattr(fetching, "FIRST_WAIT", 0.001)
 
 
@@ -41,7 +41,7 @@ def between(registry: Registry) -> Iterator[Proxy]:
 
 
 def layers(between: Proxy) -> list[tuple[str, int]]:
-    """Ranges that were asked for, and statuses."""
+    """Return the Range header and status of each request for the layer."""
     return [(one.range, one.status) for one in between.sent if one.path.endswith(DIGEST)]
 
 
@@ -51,7 +51,7 @@ def bytes_sent(between: Proxy) -> int:
 
 @asynccontextmanager
 async def started(directory: Path) -> AsyncIterator[ImageStore]:
-    """A store, as a daemon finds it when it starts."""
+    """Start a store on `directory`, as a restarted daemon would."""
     made = ImageStore(directory, pull_limit=60)
     await made.start()
     try:
@@ -64,7 +64,9 @@ def partial(directory: Path) -> Path:
     return directory / "partial" / DIGEST.removeprefix("sha256:")
 
 
-async def test_a_broken_connection_goes_on_within_the_pull(store: ImageStore, between: Proxy, tmp_path: Path) -> None:
+async def test_a_broken_download_resumes_within_the_same_pull(
+    store: ImageStore, between: Proxy, tmp_path: Path
+) -> None:
     between.cuts = [FAR, 500_000]
     words: list[Progress] = []
     assert (await store.pull(f"{between.address}/resumed:1", report=words.append)).id == IMAGE.id
@@ -74,7 +76,7 @@ async def test_a_broken_connection_goes_on_within_the_pull(store: ImageStore, be
     assert list((tmp_path / "images/partial").iterdir()) == []
 
 
-async def test_the_next_pull_goes_on_also_after_a_restart(between: Proxy, tmp_path: Path) -> None:
+async def test_the_next_pull_resumes_even_after_a_restart(between: Proxy, tmp_path: Path) -> None:
     between.cuts = [FAR] + [0] * fetching.ATTEMPTS
     name = f"{between.address}/resumed:1"
     async with started(tmp_path) as store:
@@ -92,7 +94,7 @@ async def test_the_next_pull_goes_on_also_after_a_restart(between: Proxy, tmp_pa
     assert not partial(tmp_path).exists()
 
 
-async def test_a_server_that_knows_no_ranges_sends_all_of_it_again(store: ImageStore, between: Proxy) -> None:
+async def test_a_server_without_range_support_resends_the_whole_layer(store: ImageStore, between: Proxy) -> None:
     between.knows_ranges = False
     between.cuts = [FAR]
     assert (await store.pull(f"{between.address}/resumed:1")).id == IMAGE.id
@@ -100,7 +102,7 @@ async def test_a_server_that_knows_no_ranges_sends_all_of_it_again(store: ImageS
     assert bytes_sent(between) == FAR + len(LAYER)
 
 
-async def test_what_had_come_is_damaged(between: Proxy, tmp_path: Path) -> None:
+async def test_a_corrupt_partial_download_restarts(between: Proxy, tmp_path: Path) -> None:
     between.cuts = [FAR] + [0] * fetching.ATTEMPTS
     name = f"{between.address}/resumed:1"
     async with started(tmp_path) as store:
@@ -119,22 +121,22 @@ async def test_what_had_come_is_damaged(between: Proxy, tmp_path: Path) -> None:
     assert f"{DIGEST[7:19]}: The partial download is damaged, restarting" in [word.line for word in words]
 
 
-async def test_all_of_it_had_come(between: Proxy, tmp_path: Path) -> None:
-    """The worker died before it was unpacked."""
+async def test_a_complete_partial_download_is_not_fetched_again(between: Proxy, tmp_path: Path) -> None:
+    """The worker died before it unpacked the layer."""
     async with started(tmp_path) as store:
         partial(tmp_path).write_bytes(LAYER)
         assert (await store.pull(f"{between.address}/resumed:1")).id == IMAGE.id
     assert layers(between) == []
 
 
-async def test_more_than_all_of_it_had_come(between: Proxy, tmp_path: Path) -> None:
+async def test_an_oversized_partial_download_restarts(between: Proxy, tmp_path: Path) -> None:
     async with started(tmp_path) as store:
         partial(tmp_path).write_bytes(LAYER + b"more")
         assert (await store.pull(f"{between.address}/resumed:1")).id == IMAGE.id
     assert layers(between) == [("", 200)]
 
 
-async def test_a_registry_that_sends_something_else_is_told_once_it_is_sure(store: ImageStore, tmp_path: Path) -> None:
+async def test_a_corrupt_layer_is_reported_after_one_full_retry(store: ImageStore, tmp_path: Path) -> None:
     registry = Registry(tmp_path / "registry")
     registry.start()
     try:
@@ -151,7 +153,7 @@ async def test_a_registry_that_sends_something_else_is_told_once_it_is_sure(stor
         registry.stop()
 
 
-async def test_whom_blobs_are_at_elsewhere_does_not_see_credentials(
+async def test_a_redirect_target_receives_no_credentials(
     store: ImageStore, guarded: Registry, registry: Registry
 ) -> None:
     guarded.push(IMAGE, "resumed:1")
@@ -162,11 +164,11 @@ async def test_whom_blobs_are_at_elsewhere_does_not_see_credentials(
         assert (await store.pull(f"{between.address}/resumed:1", registry_auth())).id == IMAGE.id
         assert layers(bucket) == [("", 200), (f"bytes={FAR}-", 206)]
         assert {one.authorization for one in bucket.sent} == {""}
-        # As it was given: it may be signed.
+        # The redirect URL is used verbatim, because it may be signed.
         assert all(path.endswith("?signed=a%2fb|c") for path in bucket.paths)
 
 
-async def test_who_asks_for_credentials_elsewhere_gets_none(store: ImageStore, guarded: Registry) -> None:
+async def test_a_redirect_target_that_asks_for_credentials_gets_none(store: ImageStore, guarded: Registry) -> None:
     asked: list[tuple[str, str | None]] = []
 
     class Bucket(BaseHTTPRequestHandler):
@@ -177,7 +179,7 @@ async def test_who_asks_for_credentials_elsewhere_gets_none(store: ImageStore, g
             self.end_headers()
 
         def log_message(self, format: str, *args: object) -> None:
-            """Not on the terminal."""
+            """Suppress request logging."""
 
     guarded.push(IMAGE, "resumed:1")
     refused = pytest.raises(PullRefused, match=r"status 401 \(unauthorized\)")
@@ -186,10 +188,10 @@ async def test_who_asks_for_credentials_elsewhere_gets_none(store: ImageStore, g
     assert asked == [(f"/v2/resumed/blobs/{sha256(IMAGE.configuration)}", None), ("/token", None)]
 
 
-async def test_a_token_that_runs_out_in_the_middle(store: ImageStore, tmp_path: Path) -> None:
+async def test_a_token_that_expires_during_a_download_is_renewed(store: ImageStore, tmp_path: Path) -> None:
     authority = Authority(tmp_path / "authority", "tokens")
     given: list[str] = []
-    # Its server says that it lasts longer.
+    # The token expires much sooner than the token server claims.
     with token_server(authority, USER, PASSWORD, lasts=-55, given=given) as realm:
         registry = Registry(tmp_path / "registry", tokens=(authority, realm))
         registry.start()
@@ -247,7 +249,7 @@ async def test_two_pulls_that_need_one_layer_fetch_it_once(
     assert bytes_sent(between) == len(LAYER)
 
 
-async def test_layers_come_several_at_a_time_but_not_all(store: ImageStore, registry: Registry) -> None:
+async def test_up_to_four_layers_download_in_parallel(store: ImageStore, registry: Registry) -> None:
     many = MadeImage([tar([("one", os.urandom(1000))]) for _ in range(9)])
     registry.push(many, "many/layers:1")
     digests = {sha256(layer) for layer in many.layers}
@@ -262,7 +264,7 @@ async def test_layers_come_several_at_a_time_but_not_all(store: ImageStore, regi
             now[0] += 1
             most[0] = max(most[0], now[0])
             changed.notify_all()
-            # Whoever is here waits for a second one, however long that takes, and for one more than there may be.
+            # Wait for a second parallel request, and then briefly for a fifth, which would exceed the limit.
             changed.wait_for(lambda: most[0] > 1, 60)
             changed.wait_for(lambda: most[0] > 4, 0.5)
             now[0] -= 1

@@ -1,4 +1,4 @@
-"""A service's way from one image of a registry to the next, on three nodes."""
+"""A service is updated from one registry image to the next, on three nodes."""
 
 import threading
 from collections.abc import Callable
@@ -47,7 +47,7 @@ def test_an_update_stops_no_task_before_all_nodes_have_the_image(
         def nodes_that_unpack() -> int:
             return sum(any((node.disk / "flota/images/incoming").glob("*/app")) for node in lab.nodes.values())
 
-        # With a port of its node, a new task cannot be prepared beside the old one.
+        # The host-mode port prevents preparing a new task beside the old one.
         options = "--mode global -p mode=host,published=8080,target=80 --stop-grace-period 0s --update-monitor 0s"
         flota(f"create -d --name shop {options} {way.address}/shop:1 sleep 1000")
         wait_until(lambda: len(running()) == 3, "it runs on all nodes")

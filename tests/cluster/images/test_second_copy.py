@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def test_an_image_outlives_the_node_that_built_it(make_lab: Callable[..., Lab], tmp_path: Path, monkeypatch) -> None:
-    # Short names lead to each node's own loopback.
+    # Resolve short names to each node's own loopback instead of docker.io.
     (tmp_path / "registries.conf").write_text('[[registry]]\nprefix = "docker.io"\nlocation = "127.0.0.1:1"\n')
     monkeypatch.setenv("CONTAINERS_REGISTRIES_CONF", str(tmp_path / "registries.conf"))
     lab = make_lab(1, 2)

@@ -1,4 +1,4 @@
-"""Signatures at a real registry, and a service that gets its image only with one."""
+"""Signatures at a real registry, and a service that accepts only signed images."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Registries that speak TLS, and those that want tokens. This machine has one more name meanwhile, not loopback's."""
+"""Registries with TLS or token authentication. The tests give this machine a second, non-loopback hostname."""
 
 import asyncio
 import base64
@@ -25,7 +25,7 @@ TWO = MadeImage([tar([("y", b"y")])])
 
 @pytest.fixture(scope="module")
 def named(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """This machine is registry.test, and certs.d is ours."""
+    """Resolve registry.test to this machine, and mount a private /etc/docker for certs.d."""
     place = tmp_path_factory.mktemp("named")
     hosts, trusted = place / "hosts", place / "docker"
     hosts.write_text(f"127.0.0.1 localhost {HOST}\n")
@@ -43,7 +43,7 @@ def named(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def registry(named: Path) -> Iterator[Registry]:
-    """Over TLS, with a certificate that nobody vouches for yet."""
+    """A TLS registry whose certificate is not trusted yet."""
     with serving(Registry(named / "tls", auth=True, tls=Authority(named / "authority", HOST))) as made:
         made.push(ONE, "one:1")
         yield made
@@ -53,7 +53,7 @@ def named_address(registry: Registry) -> str:
     return f"{HOST}:{registry.address.rpartition(':')[2]}"
 
 
-async def test_a_certificate_nobody_vouches_for(store: ImageStore, registry: Registry) -> None:
+async def test_an_untrusted_certificate_is_refused_with_a_hint(store: ImageStore, registry: Registry) -> None:
     host = named_address(registry)
     with pytest.raises(RegistryUnavailable, match=rf"certificate.*certs.d/{host}/ca.crt\?"):
         await store.pull(f"{host}/one:1", registry_auth())
@@ -64,7 +64,7 @@ async def test_a_certificate_nobody_vouches_for(store: ImageStore, registry: Reg
         await store.check(host, registry_auth())
 
 
-async def test_a_registrys_own_authority(store: ImageStore, registry: Registry, named: Path) -> None:
+async def test_a_ca_in_certs_d_is_trusted(store: ImageStore, registry: Registry, named: Path) -> None:
     host = named_address(registry)
     place = named / "docker/certs.d" / host
     place.mkdir(parents=True)
@@ -83,7 +83,7 @@ async def test_a_registrys_own_authority(store: ImageStore, registry: Registry, 
         shutil.rmtree(named / "docker/certs.d")
 
 
-async def test_the_way_through_a_proxy(
+async def test_https_proxy_and_no_proxy_are_honoured(
     store: ImageStore, registry: Registry, named: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", str(named / "authority/cert.pem"))
@@ -105,7 +105,7 @@ async def test_the_way_through_a_proxy(
 
 @asynccontextmanager
 async def connect_proxy() -> AsyncIterator[tuple[str, list[tuple[str, str]]]]:
-    """Its address, and what it was asked: first lines, and what it was shown."""
+    """Run a CONNECT proxy. Yield its address and each request's first line and Proxy-Authorization value."""
     asked: list[tuple[str, str]] = []
 
     async def pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -130,7 +130,7 @@ async def connect_proxy() -> AsyncIterator[tuple[str, list[tuple[str, str]]]]:
         server.close()
 
 
-async def test_the_systems_authorities(
+async def test_the_systems_cas_are_trusted(
     store: ImageStore, registry: Registry, named: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", str(named / "authority/cert.pem"))
@@ -139,7 +139,7 @@ async def test_the_systems_authorities(
 
 @contextmanager
 def instead_of(path: str, content: str, place: Path) -> Iterator[None]:
-    """A file of this machine is another one for this module's processes."""
+    """Bind-mount `content` over a file of this machine, for this module's processes only."""
     place.write_text(content)
     subprocess.run(["mount", "--bind", str(place), path], check=True)
     try:
@@ -148,7 +148,7 @@ def instead_of(path: str, content: str, place: Path) -> Iterator[None]:
         subprocess.run(["umount", path], check=True)
 
 
-async def test_a_mirror_is_asked_first_and_the_registry_when_that_is_gone(
+async def test_a_mirror_is_tried_first_with_a_fallback_to_the_registry(
     store: ImageStore, named: Path, tmp_path: Path
 ) -> None:
     registry, mirror = Registry(tmp_path / "registry"), Registry(tmp_path / "mirror")
@@ -175,7 +175,7 @@ async def test_a_mirror_is_asked_first_and_the_registry_when_that_is_gone(
         mirror.stop()
 
 
-async def test_tokens(store: ImageStore, tmp_path: Path) -> None:
+async def test_push_and_pull_with_token_authentication(store: ImageStore, tmp_path: Path) -> None:
     authority = Authority(tmp_path / "authority", "tokens")
     with token_server(authority, USER, PASSWORD) as realm:
         registry = Registry(tmp_path / "registry", tokens=(authority, realm))

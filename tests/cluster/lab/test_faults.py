@@ -1,4 +1,4 @@
-"""A node whose containers do their worst within their limits: its other tasks answer, and nothing is left."""
+"""Containers exhaust their limits on a node: its other tasks still respond, and nothing leaks."""
 
 import itertools
 import json
@@ -23,16 +23,16 @@ from flota.v1.types_pb2 import NODE_STATE_READY
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
-# Both depend on how much of the machine others leave them.
+# Both tests are sensitive to other load on the machine.
 pytestmark = pytest.mark.slow
 
 FLOTA = [sys.executable, "-m", "flota.cli"]
 LOG_SIZE = 1 << 20
 PROCESSES = 30
-# awk goes on when a fork is refused, which a shell does not.
+# awk continues when a fork fails, whereas a shell exits.
 BOMB = """echo 'BEGIN { while (1) system("awk -f /tmp/bomb &") }' > /tmp/bomb; exec awk -f /tmp/bomb"""
 GUESTS = ("flood", "bomb", "late")
-# A command's processes are in the node's own group, not among the containers: in cgroup v1 and in v2.
+# Moves a command into the node's own cgroup, outside the containers' cgroup. Works with cgroup v1 and v2.
 LOGIN = """
 for group in cpu init; do
   [ ! -d /sys/fs/cgroup/$group ] || echo 0 > /sys/fs/cgroup/$group/cgroup.procs
@@ -42,7 +42,7 @@ SERVE = "echo hello > /tmp/index.html; exec httpd -f -p 80 -h /tmp"
 
 
 @pytest.mark.timeout(600)
-def test_floods_and_a_bomb_beside_a_service_that_answers(make_lab: Callable[..., Lab]) -> None:
+def test_a_service_responds_during_log_floods_and_a_fork_bomb(make_lab: Callable[..., Lab]) -> None:
     lab = make_lab(managers=1, workers=1)
     node = lab.nodes["w1"]
     with Swarm(lab) as swarm:
@@ -55,15 +55,15 @@ def test_floods_and_a_bomb_beside_a_service_that_answers(make_lab: Callable[...,
                 beside_floods_and_a_bomb(lab, node, swarm)
                 break
             except (AssertionError, grpc.RpcError, subprocess.TimeoutExpired):
-                # On a machine that others keep busy a lab has too little for any node to answer in time; and when the
-                # manager's process stood still, beside which there are no guests, w1 had nobody to hear it.
+                # Retry in two cases that are not flota's fault: other processes used most of the machine's CPU, or the
+                # manager process, which has no hostile containers beside it, stalled and missed w1's heartbeats.
                 ours = (work_done(lab) - by_us) / (work_done() - worked)
                 if ours > 0.5 and (attempt == 3 or standstills(lab) == stood):
                     raise
                 if attempt == 3:
                     pytest.skip(f"others keep this machine busy: {ours:.0%} of its work was the lab's")
             finally:
-                # It may have failed before all were there.
+                # The attempt may have failed before all services were created.
                 with suppress(AssertionError):
                     flota(lab, "service", "rm", *GUESTS)
         with suppress(AssertionError):
@@ -77,16 +77,16 @@ def test_floods_and_a_bomb_beside_a_service_that_answers(make_lab: Callable[...,
     ["while :; do :; done", "exec yes 0123456789012345678901234567890123456789"],
     ids=["busy", "with logs that are flooded"],
 )
-def test_containers_that_want_all_processors_hold_up_neither_an_answer_nor_a_start(
+def test_cpu_bound_containers_delay_neither_commands_nor_container_starts(
     make_lab: Callable[..., Lab], program: str
 ) -> None:
-    """The bound that docs/internals/containers.md names, on the machine where it is hardest: manager and worker."""
+    """Checks the bound in docs/internals/containers.md in the hardest case: one machine as manager and worker."""
     lab = make_lab(managers=1, workers=0)
     node, count = lab.nodes["m1"], 4 * (os.cpu_count() or 1)
     numbers = itertools.count()
 
     def typed(*command: str) -> float:
-        """Seconds that a command takes a person who is logged in there."""
+        """Return the seconds that a command takes for a user logged in on the node."""
         begun = time.monotonic()
         node.exec(["sh", "-c", LOGIN, "sh", "flota", *command])
         return time.monotonic() - begun
@@ -108,15 +108,15 @@ def test_containers_that_want_all_processors_hold_up_neither_an_answer_nor_a_sta
         busy = ("--replicas", str(count), *log, "busybox", "sh", "-c", program)
         flota(lab, "service", "create", "-d", "--name", "busy", *busy)
         wait_until(lambda: swarm.running("busy")[node.name] == count, "all processors are taken")
-        # Once more when somebody else took them, too.
+        # Retry, because other processes may have taken the CPUs too.
         wait_until(lambda: typical(answer) < 1, "an answer within a second")
         wait_until(lambda: typical(start) < 2, "a start within two")
 
 
 def beside_floods_and_a_bomb(lab: Lab, node: LabNode, swarm: Swarm) -> None:
-    """Have them on w1: its service answers all the time, it keeps its manager, and it takes one more."""
+    """Run log floods and a fork bomb on w1. Its service must respond, its session hold, and a new task start."""
     had = sessions_of(node)
-    # Whatever else is tested on this machine at the time has to go on, too.
+    # Limit the CPU, so that other tests on this machine can continue.
     worst = ("--restart-condition", "none", "--limit-cpu", "0.5")
     log = ("--log-driver", "json-file", "--log-opt", f"max-size={LOG_SIZE}")
     create(lab, "flood", *worst, *log, "--replicas", "2", "busybox", "yes", "0123456789" * 10)
@@ -125,7 +125,7 @@ def beside_floods_and_a_bomb(lab: Lab, node: LabNode, swarm: Swarm) -> None:
     floods, [bomb] = [task.id for task in swarm.tasks("flood")], [task.id for task in swarm.tasks("bomb")]
     wait_until(lambda: processes_of(lab, bomb) == PROCESSES, "the bomb has all that it may have")
 
-    # A start forks and moves processes between groups, as they fork.
+    # Starting a container forks and moves processes between cgroups, which races with the fork bomb.
     create(lab, "late", "busybox", "sleep", "1000")
     wait_until(lambda: swarm.running("late")["w1"] == 1, "one more container runs", 30)
 
@@ -134,14 +134,14 @@ def beside_floods_and_a_bomb(lab: Lab, node: LabNode, swarm: Swarm) -> None:
         assert answers(node)
         assert time.monotonic() < until + 120, "the floods have dried up"
         for task in floods:
-            # A new file takes the place of a full one, which is there until then.
+            # During log rotation, the full file and the new file both exist.
             assert size(node.disk / "flota/tasks" / task) < 2 * LOG_SIZE + (256 << 10)
         time.sleep(0.05)
     assert sessions_of(node) == had
     assert swarm.nodes()["w1"].status.state == NODE_STATE_READY
-    # One may be between two forks.
+    # The process count fluctuates between forks.
     assert PROCESSES // 2 < processes_of(lab, bomb) <= PROCESSES
-    # None was replaced.
+    # No task was replaced.
     assert [task.id for name in ("flood", "bomb") for task in swarm.tasks(name)] == [*floods, bomb]
 
 
@@ -152,30 +152,30 @@ def flota(lab: Lab, *command: str) -> None:
 
 
 def create(lab: Lab, name: str, *options: str) -> None:
-    """On w1, and quick to go."""
+    """Create a service on w1 with a short stop grace period."""
     here = ("--constraint", "node.hostname==w1", "--stop-grace-period", "100ms")
     flota(lab, "service", "create", "-d", "--name", name, *here, *options)
 
 
 def answers(node: LabNode) -> bool:
-    """Whether the service does, within a time that is long also for a machine with much to do."""
+    """Whether the service responds within 5 s, which is ample even on a busy machine."""
     with suppress(URLError, OSError), urlopen(f"http://{node.address}:8080/", timeout=5) as answer:
         return bool(answer.read() == b"hello\n")
     return False
 
 
 def sessions_of(node: LabNode) -> int:
-    """How many its worker has had."""
+    """Return the number of sessions that the node's worker has opened."""
     return sum(json.loads(line)["event"] == "session" for line in (node.disk / "log").read_text().splitlines())
 
 
 def standstills(lab: Lab) -> int:
-    """How often the manager has noticed that it got no processor for a while."""
+    """Return how often the manager has logged that its process stalled."""
     return (lab.nodes["m1"].disk / "log").read_text().count("this process stood still")
 
 
 def work_done(lab: Lab | None = None) -> float:
-    """Seconds that processors of this machine have worked until now, or have for the lab."""
+    """Return the CPU seconds used so far by the whole machine, or by the lab."""
     if lab is None:
         fields = Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:8]
         user, nice, system, _, _, *interrupts = map(int, fields)
@@ -215,7 +215,7 @@ def said(lab: Lab, tasks: Iterable[str]) -> int:
 
 
 def size(directory: Path) -> int:
-    """Bytes of the files in it."""
+    """Return the total size of the files in the directory."""
     total = 0
     for file in directory.iterdir():
         with suppress(FileNotFoundError):
@@ -224,7 +224,7 @@ def size(directory: Path) -> int:
 
 
 def traces(lab: Lab, node: LabNode) -> Counter[str]:
-    """What containers leave on a node when they leave something. Which tasks' it is does not matter."""
+    """Count the mounts, files, cgroups, interfaces and processes that containers could leak. Task ids are masked."""
     found = [f"mount {line.split()[4]}" for line in Path(f"/proc/{node.pid}/mountinfo").read_text().splitlines()]
     for name in ("tasks", "runtime", "netns", "looked-at"):
         found += [f"file {path}" for path in (node.run_directory / "flota" / name).glob("*")]

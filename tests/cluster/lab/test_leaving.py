@@ -1,4 +1,4 @@
-"""People, managers and nodes are refused, and the root is replaced, while a service answers: nobody else notices."""
+"""Access of users, managers and nodes is revoked, and the root CA rotated, while a service loses no request."""
 
 import asyncio
 import json
@@ -37,7 +37,7 @@ STAYING = ("m1", "m2", "w1")
 
 @contextmanager
 def requests(lab: Lab) -> Iterator[dict[str, Any]]:
-    """To the port of `web` on the nodes that stay; what came of them is in the dictionary afterwards."""
+    """Send requests to `web` on the remaining nodes. The dictionary has the results after the block."""
     command = [
         sys.executable,
         str(MESH / "load.py"),
@@ -70,7 +70,7 @@ def reports(channel: grpc.aio.Channel) -> Any:
 async def refusals(
     channels: dict[str, grpc.aio.Channel], stream: Callable[[grpc.aio.Channel], Any], act: Callable[[], object]
 ) -> dict[str, float]:
-    """Seconds from the end of `act` until each manager has ended a stream that was open, and refuses another one."""
+    """Return, for each manager, the seconds after `act` until it closed an open stream. New streams must be refused."""
     begun = {name: stream(channel) for name, channel in channels.items()}
     for one in begun.values():
         await one.initial_metadata() if stream is watch else await one.wait_for_connection()
@@ -92,7 +92,7 @@ async def to_its_end(call: Any) -> None:
 
 
 async def refused(call: Any) -> float:
-    """When it was."""
+    """Wait until the call fails with PERMISSION_DENIED, and return the time."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await to_its_end(call)
     assert caught.value.code() == grpc.StatusCode.PERMISSION_DENIED, caught.value
@@ -100,7 +100,9 @@ async def refused(call: Any) -> float:
 
 
 @pytest.mark.timeout(600)
-def test_who_leaves_is_refused_and_no_request_is_lost(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_revoked_users_and_nodes_are_refused_and_no_request_is_lost(
+    make_lab: Callable[..., Lab], tmp_path: Path
+) -> None:
     lab = make_lab(managers=3, workers=1)
     m1 = lab.nodes["m1"]
     places = ("--constraint", "node.hostname!=m3", "--replicas", "3", "-p", "8080:80", *MOUNTS)

@@ -1,4 +1,4 @@
-"""A lab that is down has left nothing: no process, interface, mount, control group or file, whatever happened to it."""
+"""`down` removes all of a lab's processes, interfaces, mounts, cgroups and files, even after a failed `up`."""
 
 import json
 import signal
@@ -25,7 +25,7 @@ def traces(*argv: str) -> tuple[str, dict[str, Any]]:
 
 
 def left(seen: dict[str, Any]) -> list[str]:
-    """What is there after and was not before. (A mount of somebody else may have gone: the sandbox began as a copy.)"""
+    """Return the traces that the lab left. Removals are ignored: a mount copied into the sandbox may vanish."""
     return sorted((Counter(seen["after"]) - Counter(seen["before"])).elements())
 
 
@@ -33,7 +33,7 @@ def test_down_leaves_nothing() -> None:
     lab, seen = traces("plain")
     assert seen["status"] == 0
     during = set(seen["during"]) - set(seen["before"])
-    # What there was to leave.
+    # Check that the lab did create these resources.
     assert f"interface fl-{lab}" in during
     assert any(line.endswith(f"init {lab} w2") for line in during)
     assert f"/var/lib/flota-lab/{lab}/m1" in during
@@ -42,7 +42,7 @@ def test_down_leaves_nothing() -> None:
 
 
 @pytest.mark.parametrize("condition", ["claimed", "switch", "wired", "node", "linked"])
-def test_down_leaves_nothing_of_a_lab_whose_maker_was_killed(condition: str) -> None:
+def test_down_cleans_up_a_lab_whose_up_was_killed(condition: str) -> None:
     lab, seen = traces("plain", condition)
     assert seen["status"] == -signal.SIGKILL
     assert f"/run/flota-lab/{lab}" in seen["during"]
@@ -57,7 +57,7 @@ def test_down_leaves_nothing_of_a_swarm() -> None:
     assert left(seen) == []
 
 
-def test_down_leaves_nothing_of_a_swarm_whose_maker_was_killed() -> None:
+def test_down_cleans_up_a_swarm_whose_up_was_killed() -> None:
     lab, seen = traces("flota", "listening")
     assert seen["status"] == -signal.SIGKILL
     assert f"/var/lib/flota-lab/{lab}" in seen["during"]

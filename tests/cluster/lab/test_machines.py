@@ -1,4 +1,4 @@
-"""What a node of a lab is, whatever runs on it: these labs run plain commands in place of daemons."""
+"""A lab's nodes as machines. These labs run plain commands instead of daemons."""
 
 import os
 import subprocess
@@ -29,16 +29,16 @@ def plain(make_lab: Callable[..., Lab]) -> Lab:
     return make_lab(2, 1, swarm=False, command=SLEEP)
 
 
-def test_a_node_is_a_machine_of_its_own(plain: Lab) -> None:
+def test_a_node_is_an_isolated_machine(plain: Lab) -> None:
     m1, w1 = plain.nodes["m1"], plain.nodes["w1"]
     assert sh(m1, "hostname; cat /etc/hostname").split() == ["m1", "m1"]
     assert sh(m1, "ip -4 -o addr show eth0 | awk '{print $4}'") == f"{m1.address}/24"
     assert reaches(m1, "w1")
     assert reaches(w1, "m2")
-    # No way out: neither a default route nor a name server.
+    # No outside access: neither a default route nor a name server.
     assert [line.split()[0] for line in sh(m1, "ip route").splitlines()] == [plain.plan.subnet if plain.plan else ""]
     assert "nameserver" not in sh(m1, "cat /etc/resolv.conf")
-    # Its own /run, interfaces, processes; in the directory the caller is in.
+    # The node has its own /run, interfaces and processes. Commands run in the caller's directory.
     sh(m1, "echo here > /run/mine")
     assert (m1.run_directory / "mine").read_text() == "here\n"
     assert "mine" not in sh(w1, "ls -A /run")
@@ -47,7 +47,7 @@ def test_a_node_is_a_machine_of_its_own(plain: Lab) -> None:
     assert sh(m1, "pwd") == os.getcwd()
 
 
-def test_control_groups_are_seen_from_the_nodes_own(plain: Lab) -> None:
+def test_each_node_has_its_own_cgroup_root(plain: Lab) -> None:
     own, others = plain.nodes["m1"], plain.nodes["m2"]
     sh(own, "for tree in $(awk '$9 ~ /^cgroup/ || $10 ~ /^cgroup/ {print $5}' /proc/self/mountinfo); do"
             " mkdir -p $tree/flota/x; done")  # fmt: skip
@@ -62,12 +62,12 @@ def test_control_groups_are_seen_from_the_nodes_own(plain: Lab) -> None:
 def test_killing_a_node_kills_everything_on_it(plain: Lab) -> None:
     victim, witness = plain.nodes["m2"], plain.nodes["m1"]
     sh(victim, f"echo kept > {victim.disk}/kept; echo lost > /run/lost")
-    # Two that have left their parents and sessions, as conmon and containers do.
+    # Start two processes that are detached from their parent and session, like conmon and containers.
     mark = f"1234{os.getpid()}"
     sh(victim, f"exec >/dev/null 2>&1; setsid sleep {mark} & setsid unshare --pid --fork sleep {mark} &")
 
     def strays() -> int:
-        """How many run anywhere on this machine."""
+        """Count the marked processes on the whole machine."""
         found = 0
         for entry in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):
@@ -94,7 +94,7 @@ def test_killing_a_node_kills_everything_on_it(plain: Lab) -> None:
         plain.start("m2")
 
 
-def test_a_daemon_that_ends_is_started_again(plain: Lab) -> None:
+def test_a_daemon_that_exits_is_restarted(plain: Lab) -> None:
     m1 = plain.nodes["m1"]
     sh(m1, "kill -9 2")
     wait_until(lambda: "sleep 1000" in sh(m1, "ps -eo args"), "the daemon's stand-in again")
@@ -111,14 +111,14 @@ def test_partitions_add_up_and_heal(make_lab: Callable[..., Lab]) -> None:
     lab.partition(["m3"], ["m1"])
     assert not reaches(nodes["m1"], "m3")
     assert not reaches(nodes["m1"], "m2")
-    # A partition is the network's: a node that boots again is still behind it.
+    # A partition belongs to the network, so it survives a node's reboot.
     lab.kill("m2")
     lab.start("m2")
     assert not reaches(nodes["m2"], "m1")
     assert reaches(nodes["m2"], "m3")
     lab.heal()
     for other in ("m2", "m3", "w1"):
-        # The kernel asks for an address that it did not get only once a second.
+        # The kernel retries a failed ARP lookup only once a second.
         wait_until(lambda target=other: reaches(nodes["m1"], target), f"{other} within reach")  # type: ignore[misc]
     with pytest.raises(LabError, match="both sides: m1"):
         lab.partition(["m1"], ["m1", "m2"])
@@ -126,7 +126,7 @@ def test_partitions_add_up_and_heal(make_lab: Callable[..., Lab]) -> None:
         lab.partition(["m1"], ["m9"])
 
 
-def test_what_a_command_says_comes_back(plain: Lab) -> None:
+def test_exec_returns_output_and_status_and_times_out(plain: Lab) -> None:
     m1 = plain.nodes["m1"]
     assert m1.exec(["cat"], input="spoken").stdout == "spoken"
     done = m1.exec(["sh", "-c", "echo out; echo err >&2; exit 7"], check=False)
@@ -138,7 +138,7 @@ def test_what_a_command_says_comes_back(plain: Lab) -> None:
     wait_until(lambda: "7654321" not in sh(m1, "ps -eo args | grep -v grep"), "the command is gone")
 
 
-def test_labs_do_not_touch_each_other(make_lab: Callable[..., Lab]) -> None:
+def test_labs_are_isolated_from_each_other(make_lab: Callable[..., Lab]) -> None:
     one, other = (make_lab(1, 0, swarm=False, command=SLEEP) for _ in range(2))
     assert {one.name, other.name} <= set(Lab.names())
     assert one.plan
@@ -152,10 +152,10 @@ def test_labs_do_not_touch_each_other(make_lab: Callable[..., Lab]) -> None:
     assert reaches(other.nodes["m1"], "m1")
     with pytest.raises(NoSuchLab):
         Lab.find(one.name)
-    one.down()  # Nothing to do is not an error.
+    one.down()  # A second `down` is not an error.
 
 
-def test_a_daemon_that_does_not_start_is_told(make_lab: Callable[..., Lab]) -> None:
+def test_a_daemon_that_cannot_start_is_logged(make_lab: Callable[..., Lab]) -> None:
     lab = make_lab(1, 0, swarm=False, command=["/nonexistent/daemon"])
     log = lab.nodes["m1"].disk / "log"
     wait_until(lambda: log.exists() and "cannot start /nonexistent/daemon" in log.read_text(), "word in the log")
@@ -171,14 +171,14 @@ def test_a_daemon_that_does_not_start_is_told(make_lab: Callable[..., Lab]) -> N
         ({"load": [Path("/nonexistent.tar")]}, "invalid image '/nonexistent.tar'"),
     ],
 )
-def test_bad_requests_are_told_before_anything_is_made(arguments: dict[str, object], words: str) -> None:
+def test_invalid_arguments_are_refused_before_a_lab_is_created(arguments: dict[str, object], words: str) -> None:
     wanted = {"name": f"bad{os.getpid()}"} | arguments
     with pytest.raises(LabError, match=words):
         Lab.up(**wanted)  # type: ignore[arg-type]
     assert wanted["name"] not in Lab.names()
 
 
-def test_the_command_line(plain: Lab) -> None:
+def test_the_lab_commands(plain: Lab) -> None:
     def flota(*argv: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run([FLOTA, "lab", *argv], capture_output=True, text=True, check=False, timeout=60)
 

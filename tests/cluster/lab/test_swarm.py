@@ -1,4 +1,4 @@
-"""Swarms in labs: real daemons, managers, workers and containers, and what befalls machines."""
+"""Swarms in labs, with real daemons, managers, workers and containers, under machine failures."""
 
 from collections.abc import Callable
 
@@ -29,7 +29,7 @@ def sleepers(name: str, replicas: int) -> CreateServiceRequest:
     )
 
 
-def test_every_node_is_what_its_name_says(swarm: Swarm) -> None:
+def test_node_roles_and_addresses_match_the_lab(swarm: Swarm) -> None:
     nodes = swarm.nodes()
     assert set(nodes) == {"m1", "m2", "m3", "w1", "w2"}
     assert {name for name, node in nodes.items() if node.role == NODE_ROLE_MANAGER} == {"m1", "m2", "m3"}
@@ -50,7 +50,7 @@ def test_commands_run_on_nodes(swarm: Swarm) -> None:
     assert sorted(listed.splitlines()) == [f"{name} Ready" for name in ("m1", "m2", "m3", "w1", "w2")]
 
 
-def test_a_worker_that_loses_power_loses_its_tasks_to_others(swarm: Swarm) -> None:
+def test_tasks_are_rescheduled_when_a_worker_loses_power(swarm: Swarm) -> None:
     swarm.control().CreateService(sleepers("web", 10), timeout=60)
     wait_until(lambda: swarm.running("web").total() == 10, "ten tasks")
     assert swarm.running("web")["w1"] == 2
@@ -94,7 +94,7 @@ def test_a_leader_that_is_cut_off_is_replaced_and_comes_back(swarm: Swarm) -> No
         listed = swarm.control(old).ListServices(ListServicesRequest(), timeout=60).services
         return [service.spec.annotations.name for service in listed]
 
-    # As long as it knows of no leader it answers with what it knew.
+    # The old leader serves stale data until it learns of the new leader.
     wait_until(lambda: services() == ["after"], "the old leader knows what was done without it")
     reachable = ManagerStatus.REACHABILITY_REACHABLE
     wait_until(
@@ -103,7 +103,7 @@ def test_a_leader_that_is_cut_off_is_replaced_and_comes_back(swarm: Swarm) -> No
     )
 
 
-def test_when_the_quorum_is_gone_every_manager_that_is_left_says_so_and_what_to_do(swarm: Swarm) -> None:
+def test_every_partitioned_manager_reports_the_lost_quorum_and_the_remedy(swarm: Swarm) -> None:
     managers = ("m1", "m2", "m3")
 
     def refusal(via: str) -> str:
@@ -112,12 +112,12 @@ def test_when_the_quorum_is_gone_every_manager_that_is_left_says_so_and_what_to_
         assert refused.value.code() == grpc.StatusCode.UNAVAILABLE
         return str(refused.value.details())
 
-    # No connection breaks, so only silence tells; the leader and its followers alike notice it.
+    # No connection is reset, so the leader and the followers must each detect the partition by timeouts.
     for name in managers:
         swarm.lab.partition([name], [other for other in swarm.lab.nodes if other != name])
     lost = "the swarm has lost its quorum: 1 of 3 managers can be reached"
     for name in managers:
-        # A call that went to the leader just before learns only that it is gone.
+        # A call that was already forwarded to the leader only reports the leader's loss, so retry.
         told = wait_until(lambda name=name: lost in (words := refusal(name)) and words, f"{name} says so")
         assert f"Reachable: {name} " in told
         assert all(other in told.partition("Missing: ")[2] for other in managers if other != name)
@@ -126,10 +126,10 @@ def test_when_the_quorum_is_gone_every_manager_that_is_left_says_so_and_what_to_
     wait_until(lambda: swarm.ready() == set(swarm.lab.nodes), "all READY")
 
 
-def test_a_crashed_daemon_comes_back_to_its_containers(make_lab: Callable[..., Lab]) -> None:
+def test_a_crashed_daemon_adopts_its_containers_after_the_restart(make_lab: Callable[..., Lab]) -> None:
     lab = make_lab(1, 1, swarm=False)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
-    # However busy this machine is, the node is not missed before its daemon is back.
+    # A long heartbeat keeps the node from being marked down during the restart, even on a busy machine.
     m1.flota("swarm", "init", "--advertise-addr", m1.address, "--dispatcher-heartbeat", "30s")
     token = m1.flota("swarm", "join-token", "-q", "worker").strip()
     w1.flota("swarm", "join", "--token", token, f"{m1.address}:2377")
@@ -145,7 +145,7 @@ def test_a_crashed_daemon_comes_back_to_its_containers(make_lab: Callable[..., L
         w1.exec(["pkill", "-9", "-f", "flota.node --state-dir"])
         wait_until(lambda: (now := processes("flota.worker")) and now != worker, "another worker process")
         wait_until(lambda: swarm.ready() == {"m1", "w1"}, "w1 READY again")
-        # What is made from now on is made by the new one.
+        # The new worker process starts these tasks.
         swarm.control().CreateService(sleepers("more", 2), timeout=60)
         wait_until(lambda: swarm.running("more") == {"m1": 1, "w1": 1}, "two more tasks")
         assert processes("sleep")[:2] == sleeps
@@ -153,7 +153,7 @@ def test_a_crashed_daemon_comes_back_to_its_containers(make_lab: Callable[..., L
         assert swarm.running("web") == {"m1": 2, "w1": 2}
 
 
-def test_a_lab_of_one(make_lab: Callable[..., Lab]) -> None:
+def test_a_single_node_lab_runs_tasks(make_lab: Callable[..., Lab]) -> None:
     with Swarm(make_lab(1, 0)) as swarm:
         assert swarm.ready() == {"m1"}
         swarm.control().CreateService(sleepers("web", 3), timeout=60)

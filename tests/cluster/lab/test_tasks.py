@@ -1,4 +1,4 @@
-"""`flota exec`, `stats`, `task` as a person types them on nodes of a real swarm: a manager, another one, a worker."""
+"""`flota exec`, `stats` and `task` in a real swarm, run on different managers and on a worker."""
 
 import json
 import os
@@ -53,7 +53,7 @@ def cli(swarm: Swarm, lab: Lab) -> Cli:
     return run
 
 
-def test_from_any_manager_and_on_workers_their_own(cli: Cli, swarm: Swarm) -> None:
+def test_exec_reaches_any_task_from_a_manager_and_only_local_tasks_from_a_worker(cli: Cli, swarm: Swarm) -> None:
     for via, node in (("m1", "w1"), ("m2", "m3")):
         done = cli(via, "exec", f"web.{node}", "sh", "-c", "hostname; exit 3")
         assert (done.returncode, done.stderr) == (3, "")
@@ -69,7 +69,7 @@ def test_from_any_manager_and_on_workers_their_own(cli: Cli, swarm: Swarm) -> No
     assert missing.stderr.count("\n") == 1
 
 
-def test_a_terminal_is_put_back(cli: Cli, lab: Lab) -> None:
+def test_exec_restores_the_terminal_settings(cli: Cli, lab: Lab) -> None:
     ours, theirs = pty.openpty()
     before = termios.tcgetattr(theirs)
     env = os.environ | {"FLOTA_HOST": lab.nodes["m2"].host}
@@ -90,7 +90,7 @@ def test_a_terminal_is_put_back(cli: Cli, lab: Lab) -> None:
         os.close(theirs)
 
 
-def test_lists_figures_and_processes(cli: Cli, swarm: Swarm) -> None:
+def test_stats_and_task_ls_top_inspect_and_kill(cli: Cli, swarm: Swarm) -> None:
     stats = cli("m2", "stats", "--no-stream", "--format", "json")
     assert (stats.returncode, stats.stderr) == (0, "")
     rows = [json.loads(line) for line in stats.stdout.splitlines()]
@@ -111,7 +111,7 @@ def test_lists_figures_and_processes(cli: Cli, swarm: Swarm) -> None:
     wait_until(replaced, "another task in its place")
 
 
-def test_volumes_of_any_node_from_any_manager(swarm: Swarm, lab: Lab) -> None:
+def test_any_manager_manages_the_volumes_of_any_node(swarm: Swarm, lab: Lab) -> None:
     run = Cli(lab)
 
     def there(node: str) -> set[str]:
@@ -154,7 +154,7 @@ def test_volumes_of_any_node_from_any_manager(swarm: Swarm, lab: Lab) -> None:
     assert (missing.returncode, missing.stderr) == (1, "flota: Error response from daemon: no such volume: kept\n")
 
 
-def test_logs_of_all_nodes_in_order_of_time(swarm: Swarm, lab: Lab) -> None:
+def test_logs_of_all_nodes_are_merged_by_timestamp(swarm: Swarm, lab: Lab) -> None:
     cli = Cli(lab)
     line = "for i in 1 2 3 4 5 6 7 8 9; do echo $i; sleep 0.05; done; sleep 100000"
     cli("m1", *CREATE, "say", "busybox", "sh", "-c", line)

@@ -1,9 +1,9 @@
-"""What a lab leaves on a machine, seen before, during and after; printed as JSON. Run by test_leftovers.py.
+"""Print as JSON a machine's resources before, during and after a lab. Run by test_leftovers.py.
 
     unshare --net --mount --pid --fork --mount-proc python traces.py LAB flota|plain [CONDITION]
 
-In namespaces of its own nothing else comes and goes, so the comparison can be exact. With a CONDITION, `up` is killed
-as soon as that holds, and `down` runs after it. `plain` nodes run a command in place of flota's daemon.
+Private namespaces exclude unrelated activity, so the comparison can be exact. With a CONDITION, `up` is killed as soon
+as the condition holds, and `down` runs afterwards. `plain` nodes run a command instead of flota's daemon.
 """
 
 import json
@@ -47,7 +47,7 @@ def traces(lab: str) -> list[str]:
 
 
 def bury_orphans(lab: str) -> None:
-    """What process 1 of a machine does, which this is in its namespace. Who has begun to die has no command line."""
+    """Reap orphans, as PID 1 of the namespace must. A dying process shows up with an empty command line."""
     until = time.monotonic() + 10
     while True:
         with suppress(ChildProcessError):

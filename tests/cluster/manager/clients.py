@@ -1,7 +1,8 @@
-"""Clients of a real swarm that write down what they saw, as registers (tests/simulation/raft/history.py checks it).
+"""Clients of a real swarm that record a history of register operations, which tests/simulation/raft/history.py checks.
 
-A register is a config of that name: its label is the value, 0 is no config. To create is to swap 0 for a value; to
-relabel is to swap the value that was read, because the version belongs to it; to remove is to write 0.
+A register is a config. Its label is the value, and 0 means that the config does not exist. A create is a
+compare-and-swap from 0. A relabel is a compare-and-swap from the value read, because it carries that version. A removal
+writes 0.
 """
 
 import asyncio
@@ -33,11 +34,11 @@ Code = grpc.StatusCode
 
 
 class Clients:
-    """`run` is one of them; `history` is what all of them saw."""
+    """A group of clients. Each call of `run` is one client, and `history` has the operations of all."""
 
     def __init__(self, hosts: dict[str, str], random: Random) -> None:
         self.history: list[Operation] = []
-        # Answers by their status, to see that the storm was one.
+        # Responses counted by status, to show that the faults had an effect.
         self.answers: Counter[str] = Counter()
         self.contradictions: list[str] = []
         self._random = random
@@ -51,7 +52,7 @@ class Clients:
             await channel.close()
 
     async def run(self) -> None:
-        """Read, and write what rests on it, for ever."""
+        """Repeatedly read a register and write it based on the value read."""
         while True:
             await asyncio.sleep(self._random.uniform(0.0, 0.1))
             key = self._random.choice(KEYS)
@@ -67,7 +68,7 @@ class Clients:
                 await self._relabel(through, key, config)
 
     async def read(self, manager: str, keys: list[str], *, as_known: bool = False) -> dict[str, Config] | None:
-        """These registers as a manager gives them, or as it knows them itself; None when it cannot say."""
+        """Read the registers through a manager, or with `as_known` from its local state. Return None on failure."""
         called = asyncio.get_running_loop().time()
         metadata = ((CONSISTENCY_KEY, STALE),) if as_known else ()
         call = self._stubs[manager].ListConfigs(ListConfigsRequest(), timeout=_LIMIT, metadata=metadata)
@@ -130,12 +131,12 @@ class Clients:
 
 
 def value_of(config: Config | None) -> int:
-    """What the register holds."""
+    """Return the register's value."""
     return int(config.spec.annotations.labels["value"]) if config is not None else 0
 
 
 def _nothing_happened(error: grpc.aio.AioRpcError) -> bool:
-    """Whether a failed write certainly was not made, and never will be."""
+    """Whether a failed write is certain never to take effect."""
     if error.code() == Code.UNAVAILABLE:
         if has_trailer(error.trailing_metadata(), ANSWERED_KEY):
             return not has_trailer(error.trailing_metadata(), UNDECIDED_KEY)

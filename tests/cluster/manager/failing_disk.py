@@ -1,14 +1,14 @@
-"""Disks that fail when they are told to.
+"""Disks that fail on command.
 
-`FailingDisk` is one whose syncs really fail: ext4 on a loop device whose backing file has no room to grow. Writes end
-in the page cache, as on any disk; the device learns only at the sync that it cannot keep them. The kernel then takes
-those pages for clean: read again they are there until the cache is dropped, and no later sync writes them.
+`FailingDisk` makes syncs really fail: it is ext4 on a loop device whose backing file has no space to grow. Writes
+succeed into the page cache, and the error appears only at the sync. The kernel then marks those pages clean: reads
+return them until the cache is dropped, and no later sync writes them.
 
-All of it is in a mount namespace of its own: one that another test begins meanwhile would keep a copy of it, and the
-loop device with it. `prefix` is what a command begins with that is to see the disk.
+The disk is in a private mount namespace. Otherwise a namespace created by another test would keep a copy of the mount,
+and with it the loop device. Commands that need the disk start with `prefix`.
 
-`FailingSyncs` has the calls of one process say EIO, as they do when a device is broken (Debian's libfiu, between the
-program and its C library): nothing is written by them then.
+`FailingSyncs` makes one process's sync calls return EIO without writing, as with a broken device. It preloads Debian's
+libfiu.
 """
 
 import errno
@@ -25,7 +25,7 @@ _IMAGE = "256M"
 
 
 class FailingDisk:
-    """See the module's docstring; a context manager."""
+    """An ext4 disk whose syncs fail on command. A context manager."""
 
     def __init__(self, directory: Path) -> None:
         self._backing = directory / "backing"
@@ -34,7 +34,7 @@ class FailingDisk:
     def __enter__(self) -> "FailingDisk":
         self._backing.mkdir()
         self.path.mkdir()
-        # The namespace lives as long as this process, and what is mounted in it as long as the namespace.
+        # This process keeps the namespace and its mounts alive.
         self._holder: subprocess.Popen[Any] = subprocess.Popen(
             ["unshare", "--mount", "--propagation", "private", "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )
@@ -48,8 +48,8 @@ class FailingDisk:
         try:
             self._run("mount", "-t", "tmpfs", "-o", f"size={_BACKING}", "failing-disk", str(self._backing))
             self._run("truncate", "-s", _IMAGE, f"{self._backing}/image")
-            # What fails is to be data, not the file system: it has no journal, and pieces so large that a file's list
-            # of them never needs a block of its own.
+            # Only data writes should fail, not metadata. So there is no journal, and the clusters are large enough that
+            # a file's extent list never needs a separate block.
             features = ("-O", "^has_journal,bigalloc", "-C", "1M")
             self._run("mkfs.ext4", "-q", "-b", "4096", *features, f"{self._backing}/image")
             self._mount()
@@ -64,21 +64,21 @@ class FailingDisk:
     def _mount(self) -> None:
         self._run("mount", "-o", "loop,noatime", f"{self._backing}/image", str(self.path))
         device = self._run("findmnt", "-no", "SOURCE", str(self.path))
-        # A page at a time: the kernel takes a write of several for done when the backing file had room for some.
+        # Limit requests to one page: the kernel reports a larger write as successful if only a part of it fit.
         Path("/sys/block", Path(device).name, "queue/max_sectors_kb").write_text("4")
 
     def fail(self) -> None:
-        """From now on nothing new can be kept."""
+        """Fill the backing store, so that new data cannot be synced."""
         filled = f"{self._backing}/ballast"
         full = subprocess.run([*self.prefix, "dd", "if=/dev/zero", f"of={filled}", "bs=4096"], capture_output=True)
         assert b"No space left" in full.stderr
 
     def mend(self) -> None:
-        """There is room again."""
+        """Free the space in the backing store."""
         self._run("rm", f"{self._backing}/ballast")
 
     def lose_power(self) -> None:
-        """Only what the device has stays. Nobody may have a file open."""
+        """Remount the disk, which drops all unsynced data. No file may be open."""
         self._run("umount", str(self.path))
         self._mount()
 
@@ -89,7 +89,7 @@ class FailingDisk:
 
 
 class FailingSyncs:
-    """See the module's docstring. Start a process with `environment`, then tell it by its id."""
+    """Injects sync errors. Start a process with `environment`, then control it by its PID."""
 
     def __init__(self, directory: Path) -> None:
         self._control = directory / "fiu"
@@ -103,7 +103,7 @@ class FailingSyncs:
         self._tell(pid, f"enable name=posix/io/sync/*,failinfo={errno.EIO}")
 
     def mend(self, pid: int) -> None:
-        """They work again."""
+        """Let the process's syncs succeed again."""
         self._tell(pid, "disable name=posix/io/sync/*")
 
     def _tell(self, pid: int, command: str) -> None:

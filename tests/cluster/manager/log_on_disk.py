@@ -1,8 +1,9 @@
-"""A log's owner as a process: `python log_on_disk.py DIRECTORY write|read`.
+"""A process that owns a Raft log: `python log_on_disk.py DIRECTORY write|read`.
 
-write: one entry after the other, each a line when it is on the disk; after three it waits for a line of its input. When
-the disk refuses it is gone, as if it had been killed before it could cut off what did not get through.
-read: the indices that are there.
+write: appends entries and prints each index once it is synced. After three entries, it waits for a line on stdin. When
+a write fails, it exits at once, as if killed before it could truncate the failed append.
+
+read: prints the indices in the log.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Manager processes as the daemon starts them, on loopback, each with a directory of its own."""
+"""Manager processes as the daemon starts them, on loopback, each with a separate directory."""
 
 import asyncio
 import os
@@ -30,9 +30,9 @@ class ManagerProcess:
     """One manager; may be killed and started again."""
 
     module = "flota.manager"
-    # Tests fork it, which spares its imports (tests/cluster/conftest.py); benchmarks start it as the daemon does.
+    # Tests fork the process to save import time (tests/cluster/conftest.py). Benchmarks start it as the daemon does.
     forked = False
-    # More of it, for benchmarks.
+    # Additional environment variables, for benchmarks.
     environment: ClassVar[dict[str, str]] = {}
 
     def __init__(self, directory: Path, name: str) -> None:
@@ -41,7 +41,7 @@ class ManagerProcess:
         self.name = name
         self.address = free_address()
         self.process: asyncio.subprocess.Process | forking.Program | None = None
-        # Where Raft's directory is, if not with the rest, and what the command to start begins with.
+        # Tests can override the Raft directory, and prefix the command that starts the process.
         self.raft_directory = self.directory / "raft"
         self.prefix: tuple[str, ...] = ()
 
@@ -66,7 +66,7 @@ class ManagerProcess:
         Identity.store(self.directory / "identity", issued.certificate_pem, issued.key_pem, issued.root_pem)
 
     async def start(self, config: ManagerConfig) -> str:
-        """Gives back what the process says: "ready", or why not."""
+        """Start the process and return its first line: "ready", or the reason for the failure."""
         with (self.directory / "log").open("ab") as log:
             if self.forked and not self.prefix and not self.environment:
                 self.process = await forking.start(self.module, stderr=log.fileno(), env=os.environ, piped=True)
@@ -114,7 +114,7 @@ class ManagerProcess:
         await self.process.wait()
 
     async def stop(self) -> int:
-        """As the daemon does: its end of the pipe is closed."""
+        """Stop the process by closing its stdin, as the daemon does. Return the exit status."""
         assert self.process is not None
         assert self.process.stdin is not None
         self.process.stdin.close()

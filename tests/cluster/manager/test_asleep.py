@@ -1,4 +1,4 @@
-"""The leader's process is stopped, as a paused virtual machine is, and asked when it runs again."""
+"""The leader's process is suspended like a paused virtual machine, and receives requests as it resumes."""
 
 import asyncio
 import signal
@@ -34,7 +34,7 @@ def new(name: str) -> CreateConfigRequest:
     return CreateConfigRequest(spec=spec)
 
 
-async def test_a_leader_that_was_stopped_answers_from_what_was_acknowledged_meanwhile(
+async def test_a_resumed_leader_does_not_answer_from_stale_state(
     managers: list[ManagerProcess],
 ) -> None:
     first, second, third = managers
@@ -57,7 +57,7 @@ async def test_a_leader_that_was_stopped_answers_from_what_was_acknowledged_mean
             newer = UpdateConfigRequest(config_id=old.id, version=old.meta.version, spec=old.spec)
             newer.spec.annotations.labels["v"] = "2"
             await others.UpdateConfig(newer)
-            # Asked after all that was acknowledged.
+            # These requests are sent after the new leader has acknowledged all three writes.
             answers = [
                 asyncio.ensure_future(call)
                 for call in (
@@ -72,7 +72,7 @@ async def test_a_leader_that_was_stopped_answers_from_what_was_acknowledged_mean
         finally:
             first.process.send_signal(signal.SIGCONT)
         removed, created, updated = await asyncio.gather(*answers, return_exceptions=True)
-    # It may say that it does not know; never what was true before it slept.
+    # The old leader may return UNAVAILABLE, but never a result based on its state before the suspension.
     for answer in (removed, created):
         assert not isinstance(answer, BaseException) or answer.code() == grpc.StatusCode.UNAVAILABLE, answer
     assert isinstance(updated, grpc.aio.AioRpcError)

@@ -1,4 +1,4 @@
-"""A disk whose syncs fail (failing_disk.py): nothing acknowledged is lost, nothing that is not there is vouched for."""
+"""A disk whose syncs fail (failing_disk.py): no acknowledged write is lost, and no lost write is acknowledged."""
 
 import asyncio
 import subprocess
@@ -38,7 +38,7 @@ async def managers(disk: FailingDisk, tmp_path: Path) -> AsyncIterator[list[Mana
 
 
 async def write(manager: ManagerProcess, name: str) -> str:
-    """Acknowledged in the end, perhaps at the second attempt."""
+    """Create a config, retrying until the write is acknowledged."""
     spec = ConfigSpec(data=bytes(4000))
     spec.annotations.name = name
     async with asyncio.timeout(TIMEOUT), manager.control() as control:
@@ -80,17 +80,17 @@ async def test_a_leader_whose_syncs_fail_steps_down_and_comes_back_with_everythi
     assert await third.join(first) == "ready"
     acknowledged = {await write(second, f"before{number}") for number in range(5)}
     disk.fail()
-    # The last block may have room; then the leader cannot keep what it is asked to, and another one leads.
+    # A few writes may fit in the last block. After that, the leader cannot persist entries and another takes over.
     acknowledged |= {await write(second, f"meanwhile{number}") for number in range(20)}
     assert "No space left on device" in await problem(first, there=True)
     assert "the disk cannot be written: not taking part until it can" in (first.directory / "log").read_text()
     assert await names(third) == acknowledged
-    # The others know why it does not take part.
+    # The other managers report the failed manager's disk error.
     async with asyncio.timeout(TIMEOUT):
         while not (told := {node.manager_status.trouble for node in await second.nodes()} - {""}):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
     assert "No space left on device" in told.pop()
-    # One more failure, and there is no quorum: nothing is claimed by the one that cannot write.
+    # A second failure loses the quorum. The manager that cannot write must acknowledge nothing.
     await third.kill()
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         async with first.control() as control:
@@ -112,7 +112,7 @@ async def test_a_leader_whose_syncs_fail_steps_down_and_comes_back_with_everythi
 
 @pytest.mark.needs("libfiu")
 @pytest.mark.timeout(400)
-async def test_a_leader_whose_disk_is_broken_is_named_by_the_others_and_comes_back_when_it_is_well(
+async def test_a_leader_with_io_errors_is_reported_by_the_others_and_rejoins_after_the_repair(
     tmp_path: Path,
 ) -> None:
     first, second, third = managers = [ManagerProcess(tmp_path, name) for name in ("m1", "m2", "m3")]
@@ -125,7 +125,7 @@ async def test_a_leader_whose_disk_is_broken_is_named_by_the_others_and_comes_ba
             await asyncio.to_thread(what, first.process.pid)
 
     async def why_not(manager: ManagerProcess) -> str:
-        """The first refusal that says who is missing."""
+        """Write until a refusal names the missing managers, and return that message."""
         async with asyncio.timeout(TIMEOUT), manager.control() as control:
             while True:
                 with pytest.raises(grpc.aio.AioRpcError) as refused:
@@ -150,7 +150,7 @@ async def test_a_leader_whose_disk_is_broken_is_named_by_the_others_and_comes_ba
         await tell(broken.mend)
         assert await problem(first, there=False) == ""
         acknowledged.add(await write(first, "afterwards"))
-        # It ends while its disk is broken, and begins on a good one.
+        # The manager is killed while its disk is broken, and restarts on a working disk.
         await tell(broken.fail)
         acknowledged |= {await write(second, f"again{number}") for number in range(3)}
         await first.kill()
@@ -162,7 +162,7 @@ async def test_a_leader_whose_disk_is_broken_is_named_by_the_others_and_comes_ba
             await manager.end()
 
 
-def test_what_a_failed_sync_left_in_memory_is_not_taken_for_what_is_on_the_disk(disk: FailingDisk) -> None:
+def test_entries_left_in_the_page_cache_by_a_failed_sync_are_not_loaded(disk: FailingDisk) -> None:
     log = [*disk.prefix, sys.executable, log_on_disk.__file__, str(disk.path / "raft")]
 
     def read() -> list[int] | str:
@@ -177,7 +177,7 @@ def test_what_a_failed_sync_left_in_memory_is_not_taken_for_what_is_on_the_disk(
     on_disk = [1, 2, 3, *map(int, rest.split())]
     assert len(on_disk) < 50
     disk.mend()
-    # Linux 7 refuses to read what it could not write until the disk is mounted anew; older ones read what the disk has.
+    # Linux 7 fails reads of unwritten pages until a remount. Older kernels return the disk's content.
     assert read() in (on_disk, "OSError: [Errno 5] Input/output error")
     disk.lose_power()
     assert read() == on_disk

@@ -1,6 +1,6 @@
-"""Managers are killed, stopped, cut off, and run out of disk, one after the other, while clients write through all.
+"""Managers are killed, suspended, partitioned and run out of disk in turn, while clients write through all of them.
 
-What clients saw must have an order that explains it, to the last answer; afterwards every manager has the same.
+The clients' history must be linearizable, and all managers must end with the same state.
 """
 
 import asyncio
@@ -22,15 +22,15 @@ from tests.simulation.raft.history import check
 
 WRITERS = 8
 SOAK_SECONDS = float(os.environ.get("FLOTA_STORM", "300"))
-# A manager's disk that can be filled without harm to anybody else.
+# The size of a manager's tmpfs, which can be filled without affecting the host.
 _SMALL = "48m"
 
 
 class Storm:
-    """One fault after the other, each mended before the next."""
+    """Injects one fault at a time, and repairs it before the next."""
 
     def __init__(self, lab: Lab, clients: Clients, random: Random, small: str) -> None:
-        """`small` is the manager whose Raft directory is a disk of its own."""
+        """`small` is the manager whose Raft directory is on a separate disk."""
         self._lab, self._clients, self._random, self._small = lab, clients, random, small
         self.told: list[str] = []
 
@@ -40,7 +40,7 @@ class Storm:
         end = loop.time() + seconds
         while loop.time() < end:
             for fault in self._random.sample(faults, len(faults)):
-                # Leaders have most to lose.
+                # Prefer the leader, whose failure is the most disruptive.
                 victim = (
                     await self._leader() if self._random.random() < 0.7 else self._random.choice([*self._lab.nodes])
                 )
@@ -113,7 +113,7 @@ def fill(ballast: Path) -> None:
 
 @contextmanager
 def small_disk(lab: Lab, name: str, copy: Path) -> Iterator[None]:
-    """Give this manager's Raft directory a file system of its own."""
+    """Move the manager's Raft directory to a small tmpfs."""
     place = raft_directory(lab, name)
     lab.kill(name)
     shutil.copytree(place, copy)
@@ -129,7 +129,7 @@ def small_disk(lab: Lab, name: str, copy: Path) -> Iterator[None]:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seconds", [20, *soak([SOAK_SECONDS])])
-def test_an_order_explains_all_that_clients_saw_in_a_storm(
+def test_the_client_history_is_linearizable_under_faults(
     make_lab: Callable[..., Lab], tmp_path: Path, seconds: float
 ) -> None:
     lab = make_lab(managers=3)
@@ -158,7 +158,7 @@ async def live_through(lab: Lab, small: str, seconds: float) -> None:
 
 
 async def settled(clients: Clients, manager: str) -> dict[str, int]:
-    """The registers as this manager has them itself, once it can also say what is true."""
+    """Wait until the manager serves linearizable reads, then return the registers from its local state."""
     async with asyncio.timeout(120):
         while await clients.read(manager, KEYS) is None:  # noqa: ASYNC110 - it is asked again
             await asyncio.sleep(0.2)

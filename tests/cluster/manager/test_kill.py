@@ -1,4 +1,4 @@
-"""Managers are killed with -9 in turn, under load: every write that was acknowledged is found again, on every one."""
+"""Managers are killed with SIGKILL in turn, under load. Every manager must keep every acknowledged write."""
 
 import asyncio
 import itertools
@@ -38,7 +38,7 @@ class Load:
 
     async def client(self, number: int) -> None:
         for turn in itertools.count(number):
-            # A manager that was killed is no place to go; any other one passes the call on to the leader.
+            # After an error, try the next manager. Any running manager forwards the call to the leader.
             with suppress(grpc.aio.AioRpcError):
                 async with self._managers[turn % len(self._managers)].control() as control:
                     while True:
@@ -51,7 +51,7 @@ class Load:
             await asyncio.sleep(0.01)
 
     async def more(self, count: int) -> None:
-        """Wait until so many more writes are acknowledged."""
+        """Wait until `count` more writes are acknowledged."""
         wanted = len(self.acknowledged) + count
         async with asyncio.timeout(60):
             while len(self.acknowledged) < wanted:
@@ -85,7 +85,7 @@ async def test_every_acknowledged_write_outlives_managers_that_are_killed(
             victim = managers[number % len(managers)]
             await load.more(BETWEEN)
             await victim.kill()
-            # The other two go on.
+            # The other two managers keep accepting writes.
             await load.more(BETWEEN)
             assert await victim.start(victim.config()) == "ready"
         await load.more(BETWEEN)

@@ -1,4 +1,4 @@
-"""Manager processes over mutual TLS with real files: a swarm begins, grows, loses its leader, comes back."""
+"""Manager processes with mutual TLS and real files: init, join, leader failover and restart."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -63,7 +63,7 @@ async def test_a_swarm_of_three_managers_survives_its_leader(managers: list[Mana
 
     await first.kill()
 
-    # No error in between: whoever asks waits for the election.
+    # The request waits for the election instead of failing.
     assert await names(second) == {"web"}
     async with second.control() as control:
         await control.CreateService(CreateServiceRequest(spec=spec("after")))
@@ -75,7 +75,7 @@ async def test_a_swarm_of_three_managers_survives_its_leader(managers: list[Mana
     assert {node.manager_status.address for node in nodes} == {manager.address for manager in managers}
 
 
-async def test_everything_is_there_after_all_stopped_and_started_again(managers: list[ManagerProcess]) -> None:
+async def test_the_state_survives_a_restart_of_all_managers(managers: list[ManagerProcess]) -> None:
     first, second, third = managers
     assert await first.init() == "ready"
     assert await asyncio.gather(second.join(first), third.join(first)) == ["ready", "ready"]
@@ -92,14 +92,16 @@ async def test_everything_is_there_after_all_stopped_and_started_again(managers:
     await eventually(back)
 
 
-async def test_a_port_that_is_taken_is_one_sentence(managers: list[ManagerProcess]) -> None:
+async def test_a_port_in_use_gives_a_one_line_error(managers: list[ManagerProcess]) -> None:
     first, second, _ = managers
     assert await first.init() == "ready"
     second.address = first.address
     assert (await second.init()).startswith(f"failed cannot listen on {first.address}")
 
 
-async def test_without_a_quorum_reads_are_old_and_writes_say_who_is_missing(managers: list[ManagerProcess]) -> None:
+async def test_without_a_quorum_reads_are_stale_and_write_errors_name_the_remedy(
+    managers: list[ManagerProcess],
+) -> None:
     first, second, third = managers
     assert [await first.init(), await second.join(first), await third.join(first)] == ["ready"] * 3
     async with first.control() as control:

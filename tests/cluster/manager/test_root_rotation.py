@@ -1,4 +1,4 @@
-"""Another root certificate for a swarm that works: nodes renew, services go on, and nobody is left behind."""
+"""Root CA rotation in a running swarm: every node renews its certificate, and services keep running."""
 
 import collections
 import contextlib
@@ -24,7 +24,7 @@ def test_the_root_is_replaced_while_services_run(make_lab: Callable[..., Lab]) -
     lab = make_lab(managers=3, workers=1)
     with Swarm(lab) as swarm:
         m2, m3 = lab.nodes["m2"], lab.nodes["m3"]
-        # Nothing hears SIGTERM in them: a node that leaves would wait for the whole of their grace.
+        # `sleep` ignores SIGTERM as PID 1, so a leaving node would wait for the whole grace period.
         brief = ["--replicas", "4", "--stop-grace-period", "1s"]
         m2.flota("service", "create", "-d", "--name", "web", *brief, "busybox", "sleep", "1000")
         wait_until(lambda: swarm.running("web", "m2").total() == 4, "four tasks")
@@ -32,23 +32,24 @@ def test_the_root_is_replaced_while_services_run(make_lab: Callable[..., Lab]) -
         before = m2.flota("swarm", "ca")
         old_token = m2.flota("swarm", "join-token", "-q", "worker").strip()
 
-        # Who has heard of nobody else by then would wait for the one that is gone.
+        # A node that knows only m1 would wait for m1 after the kill.
         local = [swarm.local(name) for name in lab.nodes]
         wait_until(
             lambda: all(len(one.Info(InfoRequest(), timeout=60).managers) == 3 for one in local), "three managers"
         )
-        # A manager that was down at the beginning comes back into the middle of it; without it there is no end.
+        # m1 is down when the rotation starts and returns during it. The rotation cannot finish without m1.
         lab.kill("m1")
-        # One of the two leads, the other has a connection to it now, which was there before the rotation.
+        # Wait until one of the two leads and the other is connected to it, so that the connection predates the
+        # rotation.
         for node in ("m2", "m3"):
             wait_until(lambda node=node: swarm.ready(node) == {"m2", "m3", "w1"}, "a new leader", 120)
         m2.flota("swarm", "ca", "--rotate", "--detach")
         given_up = swarm.control("m2").GetCluster(GetClusterRequest(), timeout=60).cluster.root_ca.rotation.certificate
         wait_until(lambda: renewed(swarm, given_up) == {"m2", "m3", "w1"}, "new certificates", 150)
-        # There is no end without m1; another one may be begun.
+        # A second rotation can start while the first waits for m1.
         m2.flota("swarm", "ca", "--rotate", "--detach")
         lab.start("m1")
-        # Both answer all the time: who leads by itself, and who has to ask the one who leads.
+        # Both managers must respond throughout: the leader, and the follower that forwards to it.
         wait_until(
             lambda: before not in (m2.flota("swarm", "ca"), m3.flota("swarm", "ca")),
             "the end of the rotation",
@@ -57,7 +58,7 @@ def test_the_root_is_replaced_while_services_run(make_lab: Callable[..., Lab]) -
         )
         wait_until(lambda: swarm.ready("m2") == set(lab.nodes), "all nodes READY", 120)
 
-        # A loss of power after it.
+        # A power loss after the rotation.
         lab.kill("m2")
         lab.start("m2")
         wait_until(lambda: swarm.ready("m2") == set(lab.nodes), "all nodes READY again", 120)
@@ -69,13 +70,13 @@ def test_the_root_is_replaced_while_services_run(make_lab: Callable[..., Lab]) -
         assert "refused the join token" in refused.stderr
         w1.flota("swarm", "join", "--token", token, lab.nodes["m3"].address)
         on_m3 = [task for task in swarm.tasks("web", "m3") if task.node_id == swarm.nodes("m3")["m3"].id]
-        # What ran where nothing was switched off runs there still.
+        # Tasks on a node that stayed up are still running.
         assert on_m3
         assert {task.id for task in on_m3} & tasks
 
 
 def renewed(swarm: Swarm, root: bytes) -> set[str]:
-    """The nodes that say that they have a certificate of the root."""
+    """Return the nodes that report a certificate issued by `root`."""
     return {name for name, node in swarm.nodes("m2").items() if x509_facts.is_issuer(root, node.description.tls_info)}
 
 
@@ -85,7 +86,7 @@ COUNT = "i=0; while :; do echo $i; i=$((i + 1)); sleep 0.1; done"
 
 @contextlib.contextmanager
 def followed(node: LabNode, *argv: str) -> Iterator["subprocess.Popen[str]"]:
-    """A `flota …` that goes on."""
+    """Run a `flota` command in the background."""
     process = subprocess.Popen(
         [sys.executable, "-u", "-m", "flota.cli", *argv],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, bufsize=1,
@@ -99,12 +100,12 @@ def followed(node: LabNode, *argv: str) -> Iterator["subprocess.Popen[str]"]:
 
 
 @pytest.mark.timeout(600)
-def test_what_people_follow_goes_on_while_the_root_is_replaced(lab: Lab, swarm: Swarm) -> None:
+def test_exec_and_log_streams_survive_a_root_rotation(lab: Lab, swarm: Swarm) -> None:
     m1 = lab.nodes["m1"]
     m1.flota("service", "create", "--name", "count", "--replicas", "4", "--update-monitor", "100ms",
              "--stop-grace-period", "1s", "busybox", "sh", "-c", COUNT)  # fmt: skip
     before = {(task.id, task.status.container.pid) for task in swarm.tasks("count")}
-    # A manager that leads and one that has to ask it, about tasks of managers and of workers.
+    # Call through the leader and through a follower, for tasks on both managers and workers.
     callers = [*lab.nodes.values()][:2]
     slots = range(1, 5)
     with contextlib.ExitStack() as stack:
@@ -130,7 +131,7 @@ def test_what_people_follow_goes_on_while_the_root_is_replaced(lab: Lab, swarm: 
 
 
 def answers(commands: "list[subprocess.Popen[str]]", words: str) -> None:
-    """Each command says what it is told."""
+    """Check that each command echoes `words`."""
     for command in commands:
         assert command.poll() is None, command.communicate()[1]
         assert command.stdin is not None
@@ -140,14 +141,14 @@ def answers(commands: "list[subprocess.Popen[str]]", words: str) -> None:
 
 
 class Counted:
-    """The logs of four tasks that count, without a line that is missing or said twice."""
+    """Reads the logs of four counting tasks, and checks that no line is missing or duplicated."""
 
     def __init__(self, logs: "subprocess.Popen[str]") -> None:
         self._logs = logs
         self._seen: collections.Counter[int] = collections.Counter()
 
     def until(self, further: int) -> None:
-        """Read until each of the four has counted so much further."""
+        """Read until all four tasks have counted `further` beyond the highest number seen."""
         goal = max(self._seen, default=-1) + further
         assert self._logs.stdout is not None
         while self._seen[goal] < 4:

@@ -19,7 +19,7 @@ async def serve(ports: list[int]) -> None:
         writer.close()
 
     def echo(udp: socket.socket) -> None:
-        # The answer comes from the address that was asked.
+        # Reply from the address that received the datagram.
         data, asked, _, client = udp.recvmsg(99, 99)
         udp.sendmsg([data], asked, 0, client)
 

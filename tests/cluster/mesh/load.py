@@ -1,7 +1,7 @@
-"""A client with an open loop: load.py SECONDS_BETWEEN PATH ADDRESS:PORT…, until its input ends.
+"""An open-loop client: load.py SECONDS_BETWEEN PATH ADDRESS:PORT… It runs until stdin closes.
 
-Asks in turn, each time over a new connection, begun when it is due whether the last one was answered or not. Prints
-"ready" with the first answer, and at the end a line of JSON: how often which answer came, and what went wrong.
+It sends requests round-robin, each on a new connection, without waiting for earlier responses. It prints "ready" at the
+first response, and at the end a line of JSON with the count of each response and the errors.
 """
 
 import asyncio
@@ -10,19 +10,19 @@ import json
 import sys
 from collections import Counter
 
-# Seconds. On a busy machine an answer may take long; an error is an error at once.
+# Seconds. A response may be slow on a busy machine, but errors are reported at once.
 TIMEOUT = 60.0
 MAX_REQUESTS = 200
 
 
 class Step:
-    """What is being waited for: said with an error."""
+    """The step that a request is waiting in, for error messages."""
 
     name = "connection"
 
 
 async def ask(address: str, port: int, path: str, step: Step) -> str:
-    """The first word of the answer's last line."""
+    """Send a request and return the first word of the response's last line."""
     async with asyncio.timeout(TIMEOUT):
         reader, writer = await asyncio.open_connection(address, port)
         step.name = f"answer to {writer.get_extra_info('sockname')[:2]}"
@@ -50,7 +50,7 @@ async def main(pause: float, path: str, targets: list[tuple[str, int]]) -> None:
             if answers.total() == 1:
                 print("ready", flush=True)
         except (OSError, TimeoutError, IndexError) as error:
-            # A second or more: the first packet was lost on its way, and sent again.
+            # A duration of a second or more means that the first packet was lost and retransmitted.
             errors.append(f"{target[0]}:{target[1]}: {error!r} instead of {step.name}, {loop.time() - begun:.3f} s")
 
     due = loop.time()
@@ -59,7 +59,7 @@ async def main(pause: float, path: str, targets: list[tuple[str, int]]) -> None:
             break
         due = max(due + pause, loop.time() - 1)
         await asyncio.sleep(max(0, due - loop.time()))
-        # A machine that cannot keep up is not to be buried.
+        # Limit the requests in flight, to avoid overloading a slow machine.
         while len(under_way) >= MAX_REQUESTS:
             await asyncio.wait(under_way, return_when=asyncio.FIRST_COMPLETED)
         task = asyncio.create_task(one(target))

@@ -1,6 +1,6 @@
-"""An HTTP server that answers everything with its host's name and whom it sees, for tests that count every request.
+"""An HTTP server that responds with its hostname and the client's address, for tests that count every request.
 
-Told to stop it answers whom the kernel has accepted for it, listens no longer from that moment on, and ends.
+On SIGTERM it stops listening, serves the connections that the kernel has already accepted, and exits.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A node joins from the swarm's own subnets, and the command that it is told mends that under running tasks."""
+"""A node joins from a LAN that overlaps the swarm's subnets. The suggested command fixes that while tasks run."""
 
 import json
 import re
@@ -78,7 +78,7 @@ def test_renumbering_stops_no_task(make_lab: Callable[..., Lab]) -> None:
     report = json.loads(m1.flota("network", "doctor", "--format", "json"))
     assert {row["verdict"] for row in report} == {"ok"}
     assert {"subnets", "plain networks", "encrypted networks", "published ports"} <= {row["area"] for row in report}
-    # Pings between the nodes pass, and so do small packets of networks.
+    # Drop large VXLAN packets and the published port. Pings between nodes and small overlay packets still pass.
     rules = "add rule inet wall in udp dport 4789 meta length gt 1400 drop; add rule inet wall in tcp dport 8080 drop"
     w1.exec(
         [

@@ -1,7 +1,7 @@
-"""Who reaches whom in a swarm with two stacks: every task tries every address, and the result is compared with a model.
+"""Connectivity in a swarm with two stacks: every task probes every address, and the result is compared with a model.
 
-The matrix covers the same and the other node, IPv4 and IPv6, TCP and UDP, task and virtual addresses, and networks
-that are private, shared, or the ingress network.
+The matrix covers the same and the other node, IPv4 and IPv6, TCP and UDP, task and virtual addresses, and private,
+shared and ingress networks.
 """
 
 import json
@@ -129,12 +129,12 @@ def refused_senders(swarm: Swarm) -> set[str]:
     return set(re.findall(r"^refused: (\S+) to port \d+/(?:tcp|udp), \d+ packets?$", said, re.MULTILINE))
 
 
-def test_tasks_reach_what_they_may_and_nothing_else(swarm: Swarm) -> None:
+def test_tasks_reach_exactly_the_allowed_addresses(swarm: Swarm) -> None:
     check_matrix(swarm)
     assert refused_senders(swarm) == set(SERVICES) - {"shop_db"}
 
 
-def test_a_short_name_leads_to_the_own_stack(swarm: Swarm) -> None:
+def test_a_short_name_resolves_within_the_callers_stack(swarm: Swarm) -> None:
     def resolved(client: str, name: str) -> list[str]:
         script = f"import socket; print(*socket.gethostbyname_ex({name!r})[2])"
         return swarm.lab.nodes["m1"].flota("exec", client, "/usr/bin/python3", "-c", script).split()
@@ -143,7 +143,7 @@ def test_a_short_name_leads_to_the_own_stack(swarm: Swarm) -> None:
         assert resolved(f"{stack}_web", "db") == resolved(f"{stack}_web", f"{stack}_db") != []
 
 
-def test_no_short_job_is_refused(swarm: Swarm) -> None:
+def test_allow_from_admits_short_lived_job_tasks(swarm: Swarm) -> None:
     swarm.lab.nodes["m1"].flota(
         "service", "create", "--quiet", "--name", "shop_job", "--network", "shared", "--mode", "replicated-job",
         "--replicas", "100", "--max-concurrent", "8", "--restart-condition", "none",

@@ -1,4 +1,4 @@
-"""A swarm whose networks are encrypted by default: keys go from node to node, tasks and published ports are reached."""
+"""A swarm whose networks are encrypted by default: nodes exchange keys, and tasks and published ports are reachable."""
 
 import json
 import sys
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.timeout(300)
 
 @pytest.fixture
 def swarm(make_lab: Callable[..., object]) -> Iterator[Swarm]:
-    """One manager and one worker, begun and joined by hand."""
+    """One manager and one worker, initialized and joined through the CLI."""
     lab: Lab = make_lab(1, 1, swarm=False)  # type: ignore[assignment]
     lab.nodes["m1"].flota("swarm", "init", "--encrypt-networks", "--dispatcher-heartbeat", "5s")
     token = lab.nodes["m1"].flota("swarm", "join-token", "-q", "worker").strip()
@@ -51,7 +51,7 @@ def test_tasks_reach_each_other(swarm: Swarm) -> None:
           "print(*(x.rdata for x in r.rr))"  # fmt: skip
     assert addresses[1] in inside(sys.executable, "-c", ask).split()
 
-    # Nothing of it goes another way: the tunnel carried it.
+    # Check that the tunnel carried the traffic.
     dump = m1.exec(["nsenter", "--net=/run/flota/tunnels/netns", "wg", "show", "all", "dump"]).stdout
     [peer] = [line.split("\t") for line in dump.splitlines() if line.count("\t") == 8]
     handshake, received = peer[5:7]
@@ -74,12 +74,12 @@ def test_tasks_reach_each_other(swarm: Swarm) -> None:
     # A node avoids only a task that has once answered its probes.
     before = echoes()
     wait_until(lambda: echoes() >= before + 4, "the nodes probe the task of w1")
-    # The nodes still reach each other, but WireGuard's packets do not arrive: both sides say so.
+    # Drop WireGuard's packets while the nodes still reach each other. Doctor must report both directions.
     rule = "add rule inet wall in udp dport { 51820, 51821 } drop"
     swarm.lab.nodes["w1"].exec(
         ["nft", f"add table inet wall; add chain inet wall in {{ type filter hook input priority 0; }}; {rule}"]
     )
-    # They do so also when they have begun to avoid each other's tasks.
+    # Doctor must report the fault even after the nodes have begun to avoid each other's tasks.
     wait_until(lambda: addresses[1] not in inside(sys.executable, "-c", ask).split(), "m1 avoids the task of w1")
     done = m1.exec(["flota", "network", "doctor", "--format", "json"], check=False)
     wrong = {
@@ -93,7 +93,7 @@ def test_tasks_reach_each_other(swarm: Swarm) -> None:
 
 
 def test_published_ports_are_encrypted_between_nodes(swarm: Swarm) -> None:
-    """m1 has no task, and passes what it is asked on to w1: through the tunnel, in packets that fit."""
+    """m1 has no task, so it forwards requests to w1 through the tunnel, in packets that fit the MTU."""
     m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
     plain = "udp dport 4789 counter"
     table = "add table netdev seen; add chain netdev seen in { type filter hook ingress device eth0 priority 0; }"
@@ -112,7 +112,7 @@ def test_published_ports_are_encrypted_between_nodes(swarm: Swarm) -> None:
     assert list(swarm.running("web")) == ["w1"]
     assert f"{plain} packets 0 " in w1.exec(["nft", "list", "table", "netdev", "seen"]).stdout
 
-    # Networks made from now on are plain again; one that says so was plain before.
+    # New networks are unencrypted again. A network with encrypted=false was unencrypted even before.
     m1.flota("network", "create", "--opt", "encrypted=false", "open")
     m1.flota("swarm", "update", "--no-encrypt-networks")
     m1.flota("network", "create", "later")

@@ -1,4 +1,4 @@
-"""One address for the cluster: it answers, its node is lost, it answers elsewhere."""
+"""The cluster's floating address moves to another node when its node is lost."""
 
 import json
 import socket
@@ -29,7 +29,7 @@ def on(swarm: Swarm, name: str) -> set[str]:
 
 
 def answers(address: str) -> bool:
-    """Whether a machine says that nothing listens there."""
+    """Whether a machine responds at the address, even with a connection refusal."""
     try:
         socket.create_connection((address, 9), timeout=0.2).close()
     except ConnectionRefusedError:
@@ -40,7 +40,7 @@ def answers(address: str) -> bool:
 
 
 def page(address: str) -> bool:
-    """Whether the service answers there."""
+    """Whether the service responds at the address."""
     try:
         with socket.create_connection((address, 8080), timeout=5) as connection:
             connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
@@ -49,7 +49,7 @@ def page(address: str) -> bool:
         return False
 
 
-def test_it_answers_elsewhere_when_its_node_is_lost(swarm: Swarm, record_property: Callable[..., None]) -> None:
+def test_the_floating_address_moves_when_its_node_is_lost(swarm: Swarm, record_property: Callable[..., None]) -> None:
     lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
     own = next(ip_interface(one) for one in on(swarm, "m1") if one.startswith(f"{m1.address}/"))
     ip = str(own.network.broadcast_address - 9)
@@ -71,7 +71,7 @@ def test_it_answers_elsewhere_when_its_node_is_lost(swarm: Swarm, record_propert
     second = "w2" if first == "w1" else "w1"
     assert ip in next(line for line in m1.flota("node", "ls").splitlines() if first in line)
 
-    # Its managers are out of reach, while everybody else still reaches it: it gives the address up first.
+    # The node loses its managers but stays reachable for clients, so it must release the address first.
     lab.partition([first], ["m1", second])
     began = time.monotonic()
     wait_until(lambda: f"{ip}/32" in on(swarm, second), "the other node has the address")
@@ -91,7 +91,7 @@ def test_it_answers_elsewhere_when_its_node_is_lost(swarm: Swarm, record_propert
     wait_until(lambda: not holders(), "nobody has the address")
 
 
-def test_the_leader_is_lost_with_the_address(
+def test_the_floating_address_moves_when_the_leader_that_has_it_is_lost(
     make_lab: Callable[..., Lab], record_property: Callable[..., None]
 ) -> None:
     with Swarm(make_lab(3, 0)) as swarm:
@@ -102,7 +102,7 @@ def test_the_leader_is_lost_with_the_address(
         def holds(name: str) -> bool:
             return f"{ip}/32" in on(swarm, name)
 
-        # Who leads is the only one that may have the address, at first.
+        # Drain the other nodes, so that the leader gets the address.
         leader = next(line.split()[0] for line in leaders(swarm))
         others = sorted(nodes.keys() - {leader})
         for name in others:
@@ -112,7 +112,7 @@ def test_the_leader_is_lost_with_the_address(
         for name in others:
             nodes["m1"].flota("node", "update", "--availability", "active", name)
 
-        # Everybody else still reaches it: it gives the address up before another one takes it.
+        # The leader stays reachable for clients, so it must release the address before another node takes it.
         swarm.lab.partition([leader], others)
         began = time.monotonic()
         while not (taken := [name for name in others if holds(name)]):
@@ -124,6 +124,6 @@ def test_the_leader_is_lost_with_the_address(
 
 
 def leaders(swarm: Swarm) -> list[str]:
-    """The line of `node ls` of who leads."""
+    """Return the leader's line of `node ls`."""
     listed = swarm.lab.nodes["m1"].flota("node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}")
     return [line for line in listed.splitlines() if "Leader" in line]

@@ -1,4 +1,4 @@
-"""A network that is full gets another subnet, and tasks that ran before reach the tasks there."""
+"""A full network gets another subnet, and existing tasks reach the tasks in the new subnet."""
 
 from collections.abc import Callable
 
@@ -24,7 +24,7 @@ def test_a_full_network_grows_under_running_tasks(make_lab: Callable[..., Lab]) 
     # Five addresses for tasks and services in each subnet.
     m1.flota("swarm", "init", "--default-addr-pool", "10.20.0.0/16", "--default-addr-pool-mask-length", "29")
     w1.flota("swarm", "join", "--token", m1.flota("swarm", "join-token", "-q", "worker").strip(), m1.address)
-    # Without a way out only routes of its own lead a task to another subnet.
+    # An internal network has no default route, so a task needs explicit routes to the other subnets.
     m1.flota("network", "create", "--internal", "inner")
     with Swarm(lab) as swarm:
         what = ("--network", "inner", "--stop-signal", "KILL", "busybox", "sleep", "9999")

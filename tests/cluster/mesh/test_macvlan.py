@@ -1,4 +1,4 @@
-"""Services and containers in the nodes' own LAN: machines there reach them at the addresses that they were given."""
+"""Services and containers on a macvlan network: machines in the nodes' LAN reach them at their own addresses."""
 
 import ipaddress
 from collections.abc import Callable
@@ -78,21 +78,21 @@ def test_services_and_containers_have_their_own_addresses_in_the_lan(make_lab: C
         for address in (fixed, first, attachment.addresses[1].partition("/")[0]):
             assert reaches(m1, address), address
 
-        # Its way out is the LAN's gateway, and names lead to tasks.
+        # The task's default route is the LAN's gateway, and service names resolve to tasks.
         inside = ["nsenter", f"--net=/run/flota/netns/{task_of('other')}"]
         assert f"default via {m1.address} dev eth0" in w1.exec([*inside, "ip", "route"]).stdout
         assert str(fixed) in w1.exec([*inside, "busybox", "nslookup", "web", "127.0.0.11"], check=False).stdout
-        # Published ports are answered as everywhere.
+        # Published ports work as on other networks.
         wait_until(lambda: answers(m1.address), "the port answers on every node", 30)
         wait_until(lambda: answers(w1.address, 8081), "and the one in host mode on the task's", 30)
 
-        # The next task has the address at once, where the one before it has just ended.
+        # The replacement task takes over the address as soon as the old task has stopped.
         before = task_of("web")
         m1.flota("service", "update", "--detach", "--env-add", "A=1", "web")
         wait_until(lambda: task_of("web") not in ("", before), "another runs", 60)
         assert reaches(m1, fixed)
 
-        # Tasks outlive their worker, and the next one removes them.
+        # Tasks survive a restart of their worker, and the new worker can remove them.
         worker = w1.run_directory / "flota/worker.pid"
         for signal in ("-9", "-15"):
             pid, running = worker.read_text().split()[0], (task_of("web"), task_of("other"))
@@ -117,7 +117,7 @@ def test_services_and_containers_have_their_own_addresses_in_the_lan(make_lab: C
         wait_until(lambda: said in m1.flota("service", "ps", "--no-trunc", "lost"), "what is missing", 60)
         assert "it has no network device eth9" in m1.flota("service", "explain", "lost")
 
-        # (Networks stay for a minute.)
+        # Network namespaces (net-*) linger for a minute.
         wait_until(
             lambda: all(name.startswith("net-") for name in w1.exec(["ls", "/run/flota/netns"]).stdout.split()),
             "no task has left anything",
@@ -128,7 +128,7 @@ def test_services_and_containers_have_their_own_addresses_in_the_lan(make_lab: C
 
 
 def containers_have_their_own(m1: LabNode, w1: LabNode, subnet: Any, taken: list[str]) -> None:
-    """`docker run`, and `docker network` of one machine: create, connect, disconnect."""
+    """Check `docker run` on the macvlan network, and create, connect and disconnect of a local macvlan network."""
     run = {"image": "busybox", "command": "sleep 999", "detach": True, "stop_signal": "KILL"}
     with closing(client_of(m1)) as manager, closing(client_of(w1)) as worker:
         made = [client.containers.run(network="lan", **run) for client in (manager, worker)]
@@ -145,7 +145,7 @@ def containers_have_their_own(m1: LabNode, w1: LabNode, subnet: Any, taken: list
         with pytest.raises(APIError, match="Address already in use"):
             worker.containers.run(network="lan", networking_config=at(taken[0]), **run)
 
-        # While it runs: onto the LAN, and off again.
+        # Connect a running container to the LAN, and disconnect it again.
         own = IPAMConfig(pool_configs=[IPAMPool(subnet=str(subnet), iprange=f"{subnet[96]}/28", gateway=m1.address)])
         lan = worker.networks.create("own", driver="macvlan", options={"parent": "eth0"}, ipam=own)
         assert (lan.attrs["Scope"], lan.attrs["Driver"]) == ("local", "macvlan")

@@ -1,7 +1,7 @@
-"""Names after a partition: when it heals, nothing that was asked for before or meanwhile stays wrong (moby#53141).
+"""DNS after a partition: when it heals, no name keeps a stale answer (moby#53141).
 
-A node is cut off long enough to be DOWN. Its tasks go elsewhere, others come and go, one of them keeps asking all the
-time, as a program with an impatient resolver does. After the cut every name leads to who has it now, on every node.
+A node is partitioned long enough to be DOWN. Its tasks are rescheduled, other services are created and removed, and one
+of its tasks queries DNS continuously. After the partition, every name must resolve correctly on every node.
 """
 
 import json
@@ -20,7 +20,7 @@ from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(300)
 
-# Asks names of a task's DNS server; one line of JSON: name → addresses, or the code of the answer.
+# Queries a task's DNS server. Prints one line of JSON: name → addresses, or the response code.
 ASK = """
 import json, sys
 from dnslib import DNSRecord, RCODE
@@ -46,13 +46,13 @@ def ask(node: LabNode, task: Task, *names: str) -> dict[str, list[str] | str]:
 
 
 def addresses(swarm: Swarm, service: str) -> list[str]:
-    """Of the tasks that run, on the network `back`."""
+    """Return the addresses of the service's running tasks on the network `back`."""
     tasks = [task for task in swarm.tasks(service) if task.status.state == TASK_STATE_RUNNING]
     return sorted(task.networks[0].addresses[0].partition("/")[0] for task in tasks)
 
 
 @pytest.mark.parametrize("seconds", [0, pytest.param(30, marks=pytest.mark.slow)])
-def test_no_name_stays_wrong(swarm: Swarm, seconds: int) -> None:
+def test_all_names_resolve_correctly_after_a_partition(swarm: Swarm, seconds: int) -> None:
     lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
     m1.flota("network", "create", "back")
 
@@ -76,7 +76,7 @@ def test_no_name_stays_wrong(swarm: Swarm, seconds: int) -> None:
         )  # fmt: skip
 
     lab.partition(["w2"], ["m1", "w1"])
-    # A program on the node that is cut off asks for everything, now and then, as long as it lasts.
+    # A program on the partitioned node queries all names for as long as the partition lasts.
     asking = subprocess.Popen(
         ["nsenter", "-t", str(lab.nodes["w2"].pid), "-m", "nsenter", f"--net=/run/flota/netns/{on['w2'].id}",
          sys.executable, "-c", "import socket\nwhile True:\n for n in ('web', 'new', 'old', 'tasks.web'):\n"
@@ -90,7 +90,7 @@ def test_no_name_stays_wrong(swarm: Swarm, seconds: int) -> None:
         m1.flota("service", "rm", "old")
         m1.flota("service", "scale", "--detach", "web=6")
         wait_until(lambda: len(addresses(swarm, "web")) == 6 and addresses(swarm, "new"), "w1 and m1 run it all", 60)
-        # While it lasts the node answers from what it knew: wrong perhaps, but not NXDOMAIN for what it knew.
+        # During the partition, the node may give stale answers, but not NXDOMAIN for a name that it knew.
         assert ask(lab.nodes["w2"], on["w2"], "web")["web"] != "NXDOMAIN"
         time.sleep(max(0.0, seconds - (time.monotonic() - cut)))
     finally:

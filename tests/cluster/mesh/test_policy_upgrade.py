@@ -15,7 +15,7 @@ from tests.cluster.waiting import wait_until
 pytestmark = pytest.mark.slow
 
 
-def test_an_older_worker_leaves_nothing_open(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_an_older_worker_gets_no_restricted_ports_or_tasks(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(1, 1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     go_back(lab, "w1", tmp_path)

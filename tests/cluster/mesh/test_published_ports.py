@@ -16,7 +16,7 @@ from tests.cluster.mesh.web import HEALTH, HERE, MOUNTS, PROGRAM, STRICT, answer
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
-# A lab, and then an update with a limit of its own.
+# Allows for starting a lab and for an update that has its own timeout.
 pytestmark = pytest.mark.timeout(300)
 
 
@@ -49,14 +49,14 @@ def test_every_node_answers_and_the_task_sees_the_client(swarm: Swarm) -> None:
         wait_until(lambda node=node: answers(node.address), f"{name} answers", 90)
         assert ask(node.address) == ("1", client), name
         assert ask(node.ipv6_address) == ("1", client_ipv6), f"{name} by IPv6"
-    # A port that nobody chose answers everywhere, too.
+    # An automatically assigned port also responds on every node.
     [web] = json.loads(nodes["m1"].flota("service", "inspect", "web"))
     ports = [port for port in web["Endpoint"]["Ports"] if port["PublishMode"] == "ingress"]
     [chosen] = [port["PublishedPort"] for port in ports if port["PublishedPort"] != 8080]
     assert 30000 <= chosen <= 32767
     for name, node in nodes.items():
         assert ask(node.address, chosen) == ("1", client), name
-    # The port in host mode was chosen on the task's node, and is in its status; only that node answers there.
+    # The task's node chose the host-mode port and reported it in the task's status. Only that node responds on it.
     [task] = swarm.tasks("web")
     [port] = task.status.ports.ports
     [its_node] = swarm.running("web")
@@ -65,13 +65,13 @@ def test_every_node_answers_and_the_task_sees_the_client(swarm: Swarm) -> None:
         assert answers(node.ipv6_address, port.published_port) == (name == its_node)
     assert ask(nodes[its_node].address, port.published_port) == ("1", client)
 
-    # It moves, and the mesh follows.
+    # The task moves, and the routing mesh follows.
     nodes["m1"].flota("node", "update", "--availability", "drain", its_node)
     wait_until(lambda: its_node not in swarm.running("web") and swarm.running("web").total() == 1, "web has moved", 90)
     for name, node in nodes.items():
         wait_until(lambda node=node: answers(node.address), f"{name} answers, a drained node too", 90)
 
-    # Its node dies without a word, and so do the ways through it.
+    # The task's node dies abruptly, and the other nodes must stop routing to it.
     nodes["m1"].flota("node", "update", "--availability", "active", its_node)
     [dead] = swarm.running("web")
     swarm.lab.kill(dead)
@@ -89,7 +89,7 @@ def test_every_node_answers_and_the_task_sees_the_client(swarm: Swarm) -> None:
 
 
 def test_the_ingress_network_is_replaced(swarm: Swarm) -> None:
-    """By one with other addresses, through Docker's API and back with the command line: ports answer as before."""
+    """Replace it through the Docker API with another subnet, and again through the CLI. Ports must keep working."""
     nodes = swarm.lab.nodes
     m1 = nodes["m1"]
     client = docker.DockerClient(base_url=m1.environment()["DOCKER_HOST"], timeout=60)
@@ -100,7 +100,7 @@ def test_the_ingress_network_is_replaced(swarm: Swarm) -> None:
     with pytest.raises(docker.errors.APIError, match="network ingress is in use by service web"):
         client.networks.get("ingress").remove()
     m1.flota("service", "rm", "web")
-    # Tasks that are still stopping are waited for.
+    # The removal waits for tasks that are still stopping.
     client.networks.get("ingress").remove()
     with pytest.raises(LabError, match="port 8080 is published on every node, and the swarm has no ingress network"):
         create(swarm, *publish)
@@ -129,7 +129,7 @@ def test_an_update_under_load_loses_no_request(swarm: Swarm) -> None:
     Half of them by IPv6.
     """
     m1 = swarm.lab.nodes["m1"]
-    # No node is to be taken for dead because the machine has much to do.
+    # A long heartbeat keeps the load from marking a node down.
     m1.flota("swarm", "update", "--dispatcher-heartbeat", "30s")
     m1.flota("network", "create", "--ipv6", "back")
     m1.flota("service", "create", "--detach", "--name", "asker", "--network", "back", "busybox:latest", "sleep", "9999")
@@ -183,13 +183,13 @@ def test_an_update_under_load_loses_no_request(swarm: Swarm) -> None:
         assert result["answers"]["v2"] > 0
 
 
-def test_a_client_stays_with_its_task_or_gets_one_of_the_node_that_it_asks(swarm: Swarm) -> None:
+def test_same_node_and_sticky_balancing(swarm: Swarm) -> None:
     nodes = swarm.lab.nodes
     create(swarm, "--replicas", "3", "--hostname", "{{.Node.Hostname}}", "-p", "8080:80", "--balance", "same-node")
     wait_until(lambda: swarm.running("web").total() == 3, "web runs", 90)
 
     def heard() -> list[set[str]]:
-        """Who answers at each node."""
+        """Return the set of tasks that respond through each node."""
         return [{ask(node.address)[0] for _ in range(6)} for node in nodes.values() if answers(node.address)]
 
     wait_until(lambda: heard() == [{name} for name in nodes], "each node's own task answers")

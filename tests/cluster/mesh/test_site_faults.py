@@ -1,4 +1,4 @@
-"""Swarms in several places when something is missing, blocked, rebooted or turned on late."""
+"""Multi-site swarms with missing WireGuard, blocked tunnels, reboots, and tunnels that are enabled late."""
 
 import re
 import sys
@@ -18,7 +18,7 @@ MakeLab = Callable[..., Lab]
 
 
 def packets_in_the_clear(lab: Lab) -> int:
-    """Since it was last asked."""
+    """Return the number of unencrypted VXLAN packets since the last call."""
     counted = re.search(r"packets (\d+)", on_the_wire(lab, "reset", "counter", "bridge", "watch", "clear"))
     assert counted is not None
     return int(counted[1])
@@ -29,7 +29,7 @@ def serve_everywhere(lab: Lab) -> None:
 
 
 def unanswered(swarm: Swarm) -> set[tuple[str, str]]:
-    """The nodes from and to whose task of web a ping is lost."""
+    """Return the (source, destination) node pairs whose `web` tasks cannot ping each other."""
     names = {node.id: name for name, node in swarm.nodes().items()}
     tasks = {names[task.node_id]: task for task in swarm.tasks("web") if task.status.state == task.desired_state}
     assert tasks.keys() == swarm.lab.nodes.keys()
@@ -45,7 +45,7 @@ def unanswered(swarm: Swarm) -> set[tuple[str, str]]:
     return lost
 
 
-def test_a_node_without_wireguard_sends_nothing_in_the_clear_and_all_say_why(make_lab: MakeLab) -> None:
+def test_a_node_without_wireguard_sends_no_plaintext_and_doctor_reports_the_cause(make_lab: MakeLab) -> None:
     lab = make_lab(1, 2, sites=["public=m1,w1,w2"])
     m1, w2 = lab.nodes["m1"], lab.nodes["w2"]
     on_the_wire(lab, "-f", "-", input=WATCH)
@@ -73,9 +73,7 @@ def test_a_node_without_wireguard_sends_nothing_in_the_clear_and_all_say_why(mak
         wait_until(lambda: swarm.running("web").total() == 3, "w2 takes its task")
 
 
-def test_a_worker_of_an_earlier_release_is_kept_out_of_the_clear_until_it_is_upgraded(
-    make_lab: MakeLab, tmp_path: Path
-) -> None:
+def test_required_tunnels_isolate_a_worker_of_an_earlier_release(make_lab: MakeLab, tmp_path: Path) -> None:
     lab = make_lab(1, 1, sites=["public=m1,w1"])
     m1 = lab.nodes["m1"]
     on_the_wire(lab, "-f", "-", input=WATCH)
@@ -106,7 +104,9 @@ def test_a_worker_of_an_earlier_release_is_kept_out_of_the_clear_until_it_is_upg
 
 
 @pytest.mark.parametrize("policy", ["optional", "required"])
-def test_a_tunnel_that_is_blocked_one_way_is_given_up_before_its_session_ends(make_lab: MakeLab, policy: str) -> None:
+def test_a_tunnel_blocked_in_one_direction_is_abandoned_before_its_session_expires(
+    make_lab: MakeLab, policy: str
+) -> None:
     lab = make_lab(1, 2, sites=["public=m1,w1,w2"])
     m1, w1, w2 = lab.nodes.values()
     m1.flota("swarm", "update", "--node-tunnels", policy)
@@ -123,7 +123,7 @@ def test_a_tunnel_that_is_blocked_one_way_is_given_up_before_its_session_ends(ma
         wait_until(lambda: not faults(m1, "network", "doctor") and not unanswered(swarm), "the tunnel again")
 
 
-def test_homes_get_another_relay_when_theirs_is_lost(make_lab: MakeLab) -> None:
+def test_nodes_behind_home_routers_fail_over_to_another_relay(make_lab: MakeLab) -> None:
     lab = make_lab(3, 2, sites=["nat=m1", "home=w1", "home=w2"])
     w1 = lab.nodes["w1"]
     homes = ("--mode", "global", "--constraint", "node.role==worker")
@@ -145,7 +145,7 @@ def test_homes_get_another_relay_when_theirs_is_lost(make_lab: MakeLab) -> None:
     wait_until(passes, "another relay")
 
 
-def test_a_home_reboots_and_a_volume_moves_through_every_site(make_lab: MakeLab) -> None:
+def test_a_node_behind_a_home_router_reboots_and_a_volume_moves_through_every_site(make_lab: MakeLab) -> None:
     lab = make_lab(1, 3, sites=["nat=w1", "home=w2,w3"])
     m1 = lab.nodes["m1"]
     serve_everywhere(lab)

@@ -1,4 +1,4 @@
-"""A swarm in several places: a public node, two behind a cloud's 1:1 NAT, and two homes with the same subnet."""
+"""A multi-site swarm: a public node, two nodes behind a cloud's 1:1 NAT, and two home LANs with the same subnet."""
 
 import re
 import sys
@@ -15,7 +15,7 @@ from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("sites")
-# Of the networks plain and secret.
+# The MTUs of the networks `plain` and `secret`.
 MTUS = (1370, 1290)
 
 
@@ -32,7 +32,7 @@ def sites() -> Iterator[Swarm]:
 
 
 def unreached(swarm: Swarm) -> list[str]:
-    """Each task sends each other one a full-size packet, on both networks; what got no answer."""
+    """Ping between all tasks with full-size packets on both networks, and return the failures."""
     names = {node.id: name for name, node in swarm.nodes().items()}
     tasks = [task for task in swarm.tasks("web") if task.status.state == task.desired_state]
     assert len(tasks) == 5
@@ -90,14 +90,14 @@ def test_doctor_finds_no_fault(sites: Swarm) -> None:
     sites.lab.nodes["m1"].flota("network", "doctor")
 
 
-def test_a_router_gets_another_address(sites: Swarm) -> None:
+def test_tunnels_follow_a_routers_new_address(sites: Swarm) -> None:
     address = sites.lab.renumber("w3")
     wait_until(lambda: address in endpoints(sites.lab, "m1"), "m1 follows w3")
     all_reach_all(sites)
     wait_until(lambda: sites.nodes()["w3"].status.address == address, "w3 has a session again")
 
 
-def test_the_tunnels_open_no_other_port_of_a_home(sites: Swarm) -> None:
+def test_the_tunnels_expose_no_other_port_of_a_node_behind_nat(sites: Swarm) -> None:
     home = tunnel_address_of(sites.nodes()["w4"].id)
     connect = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), float(sys.argv[3]))"
     m1 = sites.lab.nodes["m1"]
@@ -106,7 +106,7 @@ def test_the_tunnels_open_no_other_port_of_a_home(sites: Swarm) -> None:
         assert "timed out" in m1.exec([sys.executable, "-S", "-c", connect, home, port, "0.5"], check=False).stderr
 
 
-def test_no_service_takes_the_port_of_the_tunnels(sites: Swarm) -> None:
+def test_a_service_cannot_publish_the_tunnel_port(sites: Swarm) -> None:
     create = ["flota", "service", "create", "-d", "-p", "51822:1/udp", *SERVER]
     assert "needed for tunnels between nodes" in sites.lab.nodes["m1"].exec(create, check=False).stderr
 

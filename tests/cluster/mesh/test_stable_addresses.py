@@ -1,4 +1,4 @@
-"""A service's replicas keep their addresses over restarts, updates, other nodes and scalings (moby#24170)."""
+"""A service's replicas keep their addresses across restarts, updates, rescheduling and scaling (moby#24170)."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def test_replicas_keep_their_addresses(swarm: Swarm) -> None:
         }
 
     def replaced(before: dict[int, tuple[str, str, str]], *slots: int) -> None:
-        """Wait until the slots have other tasks; they have the addresses of before."""
+        """Wait until the slots have new tasks, and check that the addresses are unchanged."""
         ids = {task for task, *_ in before.values()}
         wait_until(
             lambda: len(running()) == 2 and all(running()[slot][0] not in ids for slot in slots), "others run", 90
@@ -52,7 +52,7 @@ def test_replicas_keep_their_addresses(swarm: Swarm) -> None:
     m1.flota("service", "scale", "--detach", "db=2")
     replaced(third, 1, 2)
 
-    # They answer where the names of the slots lead: on each other's nodes too.
+    # The replicas reach each other at these addresses, also across nodes.
     here = running()
     inside = next(node for node, one in swarm.nodes().items() if one.id == here[1][1])
     ping = ["nsenter", f"--net=/run/flota/netns/{here[1][0]}", "busybox", "ping", "-c1", "-W2", "-q"]

@@ -1,4 +1,4 @@
-"""All that the overlay promises, over every kind of underlay, after a node has joined and after it has rebooted.
+"""All overlay features over every kind of underlay, after a node has joined and after it has rebooted.
 
 CI runs COVERING, in which every value appears. `make soak` runs the whole matrix, and FLOTA_SEEDS=N other addresses.
 """
@@ -46,7 +46,7 @@ STACK = {
             "ports": ["8080:80"],
             "x-flota": {"routes": ["web.test,port=80"]},
         },
-        # It is on no network with IPv6.
+        # This service is on no IPv6 network.
         "plain": {
             **SERVICE,
             "command": ["httpd", "-f", "-p", "80", "-h", "/etc"],
@@ -93,7 +93,7 @@ def in_the_world(lab: Lab) -> list[str]:
 
 
 def fetched(lab: Lab, address: str, port: int, path: str = "/") -> str:
-    """The last line of an answer to a client outside."""
+    """Send a request from outside the swarm, and return the last line of the response."""
     curl = ["curl", "-gfsS", "--noproxy", "*", "-m", "10", "-H", "Host: web.test"]
     url = f"http://{host(address)}:{port}{path}"
     done = subprocess.run([*in_the_world(lab), *curl, url], capture_output=True, check=False)
@@ -101,7 +101,7 @@ def fetched(lab: Lab, address: str, port: int, path: str = "/") -> str:
 
 
 def faults_at(swarm: Swarm, cabling: Cabling, node: str) -> list[str]:
-    """What does not work through a node, and from its tasks."""
+    """Return the checks that fail through a node or from its tasks."""
     lab, faults = swarm.lab, []
     node_id = swarm.nodes()[node].id
     tasks = {
@@ -136,7 +136,7 @@ def faults_at(swarm: Swarm, cabling: Cabling, node: str) -> list[str]:
 
 
 def alarms(lab: Lab, node: str, *command: str) -> list[str]:
-    """Without those that are about the machine that runs the lab."""
+    """Return doctor's findings, except those about the machine that hosts the lab."""
     rows = json.loads(lab.nodes[node].flota(*command, "--format", "json", check=False))
     assert any(row["area"].endswith("networks") for row in rows)
     ignored = ("cgroups", "clock", "disk", "kernel", "memory")
@@ -161,7 +161,7 @@ def check(swarm: Swarm, cabling: Cabling) -> None:
 
 
 @pytest.mark.parametrize("underlay", [*COVERING, *soak(one for one in MATRIX if one not in COVERING)], ids=str)
-def test_the_overlay_keeps_its_promises(swarm: Swarm, cabling: Cabling) -> None:
+def test_all_overlay_features_work_on_the_underlay(swarm: Swarm, cabling: Cabling) -> None:
     lab, addresses = swarm.lab, cabling.advertised
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     m1.flota("swarm", "init", "--advertise-addr", addresses["m1"], "--dispatcher-heartbeat", "5s")

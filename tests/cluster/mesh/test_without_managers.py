@@ -1,4 +1,4 @@
-"""The only manager loses power, and its task with it: the workers keep every request away from what is dead."""
+"""The only manager loses power, and its task with it. The workers route every request to live tasks."""
 
 import http.client
 import json
@@ -36,7 +36,7 @@ def flags():
 
 
 def answers(node, port):
-    """Who answers twelve requests to a node; None after the first that fails."""
+    """Send twelve requests to a node and return the nodes that served them, or None at the first failure."""
     found = set()
     for _ in range(12):
         connection = http.client.HTTPConnection(node.address, port, timeout=0.5)
@@ -53,7 +53,7 @@ def answers(node, port):
     return found
 
 
-def test_workers_carry_on(make_lab, flags, monkeypatch):
+def test_workers_route_to_healthy_tasks_and_restart_tasks_without_a_manager(make_lab, flags, monkeypatch):
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{TOOLS['haproxy'].parent}")
     lab = make_lab(1, 2, heartbeat=1.0)
     m1, w1, w2 = lab.nodes.values()
@@ -88,7 +88,7 @@ def test_workers_carry_on(make_lab, flags, monkeypatch):
         (flags / "sick-w1").unlink()
         until_served_by("w1", "w2")
 
-        # The next worker knows the networks from the last one.
+        # A restarted worker restores the network state that its predecessor saved.
         before = w1.daemon
         os.kill(w1.pid, signal.SIGHUP)
         wait_until(lambda: w1.daemon not in ("", before), "w1 has a new daemon")
@@ -110,6 +110,6 @@ def test_workers_carry_on(make_lab, flags, monkeypatch):
         assert m1.flota("task", "inspect", "--format", "{{.Status.ContainerStatus.LocalRestarts}}", crashed) == "1\n"
         assert m1.flota("service", "logs", crashed).count("started") == 2
 
-        # The way out for a worker whose managers are gone for good.
+        # A forced leave, the escape for a worker that has lost its managers for good, stops tasks gracefully.
         w2.flota("swarm", "leave", "--force")
         assert (flags / "flushed-w2").exists()

@@ -14,7 +14,7 @@ from flota.overlay.wireguard.keys import OwnKeys, _base64
 from flota.v1.mac_addresses import four_bytes
 
 NODES, WORLD = ("m1", "w1"), "world"
-# Addresses of the world that only a default route leads to.
+# Outside addresses that are reachable only through a default route.
 OUTSIDE = {4: "198.51.100.80", 6: "2001:db8:ffff::80"}
 _PRIVATE = {4: ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"), 6: ("fd00::/8",)}
 _PUBLIC = {4: ("203.0.113.0/24",), 6: ("2001:db8::/33",)}
@@ -39,13 +39,13 @@ class Underlay(NamedTuple):
 
 
 def _addresses(random: Random, ranges: tuple[str, ...]) -> dict[str, str]:
-    """Those of the nodes and the world, in a random subnet."""
+    """Return addresses for the nodes and the outside world, in a random subnet."""
     pool = ip_network(random.choice(ranges))
     subnet = ip_network((pool[random.randrange(pool.num_addresses)], _LENGTH[pool.version]), strict=False)
     while True:
         m1, w1, world = (subnet[random.randrange(1, subnet.num_addresses - 1)] for _ in range(3))
         if subnet.version == 6:
-            # The worst case: the nodes' addresses give the same four bytes, which are no IPv4 address of a machine.
+            # The worst case: both addresses fold to the same four bytes, which are not a valid IPv4 host address.
             w1 = m1 + (1 << 32) - 31
             folded = ip_address(four_bytes(m1))
             if four_bytes(m1) != four_bytes(w1) or not (folded.is_multicast or folded.is_loopback):
@@ -55,7 +55,7 @@ def _addresses(random: Random, ranges: tuple[str, ...]) -> dict[str, str]:
 
 
 class Cabling:
-    """`plug` takes the place of the lab's own, so a node has its underlay at each boot before its daemon starts."""
+    """`plug` replaces the lab's network.plug, so that a node gets its underlay at each boot, before its daemon."""
 
     def __init__(self, underlay: Underlay) -> None:
         random, self.underlay = Random(str(underlay)), underlay
@@ -105,5 +105,5 @@ def _add(address: str, device: str) -> str:
 
 
 def host(address: str) -> str:
-    """As in a URL."""
+    """Format an address as the host part of a URL."""
     return f"[{address}]" if ":" in address else address

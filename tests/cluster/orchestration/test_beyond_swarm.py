@@ -1,5 +1,6 @@
-"""What flota does beyond Swarm, with real containers: updates, drains and rebalances that start first and lose no
-request; dependencies, stop and start, readiness; rollback to any revision."""
+"""Features that Swarm lacks, with real containers: start-first updates, drains and rebalances that lose no request;
+dependencies, stop and start, readiness; and rollback to any revision.
+"""
 
 import json
 import subprocess
@@ -51,13 +52,13 @@ def create(swarm: Swarm, name: str, *argv: str) -> None:
 
 
 def all_tasks(swarm: Swarm, service: str) -> list[Task]:
-    """Also those that have ended."""
+    """Return the service's tasks, including those that have stopped."""
     tasks = swarm.control().ListTasks(ListTasksRequest(), timeout=60).tasks
     return [task for task in tasks if task.service_annotations.name == service]
 
 
 def versions(swarm: Swarm, service: str) -> Counter[str]:
-    """Hostnames of the tasks that run."""
+    """Count the hostnames of the running tasks."""
     tasks = swarm.tasks(service)
     return Counter(task.spec.container.hostname for task in tasks if task.status.state == TASK_STATE_RUNNING)
 
@@ -72,7 +73,7 @@ def test_update_drain_and_rebalance_start_first_and_lose_no_request(swarm: Swarm
     with load(swarm) as results:
         m1.flota("service", "update", "--detach", "--hostname", "v2", "web")
         wait_until(lambda: versions(swarm, "web") == {"v2": 3}, "all tasks are new", 90)
-        # Docker stops first here, and the service is away for seconds.
+        # On a drain, Docker stops the task first, which interrupts the service for seconds.
         drained = next(name for name in swarm.running("web") if name != "m1")
         said = m1.flota("node", "update", "--availability", "drain", "--wait", drained)
         assert said.splitlines()[-1] == f"Node {drained} runs no tasks."
@@ -110,7 +111,7 @@ def test_dependencies_readiness_stop_and_rollback(swarm: Swarm, tmp_path: Path) 
     slow.unlink()
     wait_until(lambda: swarm.running("app").total() == 1, "app runs once db is healthy")
 
-    # Unready, not restarted.
+    # A failing health check marks the task unready without restarting it.
     [first] = swarm.tasks("db")
     sick.touch()
     wait_until(lambda: [task.status.unready for task in swarm.tasks("db")] == [True], "db is not ready")

@@ -50,7 +50,7 @@ def _machine():
 
 @pytest.fixture
 def machine(_machine):
-    """The stack `bank` has a small writable layer, and keeps its task."""
+    """The machine. After the test, the stack `bank`, whose writable layer is small, must still have its task."""
     (before,) = _machine.swarm.tasks("bank_web")
     yield _machine
     _machine.wait_for_space()
@@ -99,7 +99,7 @@ def test_a_volume_that_fills_the_disk_is_named_and_its_stack_can_be_removed(mach
     by_service = machine.flota("system", "df", "--by", "service", "--format", "{{.Service}} {{.Containers}}")
     assert "bank_web 8" in by_service
 
-    # The first changes still fit. Then only those are accepted that may free space.
+    # The first changes still fit. After that, only changes that may free space are accepted.
     full = "the leader's disk is full"
     assert any(
         full in machine.refusal("config", "create", f"c{number}", "-", input="x" * 150_000) for number in range(4)
@@ -119,7 +119,7 @@ def test_a_volume_that_fills_the_disk_is_named_and_its_stack_can_be_removed(mach
     wait_until(lambda: "the disk of node m1" not in status(), "the end of the problem", step=0.5)
 
 
-def test_archived_logs_give_way_and_the_noisy_service_goes_first(machine) -> None:
+def test_archived_logs_are_deleted_for_space_starting_with_the_noisiest_service(machine) -> None:
     machine.run("quiet", "echo the only line")
     machine.run("noisy", "yes $(printf %01000d 0) | head -c 20000000; echo; echo last")
     for name, last in (("quiet", "the only line"), ("noisy", "last")):

@@ -41,7 +41,7 @@ def a_leak_does_not_kill_its_neighbour(swarm, m1):
     create("db", "--reserve-memory", "128m", line=holding(100))
     wait_until(lambda: "dd" in inside("db", "ps -o comm"), "the database runs")
 
-    # A small reservation, outgrown by processes that are all smaller than the database.
+    # The leak outgrows its small reservation with processes that are each smaller than the database.
     grows = f"({holding(20)}) & {WAIT}; for n in $(seq 12); do ({holding(20)}) & done"
     create("leak", "--reserve-memory", "8m", "--oom-score-adj", "1", line=f"{grows}; wait")
     scores = "cat /proc/1/oom_score_adj /proc/self/oom_score_adj"

@@ -5,7 +5,7 @@ import pytest
 from flota.v1.types_pb2 import TaskState
 from tests.cluster.waiting import wait_until
 
-# The second version listens on loopback, finds itself in DNS, and opens the real port when the test says so.
+# The second version listens on loopback, resolves its own name, and opens the real port when the test signals.
 SCRIPT = """
 if [ $V = 2 ]; then
   httpd -p 127.0.0.1:18081 -h /etc

@@ -1,4 +1,4 @@
-"""Five nodes are rebooted in turn under load, and the leader is killed on the way."""
+"""Five nodes are rebooted in turn under load, and the leader is killed during the rollout."""
 
 import itertools
 import subprocess
@@ -50,7 +50,7 @@ def seen(swarm):
 
 
 def kill_leader(lab, nodes):
-    """Its process dies, and its daemon starts it again. Its machine keeps serving."""
+    """Kill the leader's manager process. Its daemon restarts it, and its machine keeps serving."""
     [leader] = (lab.nodes[name] for name, node in nodes.items() if node.manager_status.leader)
     leader.exec(["sh", "-c", "read pid rest < /run/flota/manager.pid; kill -KILL $pid"])
 
@@ -86,7 +86,7 @@ def test_five_nodes_reboot_in_turn_and_no_request_fails(make_lab, kills):
         assert plan.count("the quorum holds") == 3
 
         balancer = Balancer(lab)
-        # From outside, through the manager that is rebooted last.
+        # Run the command from outside the lab, through the manager that is rebooted last.
         words = [sys.executable, "-m", "flota.cli", "-H", m1.host, "node", "reboot", "--needed", "--timeout", "2m"]
         command = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 

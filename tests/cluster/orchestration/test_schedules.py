@@ -48,7 +48,7 @@ def test_runs_and_their_notifications(lab):
             m1.flota(*JOB, "--name", "bad", *NEVER, "--lost-after", "1m", "busybox", "sh", "-c", "echo no disk; exit 7")
             assert history(swarm, "bad") == []
 
-            # Docker's client knows neither schedules nor --lost-after; an update by it keeps both.
+            # Docker's client knows neither schedules nor --lost-after, and its updates must preserve both.
             client = docker.DockerClient(m1.environment()["DOCKER_HOST"])
             client.services.get("bad").force_update()
             client.close()
@@ -79,7 +79,7 @@ def test_runs_and_their_notifications(lab):
 
 
 @pytest.mark.slow
-def test_a_leader_that_dies_is_reported_once_and_no_run_is_doubled(make_lab):
+def test_a_dead_leader_is_reported_once_and_no_run_is_duplicated(make_lab):
     with Swarm(make_lab(3, 1)) as swarm, receiver(swarm.lab.nodes["w1"]) as (url, messages):
         lab, m2 = swarm.lab, swarm.lab.nodes["m2"]
         m2.flota("notify", "add", "--name", "hook", url)

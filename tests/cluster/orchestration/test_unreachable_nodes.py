@@ -11,7 +11,7 @@ from tests.cluster.waiting import wait_until
 from tests.storm.faults import suspended
 
 
-def test_tasks_outlast_a_cut_and_a_restart_of_their_daemon(make_lab) -> None:
+def test_tasks_survive_a_partition_and_a_daemon_restart(make_lab) -> None:
     with Swarm(make_lab(1, 1)) as swarm:
         lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
 
@@ -55,7 +55,7 @@ def test_tasks_outlast_a_cut_and_a_restart_of_their_daemon(make_lab) -> None:
         wait_until(w1_answers, "w1 answers the published port", 60)
         with suspended(swarm, "w1"):
             wait_until(lambda: swarm.nodes()["w1"].status.state == NODE_STATE_DOWN, "w1 is down", 60)
-            # Once m1 has started a later task, it has also applied what it was told about w1.
+            # Once m1 has started a later task, it has also applied the assignment about w1.
             create("later", "--publish", "8081:80", "--constraint", "node.role==manager")
             wait_until(lambda: swarm.running("later").total() == 1, "a later task runs", 60)
             assert w1_answers()

@@ -1,4 +1,4 @@
-"""What a user sees of updates that fail, wait or are held, and of crash loops; real containers, one lab for all."""
+"""Updates that fail, wait or are paused, and crash loops, as a user sees them. Real containers in one lab."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor
@@ -38,7 +38,7 @@ class Services:
         return {line.split()[0] for line in lines if " Running" in line}
 
 
-def test_updates_end_with_a_verdict_that_says_why_and_what_to_do(make_lab):
+def test_updates_report_their_outcome_cause_and_remedy(make_lab):
     with Swarm(make_lab(1, 0)) as swarm:
         service = Services(swarm)
         for check in (failure_and_crash_loop, deadline, pause_and_resume, rollback_of_a_scaling):
@@ -69,7 +69,7 @@ def is_running(task):
 
 @contextmanager
 def killed_unnoticed(node, task):
-    """The worker learns of an exit from the container's monitor, which is stopped here."""
+    """Kill a task's container unnoticed, by suspending the monitor that reports exits to the worker."""
     pid = task.status.container.pid
     monitor = node.exec(["sh", "-c", f"sed -n 's/^PPid:\\s*//p' /proc/{pid}/status"]).stdout.strip()
     node.exec(["sh", "-c", f"kill -STOP {monitor}; kill -KILL {pid}"])

@@ -24,7 +24,7 @@ def test_a_copy_is_promoted_when_the_home_is_lost_during_a_move_to_it(make_lab) 
         here, there = (lab.nodes[name].disk / "flota/volumes" for name in ("w1", "m1"))
         m1.flota("node", "update", "--availability", "pause", "m1")
         m1.flota("swarm", "update", "--dispatcher-heartbeat", "1s")
-        # Only one round comes.
+        # With every=1h, only the first sync cycle runs.
         mount = "--mount=source=data,target=/data,copies=2,every=1h,pause=10s,on-loss=copy,lease=5s"
         m1.flota("service", "create", "--name", "db", "--restart-delay", "0s", mount, "busybox", "sleep", "9999")
         (here / "data/_data/table").write_text("whole")
@@ -40,7 +40,7 @@ def test_a_copy_is_promoted_when_the_home_is_lost_during_a_move_to_it(make_lab) 
         assert not list(there.glob("*/fallback*"))
 
 
-def test_a_stalled_node_loses_its_writers_and_they_go_on_from_their_copies(make_lab) -> None:
+def test_writers_fail_over_to_their_copies_when_their_node_stalls(make_lab) -> None:
     # The lab's nodes see /var/tmp. The tasks still write to the directory while it is removed.
     directory = tempfile.TemporaryDirectory(dir="/var/tmp", ignore_cleanup_errors=True)
     with directory as folder, Swarm(make_lab(1, 1)) as swarm:

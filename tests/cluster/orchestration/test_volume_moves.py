@@ -7,7 +7,7 @@ import pytest
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
-# Counts up in one file, and says each number in the log once it is written.
+# Appends a counter to one file, and logs each number after writing it.
 WRITER = """
 trap 'exit' TERM; n=$(tail -n 1 /data/count)
 while :; do n=$((n + 1)); echo $n >>/data/count; echo $n; sleep 0.05; done
@@ -72,7 +72,7 @@ def test_a_volume_moves_by_command_and_by_drain_and_stays_after_a_failure(make_l
 
 
 @pytest.mark.slow
-def test_a_move_checks_the_target_and_goes_back_when_the_task_fails_there(make_lab) -> None:
+def test_a_move_checks_the_target_and_rolls_back_when_the_task_fails_there(make_lab) -> None:
     with Swarm(make_lab(1, 1)) as swarm:
         m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
 
@@ -101,7 +101,7 @@ def test_a_move_checks_the_target_and_goes_back_when_the_task_fails_there(make_l
 
 
 @pytest.mark.slow
-def test_a_move_survives_its_leader_and_fails_with_its_target(make_lab) -> None:
+def test_a_move_fails_when_its_target_dies_and_survives_a_leader_failover(make_lab) -> None:
     with Swarm(make_lab(3, 2)) as swarm:
         lab, m2 = swarm.lab, swarm.lab.nodes["m2"]
 

@@ -1,4 +1,4 @@
-"""What clusters of the overlay's tests have in common: machines, programs in their tasks, a client outside."""
+"""The base of the overlay tests' clusters: machines, programs in their tasks, and an external client."""
 
 import subprocess
 import sys
@@ -16,14 +16,14 @@ from tests.cluster.overlay.programs import ASK
 
 
 class Running:
-    """Machines and the programs of their tasks; a test's own kind of it says which. Ended by `close`."""
+    """Machines and the programs of their tasks. Subclasses define the tasks. Call `close` at the end."""
 
     def __init__(self, machines: Machines) -> None:
         self.machines = machines
         self.servers: dict[str, subprocess.Popen[str]] = {}
 
     def serve(self, one: Task, node: Node, script: str) -> None:
-        """A task's program runs, in place of the one before."""
+        """Run a script as the task's program, replacing any previous program."""
         if one.id in self.servers:
             self.kill(one)
         self.servers[one.id] = node.background(one, script)
@@ -33,16 +33,16 @@ class Running:
         self.servers.pop(one.id).wait()
 
     def outside(self, script: str) -> list[str]:
-        """A Python script in the namespace of a client outside of the cluster: the bridge between the machines."""
+        """Run a Python script as an external client, in the namespace of the bridge between the machines."""
         return run("ip", "netns", "exec", self.machines.wire, sys.executable, "-c", script).splitlines()
 
     def asked(self, address: str, count: int = 4, port: int = 8080) -> Counter[str]:
-        """How often that client was answered what at an address."""
+        """Send requests from the external client to an address, and count each response."""
         return Counter(self.outside(ASK.format(address=address, port=port, count=count)))
 
     @contextmanager
     def talking(self, script: str) -> Iterator[Callable[[str], str]]:
-        """A script in the client's namespace that prints a line when it is ready, and then one for each it is told."""
+        """Run an interactive script as the external client. It prints a line when ready, and one for each input line."""
         process = subprocess.Popen(
             ["ip", "netns", "exec", self.machines.wire, sys.executable, "-u", "-c", script],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
@@ -73,7 +73,7 @@ R = TypeVar("R", bound=Running)
 
 
 def fixture_of(kind: Callable[[Machines], R], count: int) -> Any:
-    """A fixture that gives a cluster of a kind, on so many machines."""
+    """Return a fixture that builds a cluster of class `kind` on `count` machines."""
 
     @pytest.fixture
     def cluster(tmp_path: Path) -> Iterator[R]:

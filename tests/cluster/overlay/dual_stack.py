@@ -13,7 +13,7 @@ INGRESS, APP = network(0, "ingress", ingress=True, ipv6_enabled=True), network(1
 
 
 def web(number: int) -> Task:
-    """web.1 and web.2 run on b and c, on app and ingress; nothing of them runs on a."""
+    """Return the task web.`number`, which is on the networks app and ingress."""
     return task(
         f"web{number}",
         "web",
@@ -45,7 +45,7 @@ CLIENT, CLIENT_IPV4 = "2001:db8::fe", "192.0.2.254"
 
 
 class Cluster(Running):
-    """web.1 on b, web.2 on c, an asker on a."""
+    """web.1 on node b, web.2 on node c, and the client task `asker` on node a."""
 
     def __init__(self, machines: Machines) -> None:
         super().__init__(machines)

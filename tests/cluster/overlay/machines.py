@@ -1,6 +1,6 @@
 """Nodes for the overlay's cluster tests: network namespaces on one bridge, each with a process that runs a Network.
 
-Names begin with `ovt`. Everything is taken away at the end, also what a crashed node left behind.
+Names begin with `ovt`. `close` removes everything, including the leftovers of a crashed node.
 """
 
 import json
@@ -77,13 +77,13 @@ class Node:
         return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def start(self, linger: float = 0) -> None:
-        """Start the process (again); networks that nobody is on stay for `linger` seconds."""
+        """Start or restart the process. Networks without tasks are kept for `linger` seconds."""
         arguments = [str(self.run_directory), self.address, str(self._port), self.node_id, str(self.resolv_conf)]
         self._process = self.spawn([*arguments, str(linger)], f"/run/netns/{self.name}")
         assert self._read() == {"ready": True}
 
     def held_namespaces(self) -> set[str]:
-        """Network namespaces that the process has open, by their inodes: its own, and those for the next tasks."""
+        """Return the inodes of the network namespaces that the process has open: its own, and spares for new tasks."""
         links = []
         for descriptor in Path(f"/proc/{self._process.pid}/fd").iterdir():
             with suppress(FileNotFoundError):
@@ -91,7 +91,7 @@ class Node:
         return {link.strip("net:[]") for link in links if link.startswith("net:[")}
 
     def call(self, call: str, **arguments: Any) -> dict[str, Any]:
-        """One request; its answer."""
+        """Send a request to the node's process and return the response."""
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps({"call": call, **arguments}) + "\n")
         self._process.stdin.flush()
@@ -103,7 +103,7 @@ class Node:
         return float(self.call("apply", message=message)["seconds"])
 
     def withdraw(self, *changes: AssignmentChange) -> float:
-        """The seconds after which the node would confirm to its manager that nothing uses what was withdrawn."""
+        """Apply withdrawals. Return the seconds until the node would acknowledge them to its manager."""
         message = AssignmentsMessage(changes=changes).SerializeToString().hex()
         return float(self.call("withdraw", message=message)["seconds"])
 
@@ -113,24 +113,24 @@ class Node:
         return answer
 
     def keys(self) -> list[TunnelKey]:
-        """The keys of its WireGuard endpoint, as others hear of them."""
+        """Return the WireGuard keys that the node advertises."""
         return [TunnelKey.FromString(bytes.fromhex(key)) for key in self.call("keys")["keys"]]
 
     def sending(self) -> int:
-        """The generation of the key it sends with."""
+        """Return the generation of the key that the node sends with."""
         return int(self.call("keys")["sending"])
 
     def detach(self, *tasks: Task) -> None:
         self.call("detach", tasks=[one.id for one in tasks])
 
     def stop(self) -> None:
-        """An orderly end of the process."""
+        """Stop the process gracefully."""
         self.call("stop")
         assert self._process.wait(60) == 0
         self._close()
 
     def crash(self) -> None:
-        """The process is gone without a word."""
+        """Kill the process with SIGKILL."""
         self._process.kill()
         self._process.wait()
         self._close()
@@ -163,7 +163,7 @@ class Node:
         return not self.inside(where, f"ss -Htn {states}")
 
     def resolve(self, where: Task, name: str, kind: str = "A", tcp: bool = False) -> list[str]:
-        """Data of the answer's records, sorted; or the name of the error."""
+        """Resolve a name from a task. Return the sorted record data, or the error code."""
         script = (
             "from dnslib import DNSRecord, RCODE\n"
             f"q = DNSRecord.question({name!r}, {kind!r})\n"
@@ -174,7 +174,7 @@ class Node:
         return data if code == "NOERROR" else [code]
 
     def background(self, where: Task, script: str) -> subprocess.Popen[str]:
-        """A Python script that goes on in a task's namespace; it must print a line when it is ready."""
+        """Start a Python script in the background in a task's namespace. It must print a line when it is ready."""
         netns = self.run_directory / "netns" / where.id
         process = subprocess.Popen(
             ["nsenter", f"--net={netns}", sys.executable, "-u", "-c", script], stdout=subprocess.PIPE, text=True
@@ -191,7 +191,7 @@ class Node:
             run("umount", "-l", str(netns / name), check=False)
         run("umount", "-l", str(self.run_directory / "tunnels" / "netns"), check=False)
         for log in (*self.run_directory.glob("tunnels/fw*.log"), *self.run_directory.glob("wan/fl-wg_*.log")):
-            # The end of its socket is the end of wireguard-go.
+            # wireguard-go exits when its socket is removed.
             Path(f"/var/run/wireguard/{log.stem}.sock").unlink(missing_ok=True)
 
     def _read(self) -> dict[str, Any]:
@@ -246,7 +246,7 @@ class Machines:
         self.nodes.append(Node(name, address, port, self.directory))
 
     def apply(self, *changes: AssignmentChange, complete: bool = False) -> None:
-        """The same changes for every node."""
+        """Apply the same changes on every node."""
         for node in self.nodes:
             node.apply(*changes, complete=complete)
 
@@ -264,7 +264,7 @@ class Machines:
 
     @staticmethod
     def resolver_script(names: dict[str, str]) -> str:
-        """What such a server is; it says "ready"."""
+        """Return the script of a DNS server that knows only `names`. It prints "ready" once it listens."""
         return (
             "import time\n"
             "from dnslib import A, RCODE, RR\n"
@@ -291,7 +291,7 @@ class Machines:
 
 
 def peer(of: Task, node: Node, place: Network, *, ready: bool = True, aliases: Iterable[str] = ()) -> NetworkPeer:
-    """What the dispatcher would say about a task."""
+    """Return the NetworkPeer that the dispatcher would send for a task."""
     attachment = next(one for one in of.networks if one.network_id == place.id)
     name = of.service_annotations.name
     keys = node.keys() if is_encrypted(place.spec) else ()
