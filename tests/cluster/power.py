@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def booting_again(lab, names):
-    """Start each of these nodes whenever it is off. Gives the list of those that were started."""
+    """Start each of these nodes whenever it is off. Yield the list of the nodes that were started."""
     booted, done = [], threading.Event()
 
     def watch():

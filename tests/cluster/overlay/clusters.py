@@ -42,7 +42,10 @@ class Running:
 
     @contextmanager
     def talking(self, script: str) -> Iterator[Callable[[str], str]]:
-        """Run an interactive script as the external client. It prints a line when ready, and one for each input line."""
+        """Run an interactive script as the external client.
+
+        It prints a line when ready, and one for each input line.
+        """
         process = subprocess.Popen(
             ["ip", "netns", "exec", self.machines.wire, sys.executable, "-u", "-c", script],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,

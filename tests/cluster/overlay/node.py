@@ -1,7 +1,7 @@
-"""A node for the overlay's cluster tests: one Network in a process of its own, driven by lines of JSON.
+"""A node for the overlay's cluster tests: one Network in a separate process, driven by lines of JSON.
 
-Run in a node's network namespace: node.py RUN_DIRECTORY LOCAL_ADDRESS PORT NODE_ID RESOLV_CONF. Requests on standard
-input ({"call": …}), one answer line each on standard output. The end of input ends the process as a crash would.
+Run in a node's network namespace: node.py RUN_DIRECTORY LOCAL_ADDRESS PORT NODE_ID RESOLV_CONF. It reads requests
+({"call": …}) from stdin, and writes one response line for each. On EOF it exits without cleanup, like a crash.
 """
 
 import asyncio
@@ -53,7 +53,7 @@ async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
         case "processor":
             return {"seconds": time.process_time()}
         case "conditions":
-            # All that are set, whether or not they have persisted.
+            # Return every condition that is set, even if it has not lasted long enough to be reported.
             entries = conditions._OF_PROCESS._entries
             return {"conditions": sorted((*key, entry.cause) for key, entry in entries.items())}
         case "withdraw":
@@ -106,7 +106,7 @@ async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
         case "reach":
             return {"reach": network.wan.reach(request["managers"]).SerializeToString().hex()}
         case "known":
-            # As if managers had just said so.
+            # Simulate the managers' confirmation of the keys.
             network.encryption.confirmed(network.encryption.public_keys)
             return {"known": await network.encryption.newest_is_known()}
         case "implementation":
@@ -129,7 +129,7 @@ async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
 
 async def main(run_directory: str, address: str, port: str, node_id: str, resolv_conf: str, linger: str) -> None:
     if await asyncio.to_thread(Path(run_directory, "no-netdev").exists):
-        # The kernel refuses a family that it does not know, as it does netdev if it was built without.
+        # Simulate a kernel without the netdev family by using a family number that the kernel does not know.
         nft_messages._NETDEV_FAMILY = 99
     network = Network(
         Path(run_directory),
@@ -138,7 +138,7 @@ async def main(run_directory: str, address: str, port: str, node_id: str, resolv
         node_id,
         host_resolv_conf=Path(resolv_conf),
         linger=float(linger),
-        # Keys go on when a test says so.
+        # Key rotation advances only when a test requests it.
         key_settle=600.0,
     )
     await network.start()

@@ -1,7 +1,7 @@
 """Programs that tasks and clients of the overlay's tests run."""
 
-# Says its task's name and whom it sees, over TCP and UDP (port 53) of both IP versions; then echoes for as long as the
-# other side likes.
+# Responds with the task's name and the client's address, over TCP and UDP (port 53) of both IP versions. A TCP
+# connection then echoes until the client closes it.
 SERVER = """
 import socket, threading
 def seen(a): return a[0].removeprefix("::ffff:")
@@ -36,7 +36,7 @@ u.connect(("{address}", {port})); u.send(b"hello")
 try: print(u.recv(99).decode())
 except OSError as error: print(type(error).__name__)
 """
-# Holds a connection to each of two tasks behind {address}:8080; told the name of one it says what has become of it.
+# Keeps a connection to each of two tasks behind {address}:8080. Given a task's name, prints its connection's state.
 HOLD = """
 import socket, sys
 held = {{}}
@@ -48,7 +48,7 @@ for line in sys.stdin:
     try: c = held[line.strip()]; c.sendall(b"there?"); print(c.recv(99).decode() or "closed")
     except OSError as error: print(type(error).__name__)
 """
-# Sends an answer of 4 MiB to whoever connects to port 80; READ prints how much of it arrives at {address}:8080.
+# SEND sends 4 MiB to every client of port 80. READ prints how many bytes it receives from {address}:8080.
 SEND = """
 import socket
 server = socket.create_server(("::", 80), family=socket.AF_INET6, dualstack_ipv6=True); print("ready")

@@ -1,4 +1,4 @@
-"""Virtual addresses: even spread, only ready tasks, connections that finish or end. Needs root."""
+"""Virtual addresses: even balancing over ready tasks, and connection draining. Needs root."""
 
 import os
 from collections import Counter
@@ -16,7 +16,7 @@ CLIENT = task("client", "client", 1, (APP, "10.90.1.4/24"))
 WEBS = [task(f"web{number}", "web", number, (APP, f"10.90.1.{10 + number}/24")) for number in (1, 2, 3)]
 WEB = NetworkService(network_id=APP.id, service_id="svcweb", service_name="web", virtual_ip="10.90.1.100/24")
 
-# Says its address and whom it sees, and then echoes for as long as the other side likes.
+# Responds with its own and the client's address, then echoes until the client closes the connection.
 SERVER = """
 import socket, threading
 def serve(c, a):
@@ -60,7 +60,7 @@ class Cluster(Running):
         self.machines.apply(update(peer(one, self.places[one.id], APP, ready=ready)))
 
     def answers(self, count: int) -> Counter[str]:
-        """How often which task answered."""
+        """Send `count` requests, and count the responses of each task."""
         lines = self.a.python(CLIENT, ASK.format(count=count)).splitlines()
         assert all(line.split()[1] == "10.90.1.4" for line in lines), "servers see the client's own address"
         return Counter(line.split()[0] for line in lines)
@@ -69,7 +69,7 @@ class Cluster(Running):
 cluster = fixture_of(Cluster, 2)
 
 
-def test_connections_are_dealt_evenly_over_ready_tasks(cluster: Cluster) -> None:
+def test_connections_are_balanced_evenly_over_ready_tasks(cluster: Cluster) -> None:
     a = cluster.a
     assert a.resolve(CLIENT, "web") == ["10.90.1.100"]
     assert a.resolve(CLIENT, "tasks.web") == ["10.90.1.11", "10.90.1.12", "10.90.1.13"]
@@ -79,7 +79,7 @@ def test_connections_are_dealt_evenly_over_ready_tasks(cluster: Cluster) -> None
     assert cluster.answers(20) == {"10.90.1.11": 10, "10.90.1.13": 10}
     cluster.ready(WEBS[1], True)
     assert len(cluster.answers(30)) == 3
-    # Datagrams and echo requests too.
+    # UDP and ping work too.
     assert a.pings(CLIENT, "web")
     datagram = (
         "import socket; u = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); u.settimeout(30)\n"
@@ -88,12 +88,12 @@ def test_connections_are_dealt_evenly_over_ready_tasks(cluster: Cluster) -> None
     assert a.python(CLIENT, datagram).strip() == "(b'hello', ('10.90.1.100', 8080))"
 
 
-def test_a_task_reaches_its_own_service_also_when_it_is_dealt_itself(cluster: Cluster) -> None:
+def test_a_task_reaches_its_own_service_even_when_balanced_to_itself(cluster: Cluster) -> None:
     lines = cluster.b.python(WEBS[0], ASK.format(count=9)).splitlines()
     assert Counter(line.split()[0] for line in lines) == {"10.90.1.11": 3, "10.90.1.12": 3, "10.90.1.13": 3}
 
 
-def test_without_a_ready_task_the_answer_is_no(cluster: Cluster) -> None:
+def test_connections_are_refused_without_a_ready_task(cluster: Cluster) -> None:
     for one in WEBS:
         cluster.ready(one, False)
     script = (
@@ -122,9 +122,7 @@ for who, c in sorted(held, key=lambda one: one[0]):
 """
 
 
-def test_established_connections_finish_on_a_task_that_left_and_end_when_it_is_gone(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_connections_survive_an_unready_task_and_are_reset_when_it_is_removed(cluster: Cluster, tmp_path: Path) -> None:
     flag = tmp_path / "flag"
     os.mkfifo(flag)
     holder = cluster.a.background(CLIENT, f"{_WITH_NAMES}{HOLD.format(flag=str(flag))}")
@@ -136,23 +134,23 @@ def test_established_connections_finish_on_a_task_that_left_and_end_when_it_is_g
         return holder.stdout.readline().strip()
 
     try:
-        # web.1 is stopping: new connections avoid it, the old one goes on.
+        # web.1 is stopping: new connections avoid it, and the established connection continues.
         cluster.ready(WEBS[0], False)
         assert set(cluster.answers(10)) == {"10.90.1.12", "10.90.1.13"}
         assert go_on() == "10.90.1.11 still there?"
-        # web.2 is cut off without a word: the connection does not hang until TCP gives up.
+        # web.2 vanishes abruptly: its connection must be reset instead of hanging until TCP times out.
         cluster.b.detach(WEBS[1])
         cluster.kill(WEBS[1])
         cluster.machines.apply(removal(cluster.peers[WEBS[1].id]))
         assert go_on() == "10.90.1.12 ConnectionResetError"
-        # web.3 never noticed anything.
+        # web.3 is unaffected.
         assert go_on() == "10.90.1.13 still there?"
     finally:
         holder.kill()
         holder.wait()
 
 
-# (A background script has no resolv.conf of its own.)
+# A background script does not use the task's resolv.conf, so replace the name with the virtual address.
 _WITH_NAMES = """
 import socket
 _real = socket.create_connection
@@ -177,7 +175,7 @@ def test_a_service_that_is_removed_leaves_no_rule(cluster: Cluster) -> None:
     assert cluster.a.resolve(CLIENT, "web") == ["10.90.1.11", "10.90.1.12", "10.90.1.13"]
 
 
-def test_virtual_addresses_outlive_the_worker_and_follow_again_afterwards(cluster: Cluster) -> None:
+def test_virtual_addresses_survive_a_worker_crash_and_are_updated_afterwards(cluster: Cluster) -> None:
     a = cluster.a
     direct = _WITH_NAMES + ASK.format(count=6)
     a.crash()
@@ -192,8 +190,8 @@ def test_virtual_addresses_outlive_the_worker_and_follow_again_afterwards(cluste
     assert cluster.answers(4) == {"10.90.1.11": 4}
 
 
-def test_no_request_fails_while_tasks_come_and_go(cluster: Cluster, tmp_path: Path) -> None:
-    """A rolling update as the network sees it: one leaves the map, is stopped, comes back; requests all the while."""
+def test_no_request_fails_while_tasks_are_replaced(cluster: Cluster, tmp_path: Path) -> None:
+    """Simulates a rolling update under load: each task becomes unready, is stopped, and becomes ready again."""
     enough = tmp_path / "enough"
     script = _WITH_NAMES + (
         "import pathlib, time\n"
@@ -212,7 +210,7 @@ def test_no_request_fails_while_tasks_come_and_go(cluster: Cluster, tmp_path: Pa
             cluster.ready(one, False)
             node = cluster.places[one.id]
             wait_until(lambda node=node, one=one: node.is_idle(one), "it has finished what it had")
-            # As for each task that stops: a SYN may still be on its way.
+            # The worker does this for every stopping task, because a SYN may still be in flight.
             node.call("close", tasks=[one.id])
             cluster.kill(one)
             cluster.serve(one, cluster.places[one.id], SERVER)

@@ -1,4 +1,4 @@
-"""What a node finds out about the way to another one, by either IP version. Needs root."""
+"""A node's probes of the path to another node, over IPv4 and IPv6. Needs root."""
 
 import sys
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from google.protobuf import text_format
 from flota.v1.checks_pb2 import CheckedWay, NetworkReport
 from tests.cluster.overlay.machines import Machines, run
 
-# Both ways at once: most of the time answers are waited for that do not come.
+# Probe both paths in parallel: most of the time is spent waiting for lost probes.
 CHECK = """
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -30,7 +30,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 def polled(machines: Machines) -> list[CheckedWay]:
-    """The ways from the first machine to the second, by IPv4 and IPv6."""
+    """Probe the paths from the first machine to the second, over IPv4 and IPv6."""
     a, b = machines.nodes
     text = a.sh(f"{sys.executable} -c '{CHECK}' {b.address} {b.ipv6_address}")
     ways = text_format.Parse(text, NetworkReport()).ways
@@ -38,13 +38,13 @@ def polled(machines: Machines) -> list[CheckedWay]:
     return list(ways)
 
 
-def test_ways_by_both_ip_versions(machines: Machines) -> None:
+def test_path_probes_detect_mtu_blocked_ports_and_outages_over_both_ip_versions(machines: Machines) -> None:
     b = machines.nodes[1]
     for way in polled(machines):
         assert way.round_trip_seconds > 0
         assert (way.mtu, way.passes, list(way.rejected_ports), way.error) == (1500, 1500, [], ""), way.address
 
-    # A part of the way takes less, and says nothing: larger packets are lost there.
+    # An MTU black hole: one hop silently drops larger packets.
     run("ip", "-n", machines.wire, "link", "set", "u2", "mtu", "1400")
     assert [(way.mtu, way.passes) for way in polled(machines)] == [(1500, 1400)] * 2
     run("ip", "-n", machines.wire, "link", "set", "u2", "mtu", "1500")

@@ -75,7 +75,7 @@ class Cluster(Running):
         return run("nsenter", f"--net={node.run_directory}/netns/net-{place.id}", "sh", "-c", command)
 
     def counted(self, one, node, counter):
-        """A counter of a task's kernel."""
+        """Return a kernel counter from the task's network namespace."""
         return int(node.inside(one, f"nstat -asz {counter}").split()[-2])
 
 
@@ -129,7 +129,7 @@ def test_a_missing_return_route_of_published_ports_is_found(cluster):
     cluster.finds()
 
 
-def test_a_published_port_or_virtual_address_that_leads_nowhere_is_found(cluster):
+def test_a_broken_published_port_or_virtual_address_is_reported(cluster):
     cluster.start()
     cluster.inside(cluster.a, INGRESS, "nft flush chain inet flota pub_tcp_8080")
     cluster.a.inside(WEBS[0], "nft flush map ip flota services")
@@ -168,7 +168,7 @@ def test_a_path_that_loses_only_ipv6_is_found(cluster, place, prefix):
     cluster.finds()
 
 
-def test_a_port_of_the_reverse_proxy_that_leads_nowhere_is_found(cluster):
+def test_a_reverse_proxy_port_without_a_listener_is_reported(cluster):
     cluster.start()
     cluster.a.call("forward", ports=[80])
     cluster.a.call("probe")
@@ -189,7 +189,7 @@ time.sleep(600)
 """
 
 
-def test_a_task_that_does_not_listen_where_connections_arrive_is_found(cluster):
+def test_a_task_that_does_not_listen_on_its_ingress_address_is_reported(cluster):
     cluster.start()
     cluster.a.call("probe")
     closed, none = {WEBS[0].id: 80}, {}
@@ -231,14 +231,14 @@ def test_published_ports_work_where_the_mtu_is_too_small_for_ipv6(cluster):
     assert cluster.conditions() == []
 
 
-def test_the_ingress_network_of_an_earlier_release_is_mended_while_its_tasks_run(cluster):
+def test_the_ingress_network_of_an_earlier_release_is_repaired_while_its_tasks_run(cluster):
     cluster.start()
     a = cluster.a
     a.stop()
-    # 0.2.0 lets marks reach the node's routing rules, which VPNs have.
+    # 0.2.0 lets packet marks reach the node's routing rules, where a VPN's rules match them.
     cluster.inside(a, INGRESS, "nft 'flush chain inet flota routed; delete chain inet flota routed'")
     a.sh("ip rule add not fwmark 0/0xffffffff prohibit")
-    # It also gives the bridge's own MAC to another node whose address leads to the same one.
+    # 0.2.0 also assigns the bridge's own MAC to another node whose address maps to the same MAC.
     cluster.inside(a, INGRESS, f"bridge fdb replace {node_mac(a.address)} dev vxlan0 master self static dst 192.0.2.9")
     a.start()
     assert a.call("adopt", tasks=[WEBS[0].id]) == {}

@@ -1,4 +1,4 @@
-"""Encrypted networks: what is on the wire, what gets in from there, keys that are replaced under traffic."""
+"""Encrypted networks: no plaintext on the wire, no injected packets, and key rotation under traffic."""
 
 import json
 import os
@@ -34,7 +34,7 @@ def _directory(tmp_path: Path) -> None:
 
 
 def two_tasks(machines: Machines, place: Network) -> tuple[Task, Task]:
-    """One on each node, and everybody knows of both."""
+    """Attach one task on each node, and announce both tasks to both nodes."""
     number = place.vni - 5000
     tasks = (
         task(f"a{number}", "a", 1, (place, f"10.90.{number}.2/24")),
@@ -59,7 +59,7 @@ except BlockingIOError: sys.stdout.flush()
 
 
 def capture(machines: Machines) -> subprocess.Popen[bytes]:
-    """Everything that passes the first node's cable, until it is told to end."""
+    """Capture all traffic on the first node's link until SIGTERM."""
     command = ["nsenter", f"--net=/run/netns/{machines.wire}", sys.executable, "-c", SNIFF]
     process = subprocess.Popen(command, stdout=subprocess.PIPE)
     assert process.stdout is not None
@@ -86,7 +86,7 @@ while True:
 
 
 @pytest.mark.parametrize("encrypted", [True, False])
-def test_the_wire_shows_nothing_of_it(machines: Machines, encrypted: bool) -> None:
+def test_the_payload_is_visible_on_the_wire_only_without_encryption(machines: Machines, encrypted: bool) -> None:
     here, there = machines.nodes
     a, b = two_tasks(machines, crypted(1) if encrypted else network(1, "plain"))
     echo = there.background(b, ECHO)
@@ -98,12 +98,12 @@ def test_the_wire_shows_nothing_of_it(machines: Machines, encrypted: bool) -> No
         echo.wait()
         seen.terminate()
         wire, _ = seen.communicate()
-    # The plain network shows that the capture would have seen it.
+    # The unencrypted case proves that the capture would contain the payload.
     assert (SECRET.encode() in wire) is not encrypted
     assert len(wire) > 100
 
 
-def test_what_is_not_encrypted_does_not_get_in(machines: Machines) -> None:
+def test_unencrypted_packets_are_dropped_on_an_encrypted_network(machines: Machines) -> None:
     """A well-formed VXLAN packet from a node's own address is dropped; on a plain network it is not."""
     here, there = machines.nodes
     for place, gets_in in ((crypted(1), False), (network(2, "plain"), True)):
@@ -132,7 +132,7 @@ def test_what_is_not_encrypted_does_not_get_in(machines: Machines) -> None:
         file = machines.directory / "inject.py"
         file.write_text(inject)
         here.sh(f"{sys.executable} {file}")
-        # Something that does get in comes after it, so there is nothing to wait for.
+        # Send a legitimate packet afterwards as an end marker, so that the test needs no timeout.
         sender = here.background(
             a,
             "import socket, time\n"
@@ -151,7 +151,7 @@ def test_what_is_not_encrypted_does_not_get_in(machines: Machines) -> None:
         assert any("injected" in line for line in heard) is gets_in
 
 
-# A packet every few milliseconds, and no more on their way than buffers hold while somebody waits for a processor.
+# Sends a packet every 5 ms. The packets in flight are limited, so that buffers do not overflow when a process stalls.
 STREAM = """
 import json, socket, sys, threading, time
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.connect(("10.90.1.3", 9000))
@@ -180,7 +180,7 @@ print(json.dumps([sent, len(got)]))
 
 
 def keeps_what_comes_in(node: Node) -> bool:
-    """Whether wireguard-go has more buffer than the machine's default, for when it waits for a processor."""
+    """Whether wireguard-go's receive buffers are larger than the default, to absorb CPU stalls."""
     if node.call("implementation")["implementation"] != "wireguard-go":
         return True
     sizes = re.findall(r"skmem:\(r\d+,rb(\d+)", node.sh("ss -uanmH 'sport = :51820 or sport = :51821'"))
@@ -188,7 +188,7 @@ def keeps_what_comes_in(node: Node) -> bool:
 
 
 def has_gone_over(node: Node, place: Network, other: Node, generation: int) -> bool:
-    """Whether a node sends to the other's key of that generation, and each of its own keys has its sessions."""
+    """Whether a node sends to the other node's key of that generation, and has a handshake for each own key."""
     network, tunnels = node.run_directory / "netns" / f"net-{place.id}", node.run_directory / "tunnels" / "netns"
     entries = run("nsenter", f"--net={network}", "bridge", "fdb", "show", "dev", "vxlan0")
     handshakes = run("nsenter", f"--net={tunnels}", "wg", "show", "all", "latest-handshakes")
@@ -197,9 +197,9 @@ def has_gone_over(node: Node, place: Network, other: Node, generation: int) -> b
 
 
 class Iperf:
-    """iperf3's datagrams from one task to another, 100 a second for as long as it is not ended.
+    """An iperf3 UDP stream from one task to another, at 100 datagrams a second until `end`.
 
-    They do not wait for the other side, so it goes before others: its buffer holds two seconds of them.
+    UDP has no flow control, so iperf3 runs at high priority. The receiver's buffer holds two seconds of datagrams.
     """
 
     def __init__(self, here: Node, a: Task, there: Node, b: Task, address: str) -> None:
@@ -213,7 +213,7 @@ class Iperf:
         return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
     def end(self) -> tuple[int, int]:
-        """(packets that were sent, as far as the server can know; those of them it did not get)."""
+        """Stop the stream. Return the server's counts of sent and lost packets."""
         self._client.terminate()
         told = json.loads(self._server.communicate(timeout=60)[0])["end"]["sum"]
         return told["packets"], told["lost_packets"]
@@ -224,7 +224,7 @@ class Iperf:
             process.communicate()
 
 
-def test_keys_are_replaced_and_no_packet_is_lost(machines: Machines) -> None:
+def test_key_rotation_loses_no_packet(machines: Machines) -> None:
     here, there = machines.nodes
     place = crypted(1)
     a, b = two_tasks(machines, place)
@@ -243,19 +243,20 @@ def test_keys_are_replaced_and_no_packet_is_lost(machines: Machines) -> None:
         def told() -> None:
             machines.apply(update(peer(a, here, place)), update(peer(b, there, place)))
 
-        # Announced, in use, alone: each step once everybody has heard of the one before, as a minute is enough for.
+        # The new key is announced, then used, then the only key. Each step waits until all nodes know of the previous
+        # one, for which a minute is allowed in production.
         for step in ((2, 1), (2, 2), (1, 2)):
             for node in machines.nodes:
                 node.call("rotate")
                 wait_until(lambda node=node, step=step: (len(node.keys()), node.sending()) == step, f"step {step}")
             if step == (2, 1):
-                # Whoever went on now would be cut off.
+                # A node that advanced now would lose connectivity.
                 assert not here.call("known")["known"]
             told()
             wait_until(lambda: here.call("known")["known"], "the other node has the newest key")
             for node, other in ((here, there), (there, here)):
                 wait_until(lambda node=node, other=other: has_gone_over(node, place, other, 2), "all have gone over")
-            # Packets under each of them, and time for those on their way: a minute in earnest.
+            # Send traffic in each step, and let packets in flight arrive. In production this takes a minute.
             time.sleep(1)
         if iperf is not None:
             packets, lost = iperf.end()
@@ -268,7 +269,7 @@ def test_keys_are_replaced_and_no_packet_is_lost(machines: Machines) -> None:
         for process in (echo, stream):
             process.kill()
             process.wait()
-    # It has its sockets a moment after its device; they are looked after every five seconds.
+    # wireguard-go opens its sockets shortly after its device, and the node checks them every five seconds.
     wait_until(lambda: keeps_what_comes_in(here), "large buffers")
     assert (here.keys(), there.keys()) != old
     new, before = ({key.public_key for key in keys} for keys in (here.keys(), old[0]))
@@ -277,12 +278,12 @@ def test_keys_are_replaced_and_no_packet_is_lost(machines: Machines) -> None:
     assert got == sent
 
 
-def test_the_mesh_is_there_as_long_as_an_encrypted_network(machines: Machines) -> None:
+def test_the_wireguard_mesh_survives_crashes_and_is_removed_with_the_last_encrypted_network(machines: Machines) -> None:
     here, there = machines.nodes
     place = crypted(1)
     a, b = two_tasks(machines, place)
     wait_until(lambda: here.pings(a, "10.90.1.3"), "they reach each other", 90)
-    # A worker that starts again finds it, and can go on with it.
+    # A restarted worker adopts the mesh.
     here.crash()
     here.start()
     here.call("adopt", tasks=[a.id])
@@ -290,7 +291,7 @@ def test_the_mesh_is_there_as_long_as_an_encrypted_network(machines: Machines) -
     here.apply(update(place), update(peer(a, here, place)), update(peer(b, there, place)), complete=True)
     assert here.pings(a, "10.90.1.3")
 
-    # wireguard-go that ended is started again.
+    # wireguard-go is restarted after it exits.
     for file in Path("/var/run/wireguard").glob("fw*.sock"):
         if file.name.removesuffix(".sock") in _devices(here.run_directory):
             file.unlink()
@@ -320,10 +321,10 @@ s.send(bytes(size)); print(len(s.recv(2000)) + 28)
         (4, 1400, True, 1258),
     ],
 )
-def test_as_much_as_an_interface_takes_arrives_in_one_piece(
+def test_a_packet_of_the_interfaces_mtu_arrives_unfragmented(
     tmp_path: Path, version: int, underlay: int, encrypted: bool, mtu: int
 ) -> None:
-    """Endpoints of either IP version: their headers differ in size."""
+    """Covers endpoints of both IP versions, whose headers differ in size."""
     machines = Machines(tmp_path / "machines", 2, mtu=underlay, version=version)
     try:
         here, there = machines.nodes
@@ -335,7 +336,7 @@ def test_as_much_as_an_interface_takes_arrives_in_one_piece(
         finally:
             echo.kill()
             echo.wait()
-        # Neither what is within the tunnel nor the tunnel's own packets had to be put together again.
+        # Neither the inner nor the outer packets needed reassembly.
         tunnels = f"{there.run_directory}/tunnels/netns"
         for namespace in (f"/run/netns/{there.name}", *([tunnels] if encrypted else [])):
             counted = run("nsenter", f"--net={namespace}", "nstat", "-asz", "IpReasmReqds", "Ip6ReasmReqds")
@@ -344,8 +345,8 @@ def test_as_much_as_an_interface_takes_arrives_in_one_piece(
         machines.close()
 
 
-def test_packets_are_taken_in_by_all_processors(machines: Machines) -> None:
-    """wireguard-go's thread does not take each packet all the way to its task."""
+def test_received_packets_are_steered_to_all_cpus(machines: Machines) -> None:
+    """With RPS, wireguard-go's thread does not have to deliver each packet to its task."""
     here, _ = machines.nodes
     two_tasks(machines, crypted(1))
     if here.call("implementation")["implementation"] != "wireguard-go" or os.cpu_count() == 1:

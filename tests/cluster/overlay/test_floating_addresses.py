@@ -1,4 +1,4 @@
-"""Floating addresses on interfaces, and what neighbours make of their announcements. Needs root."""
+"""Floating addresses on interfaces, and the effect of their announcements on neighbours. Needs root."""
 
 import json
 import sys
@@ -44,13 +44,13 @@ def has(node: str) -> set[str]:
     return {one["local"] for one in links[0]["addr_info"]} & {V4, V6}
 
 
-def test_addresses_are_held_for_a_while_and_announced(node: tuple[str, str]) -> None:
+def test_addresses_are_announced_and_expire_unless_renewed(node: tuple[str, str]) -> None:
     holder, neighbour = node
     assert do(holder, "kernel.subnets()") == "['10.9.0.0/24', 'fd09::/64']"
     for ip in (V4, V6):
         run("ip", "-n", neighbour, "neighbour", "replace", ip, "lladdr", WRONG, "dev", "eth0", "nud", "stale")
     wanted = [f"{V4}/24", f"{V6}/64"]
-    # Soon they are gone again.
+    # The addresses expire quickly, so list them in the same process.
     poll = "subprocess.check_output(['ip', 'address', 'show', 'dev', 'eth0'], text=True)"
     places, _, there = do(holder, f"kernel.hold([*{wanted}, '192.168.1.1/24']), '|', {poll}").partition("|")
     assert str(dict.fromkeys(wanted, "eth0")) in places
@@ -63,7 +63,7 @@ def test_addresses_are_held_for_a_while_and_announced(node: tuple[str, str]) -> 
         return {one["lladdr"] for one in entries if one["dst"] in (V4, V6)}
 
     def announced() -> bool:
-        # Linux passes over news of a neighbour that come within a second.
+        # Linux ignores a neighbour update within a second of the previous one, so repeat the announcement.
         do(holder, f"[announcements.announce(one, 'eth0') for one in {wanted}]")
         return known() == {RIGHT}
 

@@ -11,7 +11,7 @@ INGRESS = network(0, "ingress", ingress=True, ipv6_enabled=True)
 INGRESS.ipam.append(IpamConfig(subnet="10.91.0.0/24", gateway="10.91.0.1"))
 BLOG = task("blog", "blog", 1, (INGRESS, "10.90.0.10/24", "fd00:90:0::10/64"))
 NEAR = task("near", "bank", 1, (INGRESS, "10.90.0.11/24", "fd00:90:0::11/64"))
-# In the subnet that the network got when it grew.
+# This task is in the subnet that was added when the network grew.
 FAR = task("far", "bank", 2, (INGRESS, "10.91.0.12/24", "fd00:90:0::12/64"))
 BANK = NetworkService(
     network_id=INGRESS.id, service_id="svcbank", ports=[PortConfig(target_port=80, published_port=8080)]

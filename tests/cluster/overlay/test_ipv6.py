@@ -1,4 +1,4 @@
-"""IPv6: virtual addresses, published ports with the client's own address, the way out. Needs root."""
+"""IPv6: virtual addresses, published ports that preserve the client's address, and egress. Needs root."""
 
 import copy
 import re
@@ -38,8 +38,7 @@ query, client = udp.recvfrom(512); udp.sendto(answer(query), client)
 connection = tcp.accept()[0]; query = connection.recv(512); connection.sendall(query[:2] + answer(query[2:]))
 """
 
-# The bridge between the machines: a client outside of the cluster.
-# The network's way in, which stands for the node's loopback.
+# A client on the node's loopback appears with the address of the network's link to the node.
 LOOPBACK = re.compile(r"web\.[12] fd7a:f108::")
 
 
@@ -54,7 +53,7 @@ def everything(cluster: Cluster, *services: NetworkService) -> Iterator[Network 
         yield from (peer(one, node, place) for place in (APP, INGRESS))
 
 
-def test_a_virtual_address_of_each_version_deals_connections_evenly(cluster: Cluster) -> None:
+def test_virtual_addresses_of_both_ip_versions_balance_evenly(cluster: Cluster) -> None:
     a = cluster.a
     assert a.resolve(ASKER, "web", "AAAA") == ["fd00:90:1::100"]
     assert a.resolve(ASKER, "web") == ["10.90.1.100"]
@@ -93,20 +92,20 @@ def test_nodes_and_tasks_reach_published_ports(cluster: Cluster) -> None:
         assert LOOPBACK.match(answer), f"loopback: {answer}"
         answer = cluster.a.python(ASKER, ASK.format(address=node.ipv6_address, port=8080, count=1))
         assert answer.startswith("web."), answer
-    # A task on its own node, where every second answer is its own.
+    # A task calls its own node's port, and every second request is balanced back to the task itself.
     for address in (cluster.b.address, cluster.b.ipv6_address):
         answers = cluster.b.python(WEBS[0], ASK.format(address=address, port=8080, count=4)).splitlines()
         assert Counter(answer.split()[0] for answer in answers) == {"web.1": 2, "web.2": 2}, answers
 
 
 def test_a_large_answer_arrives_whole_through_a_node_without_a_task(cluster: Cluster) -> None:
-    """Packets are as large as VXLAN can carry, and no larger: nothing is lost for being too big."""
+    """Packets must fit the VXLAN MTU, or they would be lost."""
     cluster.serve(WEBS[0], cluster.b, SEND)
     cluster.serve(WEBS[1], cluster.c, SEND)
     assert cluster.outside(READ.format(address=cluster.a.ipv6_address)) == [str(4 << 20)]
 
 
-def test_connections_end_when_their_task_is_gone(cluster: Cluster) -> None:
+def test_connections_are_reset_when_their_task_is_removed(cluster: Cluster) -> None:
     with cluster.talking(HOLD.format(address=cluster.a.ipv6_address)) as say:
         cluster.b.detach(WEBS[0])
         cluster.kill(WEBS[0])
@@ -125,8 +124,8 @@ def test_host_mode_answers_on_the_tasks_node_only(cluster: Cluster) -> None:
     assert cluster.answers(cluster.a, port=9090) == {"ConnectionRefusedError": 4}
 
 
-def test_one_port_of_several_addresses_is_a_container_for_each(cluster: Cluster) -> None:
-    """All on one network, where their ports must not get into each other's way; also after a restart of the worker."""
+def test_containers_publish_the_same_port_on_different_host_addresses(cluster: Cluster) -> None:
+    """The containers share one network, where their ports must not conflict, even after a worker restart."""
     b = cluster.b
     owners = {"127.0.0.1": 31, b.address: 32, "::1": 33, b.ipv6_address: 34}
 
@@ -169,7 +168,7 @@ def test_one_port_of_several_addresses_is_a_container_for_each(cluster: Cluster)
     assert seen() == each | {"127.0.0.1": "ConnectionRefusedError"}
 
 
-def test_tasks_reach_the_world_with_their_nodes_address(cluster: Cluster) -> None:
+def test_outgoing_connections_use_the_nodes_address(cluster: Cluster) -> None:
     world = SERVER.format(name="world", port=80)
     server = subprocess.Popen(
         ["ip", "netns", "exec", cluster.machines.wire, sys.executable, "-u", "-c", world],
@@ -179,13 +178,13 @@ def test_tasks_reach_the_world_with_their_nodes_address(cluster: Cluster) -> Non
     assert server.stdout is not None
     server.stdout.readline()
     ask = ASK.format(address=CLIENT, port=80, count=1)
-    # By its own network; and by the ingress network for a task that is on it.
+    # The first task leaves through its own network, and the second through the ingress network.
     assert cluster.a.python(ASKER, ask).strip() == f"world {cluster.a.ipv6_address}"
     assert cluster.b.python(WEBS[0], ask).strip() == f"world {cluster.b.ipv6_address}"
 
 
 def test_an_underlay_that_is_too_small_for_ipv6_carries_ipv4(tmp_path: Path) -> None:
-    """As VPNs have it: 1280 bytes, of which VXLAN takes 50. Published ports answer there, too."""
+    """A VPN's typical MTU is 1280 bytes, of which VXLAN takes 50. Published ports must work too."""
     machines = Machines(tmp_path, 2, mtu=1280)
     running = Running(machines)
     try:
@@ -206,7 +205,7 @@ def test_an_underlay_that_is_too_small_for_ipv6_carries_ipv4(tmp_path: Path) -> 
         machines.close()
 
 
-def test_tasks_without_ipv6_leave_an_ipv6_node_by_a_network_that_keeps_them_apart(tmp_path: Path) -> None:
+def test_ipv4_only_tasks_on_an_ipv6_node_get_an_isolated_egress_network(tmp_path: Path) -> None:
     machines = Machines(tmp_path, 1, version=6)
     try:
         [a] = machines.nodes
@@ -271,8 +270,8 @@ def test_a_name_server_with_a_link_local_address_answers_tasks(tmp_path: Path) -
             machines.close()
 
 
-def test_a_node_goes_on_listening_to_its_router(tmp_path: Path) -> None:
-    """The kernel would forget the default route that routers tell of, as soon as it forwards."""
+def test_a_node_keeps_accepting_router_advertisements(tmp_path: Path) -> None:
+    """By default, enabling forwarding makes the kernel drop default routes learned from router advertisements."""
     machines = Machines(tmp_path, 1)
     try:
         [a] = machines.nodes
@@ -285,7 +284,7 @@ def test_a_node_goes_on_listening_to_its_router(tmp_path: Path) -> None:
         machines.close()
 
 
-def test_all_of_it_outlives_the_worker_and_follows_again_afterwards(cluster: Cluster) -> None:
+def test_ipv6_load_balancing_survives_a_worker_crash_and_is_updated_afterwards(cluster: Cluster) -> None:
     cluster.a.crash()
     cluster.b.crash()
     assert cluster.answers(cluster.a) == {f"web.1 {CLIENT}": 2, f"web.2 {CLIENT}": 2}

@@ -1,6 +1,6 @@
-"""Networks in the LAN: tasks beside the machines themselves, one more network while they run, nothing left. Needs root.
+"""Macvlan networks: tasks in the machines' LAN, connecting a running task, and cleanup. Needs root.
 
-VLANs and the driver ipvlan, which not every kernel has: tests/machine/lan.py.
+tests/machine/lan.py covers VLANs and ipvlan, which not every kernel has.
 """
 
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ OVERLAY = network(1, "app")
 
 
 def lan(name: str, subnet: str, driver: str = "macvlan", parent: str = "eth0", **options: str) -> Network:
-    """Their gateway is the bridge between the machines: a client outside of the cluster."""
+    """Return a LAN network. Its gateway is the bridge between the machines, which is also the external client."""
     spec = NetworkSpec(annotations=Annotations(name=name), driver=Driver(name=driver), ipv6_enabled=True)
     spec.driver.options.update({"parent": parent} | options)
     ipam = [IpamConfig(subnet=f"{subnet}.0/24", gateway=f"{subnet}.254")]
@@ -50,7 +50,7 @@ def interfaces(node: Node, of: Task) -> set[str]:
     return set(node.inside(of, DEVICES).split()) - {"lo"}
 
 
-def test_tasks_are_in_the_lan_and_nothing_is_left_of_them(machines: Machines) -> None:
+def test_tasks_are_reachable_in_the_lan_and_are_cleaned_up(machines: Machines) -> None:
     here, there = machines.nodes
     house = lan("house", "192.0.2")
     machines.apply(update(house), update(OVERLAY), complete=True)
@@ -64,7 +64,7 @@ def test_tasks_are_in_the_lan_and_nothing_is_left_of_them(machines: Machines) ->
     assert here.pings(first, "192.0.2.71")
     assert here.pings(first, "2001:db8::71")
 
-    # Its address is at once another's, on another machine or this one.
+    # Another task can reuse the address at once, on either machine.
     here.detach(first)
     assert here.sh(DEVICES) == before
     assert not list((here.run_directory / "netns").iterdir())
@@ -75,7 +75,7 @@ def test_tasks_are_in_the_lan_and_nothing_is_left_of_them(machines: Machines) ->
         node.detach(successor)
 
 
-def test_a_running_task_comes_onto_the_lan_and_leaves_it(machines: Machines) -> None:
+def test_a_running_task_joins_and_leaves_the_lan(machines: Machines) -> None:
     [here, _] = machines.nodes
     house = lan("house", "192.0.2")
     machines.apply(update(house), update(OVERLAY), complete=True)
@@ -93,7 +93,7 @@ def test_a_running_task_comes_onto_the_lan_and_leaves_it(machines: Machines) -> 
 
 
 def test_a_published_port_answers_machines_of_the_lan(machines: Machines) -> None:
-    """The task sees the client's own address, at which it could answer it straight away: from the wrong one."""
+    """The task sees the client's LAN address, and must not reply directly with the wrong source address."""
     here, there = machines.nodes
     ingress, house = network(0, "ingress", ingress=True, ipv6_enabled=True), lan("house", "192.0.2")
     port = PortConfig(protocol=PortConfig.PROTOCOL_TCP, target_port=80, published_port=8080)
@@ -134,7 +134,7 @@ def test_tasks_in_the_lan_outlive_the_process_and_are_removed_by_the_next(machin
         assert outside_reaches(machines, "192.0.2.70")
         assert not outside_reaches(machines, "192.0.2.71")
         assert here.resolve(kept, "kept") != ["timeout"], "its names are served again"
-    # Before managers have said what networks there are.
+    # Detach before the managers have sent the networks.
     here.detach(kept)
     assert not list((here.run_directory / "netns").iterdir())
     here.apply(update(house), complete=True)

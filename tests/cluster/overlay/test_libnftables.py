@@ -1,4 +1,4 @@
-"""libnftables in many threads: no two use the same copy at once, and each works in its own namespace."""
+"""libnftables in many threads: no two threads share a copy of the library, and each works in its own namespace."""
 
 import ctypes
 import os
@@ -32,14 +32,14 @@ def test_threads_do_not_share_the_librarys_variables(tmp_path: Path) -> None:
 
     with ThreadPoolExecutor(THREADS) as pool:
         results = list(pool.map(work, range(THREADS)))
-    # The generation that the library compares with is a variable of each copy.
+    # Each copy of the library has its own ruleset generation counter.
     assert len({address for address, _ in results}) == THREADS
     for number, (_, listing) in enumerate(results):
         assert listing.count("table") == 1
         assert listing.count("chain") == 10 * number + 10
 
 
-def test_a_copy_that_is_idle_is_used_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_idle_library_copy_is_reused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(libnftables, "_idle", [])
     with libnftables._library() as first, libnftables._library() as second:
         assert first is not second
@@ -52,11 +52,11 @@ def test_a_copy_that_is_idle_is_used_again(monkeypatch: pytest.MonkeyPatch) -> N
     assert len(libnftables._idle) <= nf_tables.MAX_CLOSING
 
 
-def test_nobody_waits_for_the_kernel_to_let_go_of_what_was_replaced(tmp_path: Path) -> None:
+def test_loading_rules_does_not_wait_for_sockets_to_close(tmp_path: Path) -> None:
     home, freed = namespaces.current(), threading.Event()
     with namespaces.created(tmp_path / "ns", home):
         libnftables.load("table ip t { chain c { }; }")
-        # As long as those who close them have something else to do, no socket is closed.
+        # Occupy the closer threads, so that no socket is closed.
         for _ in range(nf_tables.MAX_CLOSING):
             nf_tables.closer("libnftables").submit(freed.wait, 60)
         libnftables.load("add rule ip t c accept; flush chain ip t c")
@@ -65,12 +65,12 @@ def test_nobody_waits_for_the_kernel_to_let_go_of_what_was_replaced(tmp_path: Pa
     namespaces.forget(tmp_path / "ns")
 
 
-def test_those_who_close_sockets_do_not_keep_a_namespace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closer_threads_do_not_keep_a_namespace_alive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(libnftables, "closer", cache(nf_tables.closer.__wrapped__))
 
     def load() -> int:
         with namespaces.created(tmp_path / "ns", namespaces.current()):
-            # With the first one a thread starts, in the namespace of its parent.
+            # The first load starts a closer thread, which inherits its parent's namespace.
             libnftables.load("table ip t { chain c { }; }")
             return os.stat("/proc/thread-self/ns/net").st_ino
 
@@ -82,6 +82,6 @@ def test_those_who_close_sockets_do_not_keep_a_namespace(tmp_path: Path, monkeyp
     assert left not in {os.stat(thread / "ns/net").st_ino for thread in Path("/proc/self/task").iterdir()}
 
 
-def test_refused_commands_are_told_in_its_words() -> None:
+def test_a_refused_command_raises_the_librarys_message() -> None:
     with pytest.raises(KernelRefused, match="syntax error"):
         libnftables.load("add nonsense")

@@ -1,4 +1,4 @@
-"""What the kernel makes of single messages, in a network namespace of their own. Needs root."""
+"""The kernel's handling of individual netlink messages, in a private network namespace. Needs root."""
 
 import sys
 from collections.abc import Iterator
@@ -26,7 +26,7 @@ def namespace() -> Iterator[str]:
         run("ip", "netns", "delete", name)
 
 
-def test_a_rule_for_a_mark_that_is_put_twice_is_there_once(namespace: str) -> None:
+def test_adding_a_mark_rule_is_idempotent(namespace: str) -> None:
     def send(what: str) -> None:
         run("ip", "netns", "exec", namespace, sys.executable, "-c", SEND.format(what))
 
@@ -54,7 +54,7 @@ with RouteSocket() as routes:
 
 
 @pytest.mark.parametrize("refused", [[0], [500], [999], [3, 998]])
-def test_of_many_requests_all_are_tried_and_the_first_refusal_is_raised(namespace: str, refused: list[int]) -> None:
+def test_all_requests_of_a_batch_are_tried_and_the_first_error_is_raised(namespace: str, refused: list[int]) -> None:
     error, count = run("ip", "netns", "exec", namespace, sys.executable, "-c", MANY.format(refused)).splitlines()
     assert f"<{refused[0]}>" in error
     assert int(count) == 1000 - len(refused)

@@ -1,4 +1,4 @@
-"""Virtual addresses with many tasks behind them: places of a row that change, in the kernel. Needs root."""
+"""Virtual addresses with many backends, whose map entries are updated in place in the kernel. Needs root."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from tests.cluster.overlay.machines import Machines, Node, network, peer, remova
 
 SIX = network(2, "six", ipv6_enabled=True)
 CLIENT = task("client", "client", 1, (SIX, "10.90.2.4/24", "fd00:90:2::4/64"))
-# All of the crowd are one task here, with as many addresses.
+# One task with many addresses simulates all the backends.
 ADDRESSES = {4: [f"10.90.2.{number}" for number in range(100, 170)], 6: [f"fd00:90:2::{n}" for n in range(100, 170)]}
 CROWD = task("crowd", "crowd", 1, (SIX, *(f"{one}/24" for one in ADDRESSES[4]), *(f"{one}/64" for one in ADDRESSES[6])))
 SERVICE = NetworkService(
@@ -45,7 +45,7 @@ def node(tmp_path: Path) -> Iterator[Node]:
 
 
 def crowd(node: Node, *gone: int) -> NetworkPeer:
-    """The crowd without some."""
+    """Return the backends' peer without the addresses at the indices `gone`."""
     found = peer(CROWD, node, SIX)
     leave = {ADDRESSES[version][number] for version in (4, 6) for number in gone}
     stay = [one for one in found.addresses if one.partition("/")[0] not in leave]
@@ -58,7 +58,7 @@ def answers(node: Node, address: str, count: int) -> Counter[str]:
     return Counter(node.python(CLIENT, ASK.replace("COUNT", str(count)).replace("ADDRESS", repr(address))).split())
 
 
-def test_every_task_of_a_long_row_has_its_turn_as_tasks_come_and_go(node: Node) -> None:
+def test_a_large_backend_set_stays_evenly_balanced_as_it_changes(node: Node) -> None:
     node.apply(update(SIX), update(SERVICE), update(peer(CLIENT, node, SIX)), update(crowd(node)), complete=True)
     node.attach(CLIENT, CROWD)
     server = node.background(CROWD, SERVER)
@@ -68,7 +68,7 @@ def test_every_task_of_a_long_row_has_its_turn_as_tasks_come_and_go(node: Node) 
             for version, virtual in ((4, "10.90.2.200"), (6, "fd00:90:2::200")):
                 here = [one for number, one in enumerate(ADDRESSES[version]) if number not in gone]
                 assert answers(node, virtual, 2 * len(here)) == dict.fromkeys(here, 2)
-        # A worker that starts again does not know the places.
+        # A restarted worker does not know the backends' positions in the map.
         node.crash()
         node.start()
         node.call("adopt", tasks=[CLIENT.id, CROWD.id])

@@ -1,4 +1,4 @@
-"""Doctor's trial of an encrypted network outlasts a handshake that is lost."""
+"""Doctor's probe of an encrypted network tolerates a lost handshake."""
 
 import sys
 from pathlib import Path
@@ -24,7 +24,7 @@ FIRST_IS_LOST = (
 
 
 @pytest.mark.slow
-def test_the_trial_waits_for_the_second_handshake(tmp_path: Path) -> None:
+def test_the_probe_waits_for_the_second_handshake(tmp_path: Path) -> None:
     machines = Machines(tmp_path, 2)
     try:
         here, there = machines.nodes

@@ -1,4 +1,4 @@
-"""Networks beside what else a machine has: other firewalls, their reloads, a second network, strangers. Needs root."""
+"""Coexistence with the host: other firewalls and their reloads, a second LAN, and unknown senders. Needs root."""
 
 import os
 import subprocess
@@ -19,12 +19,12 @@ from tests.cluster.overlay.machines import Machines, Node, peer, run, task, upda
 from tests.cluster.overlay.programs import ASK
 from tests.cluster.waiting import wait_until
 
-# Seconds within which what others took away is back.
+# Seconds within which a node must restore state that another program has removed.
 SOON = 30
 ANSWER = {f"web.1 {CLIENT_IPV4}": 1}
-# Nobody runs it.
+# No node runs this task.
 ABSENT = task("absent", "web", 3, (APP, "10.90.1.13/24"))
-# A server on the client's machine, for tasks that go out.
+# A server on the client's machine, for tasks' outgoing connections.
 WORLD = """
 import socket
 s = socket.create_server(("0.0.0.0", 7000)); print("ready")
@@ -34,7 +34,7 @@ while True:
 
 
 class Neighbours(Cluster):
-    """web.1 runs on b, which is on a second network (`far`) and forwarded nothing before; a is another node."""
+    """Nodes a and b. web.1 runs on b, which is also on a second network (`far`) and had forwarding off."""
 
     def __init__(self, machines: Machines) -> None:
         Running.__init__(self, machines)
@@ -47,7 +47,7 @@ class Neighbours(Cluster):
         self.start(WEBS[0], self.b)
 
     def join_far(self, name: str, subnet: str) -> None:
-        """Another link between b and `far`, .1 and .2, which the client knows the way to."""
+        """Link b (.1) to `far` (.2), and route the client to that subnet through b."""
         run("ip", "link", "add", name, "netns", self.b.name, "type", "veth", "peer", "name", name, "netns", self.far)
         for where, host in ((self.b.name, 1), (self.far, 2)):
             run("ip", "-n", where, "address", "add", f"{subnet}.{host}/24", "dev", name)
@@ -56,12 +56,12 @@ class Neighbours(Cluster):
         run("ip", "-n", self.machines.wire, "route", "add", f"{subnet}.0/24", "via", self.b.address)
 
     def reaches(self, address: str) -> bool:
-        """Whether the client does, by way of b."""
+        """Whether the client can ping the address through b."""
         ping = f"busybox ping -c 1 -W 1 {address} >/dev/null && echo yes || echo no"
         return run("ip", "netns", "exec", self.machines.wire, "sh", "-c", ping).strip() == "yes"
 
     def leave(self) -> None:
-        """Nobody needs networks on b any longer."""
+        """Remove b's task, and make b leave the cluster."""
         self.kill(WEBS[0])
         self.b.detach(WEBS[0])
         self.b.call("leave")
@@ -99,13 +99,13 @@ def filter_rules(node: Node, program: str) -> list[str]:
 
 @pytest.mark.parametrize("kind", ["nft", "legacy"])
 @pytest.mark.needs("iptables")
-def test_a_way_through_iptables(cluster: Neighbours, kind: str) -> None:
-    """Docker and ufw drop forwarded packets: not what networks send and get, also after a reload."""
+def test_traffic_passes_an_iptables_forward_drop_policy(cluster: Neighbours, kind: str) -> None:
+    """Docker and ufw drop forwarded packets. Overlay traffic must still pass, even after a firewall reload."""
     program = f"iptables-{kind}"
     cluster.b.sh(f"{program} -N DOCKER-USER; {program} -A FORWARD -j DOCKER-USER; {program} -P FORWARD DROP")
     wait_until(cluster.is_served, "a way through", SOON)
     rules = filter_rules(cluster.b, program)
-    # What administrators say in DOCKER-USER comes first.
+    # The administrator's rules in DOCKER-USER take precedence.
     assert [line for line in rules if line.startswith("-A FORWARD")] == [
         "-A FORWARD -j DOCKER-USER",
         "-A FORWARD -j FLOTA-FORWARD",
@@ -116,7 +116,7 @@ def test_a_way_through_iptables(cluster: Neighbours, kind: str) -> None:
     assert not [line for line in filter_rules(cluster.b, program) if "FLOTA" in line]
 
 
-def test_reload_of_nftables(cluster: Neighbours) -> None:
+def test_rules_are_restored_after_an_nftables_reload(cluster: Neighbours) -> None:
     """Debian's nftables.conf begins with `flush ruleset`."""
     assert cluster.is_served()
     cluster.b.sh("nft flush ruleset")
@@ -127,7 +127,7 @@ def test_reload_of_nftables(cluster: Neighbours) -> None:
     wait_until(cluster.is_served, "the way out after somebody emptied a chain", SOON)
 
 
-def test_links_settings_and_routing_rules_come_back(cluster: Neighbours) -> None:
+def test_links_sysctls_and_routing_rules_are_restored(cluster: Neighbours) -> None:
     def answers_itself() -> bool:
         script = ASK.format(address="::1", port=8080, count=1).replace(", 20)", ", 1)")
         return cluster.b.sh(f"{sys.executable} -c '{script}'").startswith("web.1")
@@ -145,24 +145,24 @@ def test_links_settings_and_routing_rules_come_back(cluster: Neighbours) -> None
     wait_until(answers_itself, "::1, with new links", SOON)
 
 
-def test_what_a_networks_namespace_lacks_comes_back(cluster: Neighbours) -> None:
-    """A refusal makes the node look there at once."""
+def test_a_deleted_vxlan_device_is_restored(cluster: Neighbours) -> None:
+    """A kernel error makes the node check the network's namespace at once."""
     inside = f"nsenter --net={cluster.b.run_directory}/netns/net-{APP.id}"
     cluster.start(WEBS[1], cluster.a)
     other = WEBS[1].networks[0].addresses[0].partition("/")[0]
     assert cluster.b.pings(WEBS[0], other)
     cluster.b.sh(f"{inside} ip link del vxlan0")
     assert not cluster.b.pings(WEBS[0], other)
-    # An entry that the kernel cannot take.
+    # Apply an entry that the kernel refuses without the device.
     cluster.machines.apply(update(peer(ABSENT, cluster.a, APP)))
     wait_until(lambda: cluster.b.pings(WEBS[0], other), "VXLAN", SOON)
 
 
-def test_no_open_router(cluster: Neighbours) -> None:
-    """A machine with two networks passes nothing between them because tasks need forwarding."""
+def test_a_node_does_not_become_an_open_router(cluster: Neighbours) -> None:
+    """Enabling forwarding for tasks must not route between the machine's own networks."""
     assert cluster.is_served()
     assert not cluster.reaches("198.51.100.2")
-    # What another program adds is for that program to guard.
+    # Interfaces that another program adds are that program's responsibility.
     cluster.join_far("docker0", "203.0.113")
     assert cluster.reaches("203.0.113.2")
     cluster.b.sh("nft flush ruleset")
@@ -170,19 +170,19 @@ def test_no_open_router(cluster: Neighbours) -> None:
     assert not cluster.reaches("198.51.100.2")
 
 
-def test_forwarding_ends_with_the_networks(cluster: Neighbours) -> None:
+def test_forwarding_is_disabled_again_when_the_node_leaves(cluster: Neighbours) -> None:
     assert cluster.b.sh("cat /proc/sys/net/ipv4/ip_forward").strip() == "1"
     cluster.leave()
     assert cluster.b.sh("cat /proc/sys/net/ipv4/ip_forward").strip() == "0"
     assert cluster.b.sh("nft list ruleset") == ""
 
 
-def test_interfaces_that_come_later_listen_to_routers(cluster: Neighbours) -> None:
+def test_interfaces_added_later_accept_router_advertisements(cluster: Neighbours) -> None:
     cluster.b.sh("ip link add late0 type veth")
     assert cluster.b.sh("cat /proc/sys/net/ipv6/conf/late0/accept_ra").strip() == "2"
 
 
-# One datagram for a task, as VXLAN carries it, from whoever runs this.
+# Sends one VXLAN-encapsulated datagram to a task.
 FRAME = """
 import socket, struct
 def ip(source, target, protocol, body):
@@ -202,8 +202,8 @@ while True: print(u.recv(99).decode())
 """
 
 
-def test_frames_from_strangers_are_dropped(cluster: Neighbours) -> None:
-    """Known nodes' are taken, and other people's networks on the same port are left alone."""
+def test_vxlan_frames_from_unknown_senders_are_dropped(cluster: Neighbours) -> None:
+    """Frames from known nodes are accepted."""
     cluster.start(WEBS[1], cluster.a)
     address = WEBS[0].networks[0].addresses[0]
     frame = FRAME.format(
@@ -221,10 +221,10 @@ def test_frames_from_strangers_are_dropped(cluster: Neighbours) -> None:
 
 
 @pytest.mark.needs("iptables")
-def test_doctor_says_what_blocks_and_its_remedies_work(tmp_path: Path) -> None:
-    """Rules by hand are the administrator's: each obstacle has one line, and the command that mends it."""
+def test_doctor_reports_blocking_firewall_rules_and_its_remedies_work(tmp_path: Path) -> None:
+    """flota does not change an administrator's rules. Doctor reports each one with the command that fixes it."""
     name = f"ovt{os.getpid()}-d"
-    # A manager has it.
+    # A Raft directory marks the machine as a manager.
     (tmp_path / "raft").mkdir()
     run("ip", "netns", "add", name)
     try:
@@ -243,7 +243,7 @@ def test_doctor_says_what_blocks_and_its_remedies_work(tmp_path: Path) -> None:
             "nft add chain inet mine forward { type filter hook forward priority 0; policy drop; }",
             "nft add chain inet mine last { type filter hook forward priority 1; policy accept; }",
             "nft add rule inet mine last counter reject",
-            # As ufw has it.
+            # The rules that ufw creates.
             "iptables-nft -P INPUT DROP",
             "iptables-nft -N ufw-user-input",
             "iptables-nft -A ufw-user-input -p udp -m multiport --dports 4000:5000,51820 -j ACCEPT",
@@ -266,7 +266,7 @@ def test_doctor_says_what_blocks_and_its_remedies_work(tmp_path: Path) -> None:
         run("ip", "netns", "del", name)
 
 
-def test_what_was_taken_away_while_no_worker_ran(cluster: Neighbours) -> None:
+def test_state_removed_while_no_worker_ran_is_restored(cluster: Neighbours) -> None:
     cluster.b.crash()
     cluster.b.sh("nft flush ruleset; ip link del $(ls /proc/sys/net/ipv4/conf | grep -m1 ^fl-)")
     cluster.b.start()

@@ -3,7 +3,8 @@
 import subprocess
 import sys
 
-# In namespaces of their own: the first two tables as messages.py describes them, the others as it makes them.
+# Each script runs in a new namespace. DESCRIBED loads the tables from the docstring of messages.py, and the others load
+# the tables that its code generates.
 LIST = """
 import subprocess
 from random import Random
@@ -42,7 +43,7 @@ try:
 except libnftables.KernelRefused as refusal:
     print(refusal, listing() == before)
 """
-# Of closers that have something else to do; sockets are counted by their descriptors.
+# Occupies the closer threads, and counts the open sockets by their descriptors.
 CROWDED = """
 import os, threading
 nf_tables.commit(balance_rules.new_table(6))
@@ -62,13 +63,13 @@ def _inside(program: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
-def test_tables_are_as_described() -> None:
+def test_generated_tables_match_the_docstring() -> None:
     described = _inside(DESCRIBED)
     assert "reject with icmpv6 addr-unreachable" in described
     assert _inside(MADE) == described
 
 
-def test_thousands_of_tasks_and_all_or_nothing() -> None:
+def test_thousands_of_backends_load_and_a_failed_commit_is_atomic() -> None:
     assert _inside(ELEMENTS).splitlines() == ["2000 True", "nftables: No such file or directory True"]
 
 

@@ -62,7 +62,7 @@ def test_tasks_reach_each_other_across_nodes_by_address_and_by_name(machines: Ma
     assert b.pings(DB, "web")
     server = b.background(DB, ECHO)
     try:
-        # By name, over TCP, and the server sees the asking task's own address.
+        # Connect by name over TCP. The server must see the client task's own address.
         for name in ("db", "storage", "tasks.db", "db.1", "db.app"):
             assert a.python(WEB, FETCH.format(name)).strip() == "10.90.1.5"
     finally:
@@ -73,8 +73,8 @@ def test_tasks_reach_each_other_across_nodes_by_address_and_by_name(machines: Ma
     assert a.inside(WEB, "busybox ping -c 1 -W 1 -s 1422 10.90.1.6 >/dev/null && echo ok").strip() == "ok"
 
 
-def test_what_crosses_a_bridge_is_not_tracked_there(machines: Machines, nodes: list[Node]) -> None:
-    """Whatever the machine has its bridges do: rules and connection tracking cost each packet its time."""
+def test_bridged_traffic_bypasses_conntrack(machines: Machines, nodes: list[Node]) -> None:
+    """This holds regardless of the host's bridge settings: rules and conntrack add latency to every packet."""
     a, b = nodes
     machines.apply(*everything(a, b), complete=True)
     a.attach(WEB)
@@ -111,27 +111,27 @@ def test_a_bulk_transfer_crosses_the_nodes_whole(machines: Machines, nodes: list
     assert answer.strip() == "True"
 
 
-def test_networks_are_apart(machines: Machines, nodes: list[Node]) -> None:
+def test_networks_are_isolated_from_each_other(machines: Machines, nodes: list[Node]) -> None:
     a, b = nodes
     machines.apply(*everything(a, b), complete=True)
     a.attach(WEB)
     b.attach(DB, LONER)
 
-    # Not across nodes, and not on one node, neither by address nor by name.
+    # The other network is unreachable by address and by name, both across nodes and on one node.
     for node, asker in ((a, WEB), (b, DB)):
         assert not node.pings(asker, "10.90.2.7")
         assert node.resolve(asker, "loner") == ["NXDOMAIN"]
         assert node.resolve(asker, "7.2.90.10.in-addr.arpa", "PTR") != ["loner"]
     assert b.resolve(LONER, "db") == ["NXDOMAIN"]
-    # A route by hand does not help either.
+    # A manually added route does not help either.
     b.inside(DB, "ip route add 10.90.2.0/24 via 10.90.1.1")
     assert not b.pings(DB, "10.90.2.7")
-    # But both get out of the overlay, under their node's address.
+    # Both tasks can reach outside hosts, with their node's address.
     assert b.pings(DB, "192.0.2.254")
     assert b.pings(LONER, "192.0.2.254")
 
 
-def test_an_internal_network_has_no_way_out(machines: Machines, nodes: list[Node]) -> None:
+def test_an_internal_network_has_no_egress(machines: Machines, nodes: list[Node]) -> None:
     a, b = nodes
     closed = network(3, "closed", internal=True)
     first = task("first", "first", 1, (closed, "10.90.3.5/24"))
@@ -142,7 +142,7 @@ def test_an_internal_network_has_no_way_out(machines: Machines, nodes: list[Node
     assert a.pings(first, "second")
     assert not a.pings(first, "192.0.2.254")
     assert "fl-" not in a.sh("ip -br link")
-    # Nor as a question about a name, which the node could pass on: neither now nor after a restart of the worker.
+    # DNS queries are not forwarded either, even after a worker restart.
     resolver = machines.resolver(a, {"www.example.org": "203.0.113.7"})
     try:
         a.resolv_conf.write_text("nameserver 127.0.0.1\n")
@@ -190,7 +190,7 @@ def test_a_withdrawn_peer_is_gone_from_names_and_tables(machines: Machines, node
     assert "192.0.2.2" not in inner(a, APP, "bridge fdb; ip neigh")
     assert "02:42:0a:5a:01:06" not in inner(a, APP, "bridge fdb; ip neigh show nud permanent")
 
-    # And it comes back.
+    # The peer is reachable again once it is added back.
     a.apply(update(peer(DB, b, APP)))
     assert a.pings(WEB, "db")
 
@@ -210,7 +210,7 @@ def test_an_address_that_moves_to_another_node_is_followed(tmp_path: Path) -> No
         assert a.pings(WEB, "10.90.1.6")
         machines.apply(removal(peer(DB, b, APP)))
         assert a.pings(WEB, "10.90.1.6")
-        # Even to the node that asks.
+        # The address can also move to the client's own node.
         c.detach(heir)
         a.attach(heir)
         machines.apply(update(peer(heir, a, APP)))
@@ -219,7 +219,7 @@ def test_an_address_that_moves_to_another_node_is_followed(tmp_path: Path) -> No
         machines.close()
 
 
-def test_a_complete_set_replaces_everything(machines: Machines, nodes: list[Node]) -> None:
+def test_a_complete_assignment_replaces_all_earlier_state(machines: Machines, nodes: list[Node]) -> None:
     a, b = nodes
     machines.apply(*everything(a, b), complete=True)
     a.attach(WEB)
@@ -230,7 +230,7 @@ def test_a_complete_set_replaces_everything(machines: Machines, nodes: list[Node
     assert "192.0.2.2" not in inner(a, APP, "bridge fdb")
 
 
-def test_a_worker_that_crashed_takes_its_tasks_over(machines: Machines, nodes: list[Node]) -> None:
+def test_a_restarted_worker_adopts_its_tasks_networks(machines: Machines, nodes: list[Node]) -> None:
     a, b = nodes
     stale = task("stale", "stale", 1, (APP, "10.90.1.9/24"), (OTHER, "10.90.2.9/24"))
     machines.apply(*everything(a, b), complete=True)
@@ -239,14 +239,14 @@ def test_a_worker_that_crashed_takes_its_tasks_over(machines: Machines, nodes: l
     server = b.background(DB, ECHO)
     try:
         a.crash()
-        # Containers go on without the worker; only names wait for it.
+        # Containers keep their connectivity without the worker. Only DNS depends on it.
         assert a.pings(WEB, "10.90.1.6")
         a.start()
         a.call("adopt", tasks=[WEB.id])
         assert a.pings(WEB, "10.90.1.6")
-        # It does not pretend to know, as long as no manager has spoken.
+        # DNS returns SERVFAIL until a manager has sent assignments.
         assert a.resolve(WEB, "db") == ["SERVFAIL"]
-        # DB moved its name while nobody listened: what the complete set does not have must go.
+        # DB was withdrawn while the worker was down: entries missing from the complete assignment are removed.
         a.apply(update(APP), update(peer(WEB, a, APP)), complete=True)
         assert not a.pings(WEB, "10.90.1.6")
         a.apply(*everything(a, b), complete=True)
@@ -254,16 +254,16 @@ def test_a_worker_that_crashed_takes_its_tasks_over(machines: Machines, nodes: l
     finally:
         server.kill()
         server.wait()
-    # What was not adopted is gone, and so is the network nobody is on any more.
+    # The task that was not adopted is removed, and so is its unused network.
     assert {one.name for one in (a.run_directory / "netns").iterdir()} == {WEB.id, f"net-{APP.id}"}
     wait_until(lambda: inner(a, APP, "ip -br link").count("tstale") == 0, "what was not adopted is gone")
     assert a.sh("ip -br link").count("fl-") == 1
-    # The survivor can be detached by the new process, and nothing is left then.
+    # The new process can detach the adopted task, which leaves nothing behind.
     a.detach(WEB)
     wait_until(lambda: "fl-" not in a.sh("ip -br link"), "nothing is left")
 
 
-def test_nothing_is_left_when_the_last_task_goes(machines: Machines, nodes: list[Node]) -> None:
+def test_detaching_the_last_task_cleans_up_everything(machines: Machines, nodes: list[Node]) -> None:
     a, b = nodes
     before = {
         node.name: (node.sh("ip -br link; ip -4 addr; nft list ruleset; ip route"), mounts(nodes)) for node in nodes
@@ -282,7 +282,7 @@ def test_nothing_is_left_when_the_last_task_goes(machines: Machines, nodes: list
     assert mounts(nodes) == before[a.name][1]
 
 
-def test_an_orderly_stop_leaves_containers_their_network(machines: Machines, nodes: list[Node]) -> None:
+def test_containers_keep_their_network_after_a_graceful_stop(machines: Machines, nodes: list[Node]) -> None:
     a, b = nodes
     machines.apply(*everything(a, b), complete=True)
     a.attach(WEB)
@@ -291,7 +291,9 @@ def test_an_orderly_stop_leaves_containers_their_network(machines: Machines, nod
     assert a.pings(WEB, "10.90.1.6")
 
 
-def test_a_task_on_two_networks(machines: Machines, nodes: list[Node]) -> None:
+def test_a_task_on_two_networks_reaches_both_and_does_not_route_between_them(
+    machines: Machines, nodes: list[Node]
+) -> None:
     a, b = nodes
     both = task("both", "both", 1, (APP, "10.90.1.8/24"), (OTHER, "10.90.2.8/24"))
     machines.apply(*everything(a, b), update(peer(both, a, APP)), update(peer(both, a, OTHER)), complete=True)
@@ -301,12 +303,12 @@ def test_a_task_on_two_networks(machines: Machines, nodes: list[Node]) -> None:
     assert a.pings(both, "loner")
     assert b.resolve(DB, "both") == ["10.90.1.8"]
     assert b.resolve(LONER, "both") == ["10.90.2.8"]
-    # It does not become a bridge between the two.
+    # The task does not route between the two networks.
     b.inside(DB, "ip route add 10.90.2.0/24 via 10.90.1.8")
     assert not b.pings(DB, "10.90.2.7")
 
 
-def test_ipv6(machines: Machines, nodes: list[Node]) -> None:
+def test_tasks_resolve_and_reach_each_other_over_ipv6(machines: Machines, nodes: list[Node]) -> None:
     a, b = nodes
     six = network(6, "six", ipv6_enabled=True)
     first = task("first", "first", 1, (six, "10.90.6.5/24", "fd00:90:6::5/64"))
@@ -358,7 +360,7 @@ def test_a_task_that_cannot_be_attached_leaves_nothing(nodes: list[Node], wrong:
     assert "fl-" not in a.sh("ip -br link")
 
 
-def test_two_networks_with_one_vni_are_refused_and_the_first_stays_whole(nodes: list[Node]) -> None:
+def test_a_second_network_with_the_same_vni_is_refused_and_the_first_keeps_working(nodes: list[Node]) -> None:
     a, b = nodes
     twin = Network.FromString(APP.SerializeToString())
     twin.id, twin.spec.annotations.name = "twin".ljust(25, "0"), "twin"
@@ -373,7 +375,7 @@ def test_two_networks_with_one_vni_are_refused_and_the_first_stays_whole(nodes: 
     assert {one.name for one in (a.run_directory / "netns").iterdir()} == {WEB.id, f"net-{APP.id}"}
 
 
-def test_a_network_stays_for_the_next_task(nodes: list[Node]) -> None:
+def test_an_unused_network_lingers_for_the_next_task(nodes: list[Node]) -> None:
     a, b = nodes
     a.stop()
     a.start(linger=1000)
@@ -384,7 +386,7 @@ def test_a_network_stays_for_the_next_task(nodes: list[Node]) -> None:
     a.detach(WEB)
     kept = a.run_directory / "netns" / f"net-{APP.id}"
     number = kept.stat().st_ino
-    # What changes meanwhile is not told to it; the next task finds it as it has to be.
+    # An unused network is not updated, so it must catch up when the next task attaches.
     moved = task("moved", "db", 2, (APP, "10.90.1.77/24"))
     b.detach(DB)
     b.attach(moved)
@@ -392,7 +394,7 @@ def test_a_network_stays_for_the_next_task(nodes: list[Node]) -> None:
     a.attach(WEB)
     assert kept.stat().st_ino == number
     assert any(a.pings(WEB, "db") for _ in range(10))
-    # Deleted, and its identifier another one's: it makes room.
+    # A lingering network is removed when another network takes its VNI.
     a.detach(WEB)
     twin = Network.FromString(APP.SerializeToString())
     twin.id, twin.spec.annotations.name = "twin".ljust(25, "0"), "twin"
@@ -406,7 +408,7 @@ def test_a_network_stays_for_the_next_task(nodes: list[Node]) -> None:
     assert list(kept.parent.iterdir()) == []
 
 
-def test_namespaces_for_the_next_tasks_are_made_ahead(nodes: list[Node]) -> None:
+def test_task_namespaces_are_created_in_advance(nodes: list[Node]) -> None:
     a, b = nodes
     for node in nodes:
         node.apply(*everything(a, b), complete=True)
@@ -424,14 +426,14 @@ def test_namespaces_for_the_next_tasks_are_made_ahead(nodes: list[Node]) -> None
     assert any(a.pings(WEB, "db") for _ in range(10))
 
 
-def test_what_a_crash_left_of_a_task_is_no_obstacle(nodes: list[Node]) -> None:
+def test_leftovers_of_a_crash_do_not_block_an_attach(nodes: list[Node]) -> None:
     a, b = nodes
     for node in nodes:
         node.apply(*everything(a, b), complete=True)
     b.attach(DB)
     other = task("other", "web", 2, (APP, "10.90.1.78/24"))
     a.attach(other)
-    # Its name, and a port of the network under the name of its own.
+    # The leftovers: the task's namespace file, and a link with the name of the task's bridge port.
     (a.run_directory / "netns" / WEB.id).touch()
     network_namespace = f"--net={a.run_directory}/netns/net-{APP.id}"
     run("nsenter", network_namespace, "ip", "link", "add", f"t{WEB.id[:14]}", "type", "bridge")
@@ -439,11 +441,11 @@ def test_what_a_crash_left_of_a_task_is_no_obstacle(nodes: list[Node]) -> None:
     assert any(a.pings(WEB, "db") for _ in range(10))
 
 
-def test_other_names_are_asked_of_the_nodes_resolvers(machines: Machines, nodes: list[Node]) -> None:
+def test_other_names_are_forwarded_to_the_nodes_resolvers(machines: Machines, nodes: list[Node]) -> None:
     a, b = nodes
     machines.apply(*everything(a, b), complete=True)
     a.attach(WEB)
-    # Without any resolver there is an answer all the same.
+    # Queries get a response even without an upstream resolver.
     assert a.resolve(WEB, "www.example.org") == ["SERVFAIL"]
     assert a.resolve(WEB, "nobody") == ["NXDOMAIN"]
 
@@ -458,11 +460,11 @@ def test_other_names_are_asked_of_the_nodes_resolvers(machines: Machines, nodes:
     finally:
         server.kill()
         server.wait()
-    # Its answers are remembered for their time to live; our own names never left the node.
+    # Upstream answers are cached for their TTL.
     assert a.resolve(WEB, "www.example.org") == ["203.0.113.9"]
 
 
 def mounts(nodes: list[Node]) -> list[str]:
-    """Mount points that the overlay of these nodes could have made; other tests have theirs at the same time."""
+    """Return the mount points below these nodes' directories. Other tests have mounts at the same time."""
     found = [line.split()[1] for line in Path("/proc/mounts").read_text().splitlines()]
     return sorted(one for one in found if any(one.startswith(str(node.run_directory)) for node in nodes))

@@ -1,4 +1,4 @@
-"""Who may connect, in the kernel: source addresses, the VXLAN port, `allow` and `allow_from`. Needs root."""
+"""Network policy in the kernel: source addresses, the VXLAN port, `allow` and `allow_from`. Needs root."""
 
 import copy
 import socket
@@ -109,7 +109,7 @@ class Cluster(Running):
         """The markers that arrive at db while `send` runs."""
         with self.a.background(DB, SNIFF) as sniffer:
             send()
-            # From the other node, so that it follows whatever came from there.
+            # Send the end marker from the other node, so that it arrives after that node's earlier frames.
             last = frame(mac("10.90.1.11"), 0x800, ipv4("10.90.1.11"), "last")
             self.b.python(API, SEND_FRAMES.format(frames=[last]))
             return set(sniffer.communicate(timeout=60)[0].splitlines())
@@ -181,7 +181,7 @@ def test_a_task_with_net_admin_routes_for_others_but_cannot_pose_as_a_task(clust
         return cluster.received(lambda: a.python(router, SEND_FRAMES.format(frames=frames)))
 
     assert received() == set(passing)
-    # As 0.2.0 leaves it: no rules, and no capabilities in the record.
+    # Recreate the state that 0.2.0 leaves: no rules, and no capabilities in the record.
     a.stop()
     run("nsenter", f"--net={a.run_directory}/netns/net-{APP.id}", "nft", "flush ruleset netdev")
     record = attachments.recall(a.run_directory)[router.id]
@@ -197,7 +197,7 @@ def test_a_task_with_net_admin_routes_for_others_but_cannot_pose_as_a_task(clust
     a.apply(update(grown))
     assert received() == passing.keys() - {"later subnet"}
 
-    # An allowed address under the router's MAC, as one of the receiver's other networks would be.
+    # The router sends from an allowed address under its own MAC, like an address on another of db's networks.
     claimed = NetworkPeer(network_id=APP.id, task_id="far", service_name="far", addresses=["192.168.7.7/24"])
     a.inside(router, "ip address add 192.168.7.7/32 dev eth0 && ip route add 10.90.1.10 dev eth0 src 192.168.7.7")
     a.inside(DB, "ip route add 192.168.7.7 via 10.90.1.20")
@@ -239,7 +239,7 @@ def test_a_task_cannot_send_frames_to_the_vxlan_port_of_a_node(cluster):
     assert cluster.received(send) == {"node"}
 
 
-def test_a_published_port_answers_only_the_clients_of_its_list(cluster):
+def test_a_published_port_answers_only_allowed_clients(cluster):
     a, b = cluster.a, cluster.b
     cluster.serve(WEB, b, SERVER.format(name="web", port=80))
     everywhere = [a.address, a.ipv6_address, b.address, b.ipv6_address]
@@ -255,7 +255,7 @@ def test_a_published_port_answers_only_the_clients_of_its_list(cluster):
         assert cluster.reached(a, BLOG, everywhere, port) == []
         local = REACHED.format(addresses=["127.0.0.1", "::1", a.address], port=port)
         assert len(run("nsenter", f"--net=/run/netns/{a.name}", sys.executable, "-c", local).split()) == 3
-    # Tasks count as their node.
+    # A task's connections have its node's address.
     publish(a.address)
     assert cluster.reached(a, BLOG, everywhere, 8080) == [a.address, b.address]
     a.sh("nft flush ruleset")
@@ -265,7 +265,7 @@ def test_a_published_port_answers_only_the_clients_of_its_list(cluster):
     assert cluster.from_outside(everywhere, 8080) == everywhere
 
 
-def test_allow_from_follows_the_list_and_the_addresses_and_outlasts_the_worker(cluster):
+def test_allow_from_follows_policy_and_address_changes_and_survives_a_worker_crash(cluster):
     a, b = cluster.a, cluster.b
     a.apply(policy("api:80"))
     assert cluster.reached(b, API) == DB_ADDRESSES

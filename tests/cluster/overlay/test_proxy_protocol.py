@@ -14,7 +14,7 @@ from tests.cluster.overlay.machines import Machines, network, peer, run, task, u
 INGRESS = network(0, "ingress", ingress=True, ipv6_enabled=True)
 WEB = task("web1", "web", 1, (INGRESS, "10.90.0.11/24", "fd00:90:0::11/64"))
 PORT = PortConfig(target_port=80, published_port=8080, proxy_protocol=PortConfig.PROXY_PROTOCOL_V2)
-# A program that wants the line of version 1, on its node only.
+# A host-mode port whose program expects the version 1 header line.
 LINE = PortConfig(
     target_port=81, published_port=8081, proxy_protocol=PortConfig.PROXY_PROTOCOL_V1,
     publish_mode=PortConfig.PUBLISH_MODE_HOST,
@@ -22,7 +22,7 @@ LINE = PortConfig(
 WEB.endpoint.ports.extend((PORT, LINE))
 SERVICE = NetworkService(network_id=INGRESS.id, service_id="svcweb", service_name="web", ports=[PORT])
 
-# Says what the header told of the client; then sends everything back, and closes when the other side has.
+# Responds with the addresses in the PROXY header, then echoes until the client closes the connection.
 SERVER = """
 import ipaddress, socket, struct, threading
 def exactly(c, count):
@@ -46,7 +46,7 @@ s = socket.create_server(("::", 80), family=socket.AF_INET6, dualstack_ipv6=True
 print("ready")
 while True: threading.Thread(target=serve, args=(s.accept()[0],), daemon=True).start()
 """
-# Prints whether it was told its own address and port, what else it was told, and how much of what it sent came back.
+# Prints whether the header had the client's address and port, the header's destination, and the bytes echoed.
 ASK = """
 import socket, threading
 c = socket.create_connection(("{address}", 8080), 20); f = c.makefile("rb")
@@ -86,7 +86,7 @@ def ask(machines: Machines, address: str) -> str:
     return run("ip", "netns", "exec", machines.wire, sys.executable, "-c", ASK.format(address=address), timeout=60)
 
 
-def test_the_program_is_told_of_the_client_and_all_bytes_pass(
+def test_the_program_receives_the_clients_address_and_all_data(
     machines: Machines, server: subprocess.Popen[str]
 ) -> None:
     for node in machines.nodes:
@@ -94,7 +94,7 @@ def test_the_program_is_told_of_the_client_and_all_bytes_pass(
         assert ask(machines, node.ipv6_address) == f"True fd00:90::11 80 {4 << 20}\n", node.name
 
 
-def test_the_line_of_version_1_in_host_mode(machines: Machines, server: subprocess.Popen[str]) -> None:
+def test_a_host_mode_port_sends_the_version_1_header(machines: Machines, server: subprocess.Popen[str]) -> None:
     a, b = machines.nodes
     ask_line = (
         "import socket\n"
@@ -113,7 +113,7 @@ def test_the_line_of_version_1_in_host_mode(machines: Machines, server: subproce
     assert asked(a.address) == ["ConnectionRefusedError"]
 
 
-def test_the_next_worker_listens_again(machines: Machines, server: subprocess.Popen[str]) -> None:
+def test_a_restarted_worker_listens_again(machines: Machines, server: subprocess.Popen[str]) -> None:
     a, b = machines.nodes
     b.crash()
     b.start()
@@ -121,11 +121,11 @@ def test_the_next_worker_listens_again(machines: Machines, server: subprocess.Po
     assert ask(machines, a.address) == f"True 10.90.0.11 80 {4 << 20}\n"
 
 
-def test_without_a_program_the_connection_ends_at_once(machines: Machines) -> None:
+def test_the_connection_is_closed_at_once_if_no_program_listens(machines: Machines) -> None:
     assert ask(machines, machines.nodes[0].address) == "no answer\n"
 
 
-def test_a_task_that_goes_leaves_the_listener_to_the_next(machines: Machines, server: subprocess.Popen[str]) -> None:
+def test_a_reattached_task_gets_a_listener_again(machines: Machines, server: subprocess.Popen[str]) -> None:
     b = machines.nodes[1]
     assert "61520" in b.inside(WEB, "ss -Htln")
     b.detach(WEB)

@@ -1,4 +1,4 @@
-"""Published ports: on every node with the client's own address, in host mode on one node, nothing left. Needs root."""
+"""Published ports: ingress mode with the client's address preserved, host mode, and cleanup. Needs root."""
 
 import subprocess
 import sys
@@ -35,7 +35,7 @@ WEB = NetworkService(
     ],
 )
 
-# Beginnings of SCTP associations (RFC 9260), by hand: kernels may have no sockets for it. The checksum is CRC-32c.
+# Hand-built SCTP handshake packets (RFC 9260), because the kernel may lack SCTP sockets. The checksum is CRC-32c.
 SCTP_PACKETS = """
 import socket, struct
 def checksum(data):
@@ -62,7 +62,7 @@ raw.sendto(packet(40000, 9000, 0, 1), ("{address}", 0))
 data, server = raw.recvfrom(999)
 print(server[0], *struct.unpack_from("!HHIIB", data, 20)[::4], *struct.unpack_from("!HH", data, 20))
 """
-# What `make setup` fetches.
+# Downloaded by `make setup`.
 USRSCTP = Path(__file__).parents[3] / ".cache/usrsctp/libusrsctp.so"
 # The bridge between the machines: a client outside of the cluster.
 CLIENT = "192.0.2.254"
@@ -77,7 +77,7 @@ class Cluster(Running):
         machines.apply(*map(update, (APP, INGRESS, WEB, *map(takes_part, machines.nodes))), complete=True)
 
     def start(self, one: Task, node: Node, port: int = 80) -> None:
-        """A task runs, and is ready."""
+        """Attach a task, start its server, and mark it ready."""
         node.attach(one)
         name = f"{one.service_annotations.name}.{one.slot}"
         self.serve(one, node, SERVER.format(name=name, port=port))
@@ -87,7 +87,7 @@ class Cluster(Running):
         self.machines.apply(*(update(peer(one, node, place, ready=ready)) for place in places(one)))
 
     def stop(self, one: Task, node: Node) -> None:
-        """A task is gone, and everybody has been told."""
+        """Stop a task and withdraw it from all nodes."""
         self.kill(one)
         node.detach(one)
         self.machines.apply(*(removal(peer(one, node, place)) for place in places(one)))
@@ -116,8 +116,8 @@ def test_every_node_answers_and_tasks_see_the_clients_own_address(cluster: Clust
         assert answer in {f"web.1 {CLIENT}", f"web.2 {CLIENT}"}
 
 
-def test_sctp(cluster: Cluster) -> None:
-    """An association begins through a node without the task, and the answer comes from where it was asked."""
+def test_an_sctp_handshake_is_forwarded(cluster: Cluster) -> None:
+    """The INIT goes through a node without the task, and the reply must come from that node's address."""
     cluster.b.attach(WEBS[0])
     cluster.serve(WEBS[0], cluster.b, SCTP_PACKETS + SCTP_SERVER)
     cluster.ready(WEBS[0], cluster.b, True)
@@ -129,8 +129,8 @@ def test_sctp(cluster: Cluster) -> None:
 
 
 @pytest.mark.needs("libusrsctp")
-def test_sctp_associations(cluster: Cluster) -> None:
-    """Whole ones, by programs that bring their own SCTP: begun, used and shut down, the client's address kept."""
+def test_sctp_associations_work_and_keep_the_clients_address(cluster: Cluster) -> None:
+    """Programs with a userspace SCTP stack open, use and shut down an association."""
     cluster.b.attach(WEBS[0])
     program = [sys.executable, str(Path(usrsctp.__file__)), str(USRSCTP)]
     netns = f"{cluster.b.run_directory}/netns/{WEBS[0].id}"
@@ -148,7 +148,7 @@ def test_sctp_associations(cluster: Cluster) -> None:
 
 
 def test_idle_connections_are_kept_for_days(cluster: Cluster) -> None:
-    """Not for 900 s, as by IPVS (moby#31208): as the entry, the way through and the task's node have it."""
+    """IPVS drops them after 900 s (moby#31208). Checks conntrack on the entry node and in both ingress namespaces."""
     cluster.start(WEBS[0], cluster.b)
     script = (
         "import socket, sys\n"
@@ -165,7 +165,7 @@ def test_idle_connections_are_kept_for_days(cluster: Cluster) -> None:
             [seconds] = [line.split()[4] for line in tracked if "ESTABLISHED" in line and CLIENT in line]
             return int(seconds)
 
-        # While the last data is not acknowledged, they are kept for minutes.
+        # The timeout is only minutes until the last data is acknowledged.
         for place in places:
             wait_until(lambda place=place: left(place) > 24 * 3600, f"{place} keeps it for days")
 
@@ -193,7 +193,7 @@ def test_a_large_answer_arrives_whole_through_a_node_without_a_task(cluster: Clu
     assert cluster.outside(READ.format(address=cluster.a.address)) == [str(4 << 20)]
 
 
-# A client that allows no packet to be cut: it is told what fits, and what fits is answered.
+# A client that forbids fragmentation. It learns the path MTU, and gets a response to a packet of that size.
 DISCOVER = """
 import socket
 DISCOVER, DO, MTU, HEADERS = 10, 2, 14, 28
@@ -209,15 +209,15 @@ print(first, mtu)
 """
 
 
-def test_a_client_is_told_how_large_packets_may_be(cluster: Cluster) -> None:
-    """Through a node of the task's, and one from where VXLAN takes 50 bytes of 1500: there is no black hole."""
+def test_path_mtu_discovery_works_through_published_ports(cluster: Cluster) -> None:
+    """VXLAN takes 50 of 1500 bytes. Neither the task's node nor another node may be an MTU black hole."""
     cluster.start(WEBS[0], cluster.b)
     for node in (cluster.a, cluster.b):
         assert cluster.outside(DISCOVER.format(address=node.address)) == ["1500 1450"], node.name
 
 
-def test_one_source_port_through_several_nodes_at_a_time_is_several_connections(cluster: Cluster) -> None:
-    """A load balancer in front of all nodes has many connections, and uses a port again for each node."""
+def test_one_source_port_can_connect_through_several_nodes_at_once(cluster: Cluster) -> None:
+    """A load balancer in front of all nodes reuses the same source port for each node."""
     cluster.start(WEBS[0], cluster.b)
     for kind, port in (("STREAM", 8080), ("DGRAM", 5353)):
         script = (
@@ -236,8 +236,8 @@ def test_one_source_port_through_several_nodes_at_a_time_is_several_connections(
         assert cluster.outside(script) == [f"web.1 {CLIENT}"] * 3 + [again] * 3
 
 
-def test_a_task_is_told_of_no_shorter_way(cluster: Cluster) -> None:
-    """Or it would answer a client through one node, whichever it came in by, and its other connections would hang."""
+def test_a_task_receives_no_icmp_redirects(cluster: Cluster) -> None:
+    """A redirect would send all replies to a client through one node, and its other connections would hang."""
     cluster.start(WEBS[0], cluster.b)
     for node in (cluster.a, cluster.c) * 2:
         assert cluster.answers(node, 8).total() == 8
@@ -245,7 +245,7 @@ def test_a_task_is_told_of_no_shorter_way(cluster: Cluster) -> None:
     assert dict(zip(names, counts, strict=True))["InRedirects"] == "0"
 
 
-def test_only_ready_tasks_answer_and_without_one_the_answer_is_no(cluster: Cluster) -> None:
+def test_only_ready_tasks_answer_and_connections_are_refused_without_one(cluster: Cluster) -> None:
     assert cluster.answers(cluster.a) == {"ConnectionRefusedError": 4}
     cluster.start(WEBS[0], cluster.b)
     cluster.start(WEBS[1], cluster.c)
@@ -257,7 +257,7 @@ def test_only_ready_tasks_answer_and_without_one_the_answer_is_no(cluster: Clust
     assert cluster.outside(ASK_UDP.format(address=cluster.a.address, port=5353)) == ["ConnectionRefusedError"]
 
 
-def test_who_sent_datagrams_before_there_was_anybody_is_answered_afterwards(cluster: Cluster) -> None:
+def test_a_udp_flow_that_started_before_any_task_was_ready_is_answered_later(cluster: Cluster) -> None:
     script = (
         "import socket, sys\n"
         "u = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); u.settimeout(30)\n"
@@ -276,7 +276,7 @@ def test_who_sent_datagrams_before_there_was_anybody_is_answered_afterwards(clus
 
 
 def test_no_request_fails_while_tasks_are_replaced(cluster: Cluster) -> None:
-    """Start-first: the next task is ready before the last one is told to stop. Requests to all nodes meanwhile."""
+    """Start-first replacement, with requests to all nodes throughout."""
     addresses = [node.address for node in cluster.machines.nodes]
     cluster.start(WEBS[0], cluster.b)
     script = (
@@ -298,13 +298,13 @@ def test_no_request_fails_while_tasks_are_replaced(cluster: Cluster) -> None:
         assert say("enough") == "3"
 
 
-def test_connections_finish_on_a_task_that_left_and_end_when_it_is_gone(cluster: Cluster) -> None:
+def test_connections_survive_an_unready_task_and_are_reset_when_it_is_removed(cluster: Cluster) -> None:
     cluster.start(WEBS[0], cluster.b)
     cluster.start(WEBS[1], cluster.c)
     with cluster.talking(HOLD.format(address=cluster.a.address)) as say:
         cluster.ready(WEBS[0], cluster.b, False)
         assert say("web.1") == "there?", "a task that is stopping finishes what it has"
-        # Cut off without a word: the connection does not hang until TCP gives up.
+        # The task vanishes abruptly: its connection must be reset instead of hanging until TCP times out.
         cluster.b.detach(WEBS[0])
         cluster.kill(WEBS[0])
         cluster.machines.apply(*(removal(peer(WEBS[0], cluster.b, place)) for place in (APP, INGRESS)))
@@ -329,8 +329,8 @@ print(n)
 """
 
 
-def test_what_a_program_said_last_arrives(cluster: Cluster) -> None:
-    """It has ended, and the client is slow: most of the answer is in the kernel of the task's node yet."""
+def test_data_sent_just_before_a_program_exits_is_delivered(cluster: Cluster) -> None:
+    """The client is slow, so most of the response is still in the task's socket buffer when the program exits."""
     cluster.start(WEBS[0], cluster.b)
     cluster.serve(WEBS[0], cluster.b, LAST)
     with cluster.talking(SLOW.format(address=cluster.a.address)) as say, ThreadPoolExecutor(1) as thread:
@@ -340,8 +340,8 @@ def test_what_a_program_said_last_arrives(cluster: Cluster) -> None:
         gone.result()
 
 
-def test_who_comes_late_to_a_task_that_stops_is_not_refused_but_led_to_another(cluster: Cluster) -> None:
-    """A first packet that was on its way when the task left, or that was lost and is sent again."""
+def test_a_late_syn_to_a_stopping_task_is_retried_on_another_task(cluster: Cluster) -> None:
+    """The SYN was in flight when the task was withdrawn, or is a retransmission."""
     cluster.start(WEBS[0], cluster.b)
     cluster.b.call("close", tasks=[WEBS[0].id])
     assert cluster.answers(cluster.a) == {f"web.1 {CLIENT}": 4}, "it takes connections for as long as it likes"
@@ -375,7 +375,7 @@ def test_host_mode_answers_on_the_tasks_node_only(cluster: Cluster) -> None:
     assert cluster.answers(cluster.b, port=9090) == {f"host.1 {CLIENT}": 4}
     assert ask_from(cluster.b, "127.0.0.1", 9090).startswith("host.1 ")
     assert cluster.answers(cluster.a, port=9090) == {"ConnectionRefusedError": 4}
-    # The next task of the slot may come before the last one is gone, and answers then.
+    # The replacement task may start before the old task is gone. It gets the port once the old task stops.
     following = host_task(2, 9090)
     cluster.start(following, cluster.b, port=9000)
     assert cluster.answers(cluster.b, port=9090) == {f"host.1 {CLIENT}": 4}
@@ -385,7 +385,7 @@ def test_host_mode_answers_on_the_tasks_node_only(cluster: Cluster) -> None:
     assert cluster.answers(cluster.b, port=9090) == {"ConnectionRefusedError": 4}
 
 
-def test_a_host_port_that_was_not_chosen_is_and_one_that_is_taken_is_refused(cluster: Cluster) -> None:
+def test_a_host_port_is_allocated_automatically_and_a_port_in_use_is_refused(cluster: Cluster) -> None:
     [sandbox] = cluster.b.attach(host_task(1, 0))["sandboxes"]
     assert 49152 < sandbox["ports"][0] < 65536
     server = subprocess.Popen(
@@ -406,7 +406,7 @@ def test_a_host_port_that_was_not_chosen_is_and_one_that_is_taken_is_refused(clu
     cluster.b.attach(host_task(2, 9091))
 
 
-def test_published_ports_outlive_the_worker_and_follow_again_afterwards(cluster: Cluster) -> None:
+def test_published_ports_survive_a_worker_crash_and_are_updated_afterwards(cluster: Cluster) -> None:
     cluster.start(WEBS[0], cluster.b)
     one = host_task(1, 9090)
     cluster.start(one, cluster.b, port=9000)
@@ -445,7 +445,7 @@ def test_nothing_is_left_when_the_last_port_is_gone(cluster: Cluster) -> None:
         assert_nothing_left(node)
 
 
-def test_a_machine_that_left_the_cluster_has_nothing_of_the_mesh(cluster: Cluster) -> None:
+def test_leaving_the_cluster_removes_the_routing_mesh(cluster: Cluster) -> None:
     a = cluster.a
     a.stop()
     a.start()
@@ -463,7 +463,7 @@ def assert_nothing_left(node: Node) -> None:
     assert not list((node.run_directory / "overlay").iterdir())
 
 
-def test_a_node_that_leaves_the_mesh_is_no_way_in_any_longer(cluster: Cluster) -> None:
+def test_other_nodes_remove_their_entries_for_a_node_that_left_the_mesh(cluster: Cluster) -> None:
     cluster.start(WEBS[0], cluster.b)
     assert cluster.answers(cluster.c) == {f"web.1 {CLIENT}": 4}
     for node in (cluster.a, cluster.b):

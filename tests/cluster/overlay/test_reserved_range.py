@@ -1,4 +1,4 @@
-"""Nodes and other machines in 240.0.0.0/5, where the addresses within tunnels are, too."""
+"""Nodes and other machines with addresses in 240.0.0.0/5, the range that tunnels also use internally."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def move_into_the_range(machines: Machines) -> None:
         node.call("enroll", node_id=node.node_id, address=node.address, port=4789)
 
 
-def test_plain_vxlan_passes_between_them_but_not_to_an_address_within_tunnels(machines: Machines) -> None:
+def test_plain_vxlan_reaches_nodes_in_the_range_but_not_tunnel_addresses(machines: Machines) -> None:
     move_into_the_range(machines)
     here, there, _ = machines.nodes
     machines.apply(*map(update, (PLAIN, SECRET, peer(A, here, PLAIN), peer(B, there, PLAIN))), complete=True)
@@ -29,7 +29,7 @@ def test_plain_vxlan_passes_between_them_but_not_to_an_address_within_tunnels(ma
     there.attach(B)
     assert here.pings(A, "10.90.1.3")
 
-    # As a node behind a router is known, while there is no device for tunnels.
+    # Announce the peer at its tunnel address, like a node behind NAT, while no tunnel device exists.
     hidden = peer(B, there, PLAIN)
     hidden.vtep = tunnel_address_of(there.node_id)
     here.apply(update(hidden))
@@ -39,7 +39,7 @@ def test_plain_vxlan_passes_between_them_but_not_to_an_address_within_tunnels(ma
     assert "packets 0 " in here.sh("nft list table inet seen")
 
 
-def test_tunnels_hide_no_machine(machines: Machines) -> None:
+def test_tunnel_routes_do_not_shadow_other_machines_in_the_range(machines: Machines) -> None:
     move_into_the_range(machines)
     told = connect(machines, are_open=True)
     here, there, _ = machines.nodes

@@ -1,4 +1,4 @@
-"""Tunnels between nodes, without managers: two nodes that have no open port, and their relay, which has no network."""
+"""Tunnels between nodes, without managers: two nodes with no open port, and a relay that is on no overlay network."""
 
 import sys
 from pathlib import Path
@@ -20,7 +20,7 @@ def answer_to_connection(node: Node, address: str, port: int) -> str:
 
 
 @pytest.mark.needs("iptables")
-def test_through_a_firewall_and_a_relay_whose_worker_has_stopped(machines: Machines) -> None:
+def test_tunnels_work_through_a_firewall_and_a_relay_whose_worker_has_stopped(machines: Machines) -> None:
     here, there, relay = machines.nodes
     relay.sh("echo 0 >/proc/sys/net/ipv4/ip_forward")
     there.sh(CLOSED)
@@ -40,7 +40,7 @@ def test_through_a_firewall_and_a_relay_whose_worker_has_stopped(machines: Machi
 
 @pytest.mark.slow
 @pytest.mark.parametrize("machines", [6], indirect=True)
-def test_public_addresses_of_ipv6(machines: Machines) -> None:
+def test_tunnels_work_between_public_ipv6_addresses(machines: Machines) -> None:
     connect(machines, are_open=True)
     here, there, _ = machines.nodes
     there.sh("nft 'add table inet clear; add chain inet clear in { type filter hook input priority 0; }'")
@@ -49,7 +49,7 @@ def test_public_addresses_of_ipv6(machines: Machines) -> None:
     passes(here, A, "10.90.2.3", 1258)
 
 
-def test_a_link_that_is_down_for_a_moment_does_not_move_the_node(tmp_path: Path) -> None:
+def test_a_briefly_missing_route_does_not_change_the_nodes_reachability(tmp_path: Path) -> None:
     machines = Machines(tmp_path, 1)
     try:
         [node] = machines.nodes

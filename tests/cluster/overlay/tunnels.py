@@ -30,7 +30,7 @@ def reach_of(node: Node, *managers: str) -> NodeReach:
 
 
 def connect(machines: Machines, *, are_open: bool) -> list[AssignmentChange]:
-    """A on the first node, B on the second; the third is the relay. Gives what they were told of each other."""
+    """Attach A on the first node and B on the second, with the third as relay. Return the WanNode assignments."""
     here, there, relay = machines.nodes
     relay.crash()
     relay.start(linger=60)

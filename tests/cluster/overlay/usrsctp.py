@@ -1,10 +1,9 @@
-"""SCTP without the kernel's: Debian's libusrsctp over raw sockets. Run as a program, with the library's path:
+"""Userspace SCTP: Debian's libusrsctp over raw sockets. Run as a program, with the library's path:
 
-usrsctp.py LIBRARY serve ADDRESS PORT: says "ready"; each message comes back with whom it came from before it.
-usrsctp.py LIBRARY ask ADDRESS PORT TEXT…: says what each text was answered; then the association is shut down.
+usrsctp.py LIBRARY serve ADDRESS PORT: prints "ready", and echoes each message prefixed with its sender's address.
+usrsctp.py LIBRARY ask ADDRESS PORT TEXT…: prints the response to each text, then shuts the association down.
 
-Bound to one address an end tells its peer of no other ones (RFC 9260, 5.1.2): behind a translated address nobody could
-reach them.
+An endpoint that is bound to one address advertises no others (RFC 9260, 5.1.2). They would be unreachable behind NAT.
 """
 
 import ctypes
@@ -18,7 +17,7 @@ SCTP, ROOM = 132, 65536
 
 
 class Library:
-    """The few calls that are needed. Their errors are OSError."""
+    """The libusrsctp calls that the tests need. Failures raise OSError."""
 
     def __init__(self, path: str) -> None:
         self._library = ctypes.CDLL(path, use_errno=True)
@@ -37,7 +36,7 @@ class Library:
         return ctypes.c_void_p(self.call("socket", socket.AF_INET, socket.SOCK_STREAM, SCTP, None, None, 0, None))
 
     def accept(self, listener: ctypes.c_void_p) -> tuple[ctypes.c_void_p, str]:
-        """A connection and whose it is."""
+        """Accept a connection, and return it with the peer's address."""
         peer, length = ctypes.create_string_buffer(16), ctypes.c_uint(16)
         accepted = ctypes.c_void_p(self.call("accept", listener, peer, ctypes.byref(length)))
         return accepted, socket.inet_ntoa(peer.raw[4:8])
@@ -49,7 +48,7 @@ class Library:
         self._library.usrsctp_close(connection)
 
     def receive(self, connection: ctypes.c_void_p) -> bytes:
-        """A message; empty at the end."""
+        """Return the next message, or an empty one at EOF."""
         data, peer, length = ctypes.create_string_buffer(ROOM), ctypes.create_string_buffer(16), ctypes.c_uint(16)
         unused = [ctypes.c_uint(0) for _ in range(3)]
         count = self.call(

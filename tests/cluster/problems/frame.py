@@ -142,7 +142,7 @@ class Scene:
     def run_fix(self, problem, *, choose="", **options):
         """Run the remaining printed commands, wait until the problem has cleared, and return their output.
 
-        If the fix offers alternatives, `choose` is a part of the command to run. `options` are those of `paste`.
+        If the fix offers alternatives, `choose` is a substring of the command to run. `options` are passed to `paste`.
         """
         problem.commands = [command for command in problem.commands if choose in command.line]
         assert problem.commands, f"no command is left to run in: {problem['Advice']}"
@@ -173,7 +173,7 @@ class Scene:
         return found
 
     def play(self, row: Row):
-        """Run one row from its cause to its end."""
+        """Run one row, from causing the problem until it has cleared."""
         began, steps = time.monotonic(), row.steps(self)
         try:
             next(steps)

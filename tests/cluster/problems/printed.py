@@ -16,7 +16,7 @@ class Command(NamedTuple):
 
 
 def commands(fix, nodes):
-    """The commands in their order. Those for which the fix names none of `nodes` run on m1."""
+    """Return the fix's commands in order. A command runs on m1 unless the fix names another of `nodes`."""
     found, node = [], "m1"
     for clause in filter(None, map(_CLAUSE.fullmatch, fix.split("; "))):
         sentence, line = clause.groups()

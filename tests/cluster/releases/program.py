@@ -1,4 +1,4 @@
-"""A web server that answers with its version, may be slow or fail every nth request, and works for `/burn`."""
+"""A web server that responds with its version. It can be slow or fail every nth request, and `/burn` uses CPU."""
 
 import itertools
 import os

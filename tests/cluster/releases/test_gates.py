@@ -1,4 +1,4 @@
-"""Release commands, canaries and autoscaling with real containers behind the real front door."""
+"""Release commands, canaries and autoscaling with real containers behind the real reverse proxy."""
 
 import http.client
 import itertools

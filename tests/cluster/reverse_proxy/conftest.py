@@ -14,14 +14,14 @@ from tests.needs import TOOLS, require
 
 @pytest.fixture(params=["haproxy", "haproxy-13"])
 def haproxy(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Puts it first in PATH."""
+    """Put each HAProxy version first in PATH in turn."""
     require(request.param)
     monkeypatch.setenv("PATH", str(Path(TOOLS[request.param]).parent), prepend=os.pathsep)
 
 
 @pytest.fixture
 def front(haproxy: None) -> Iterator[ReverseProxy]:
-    # Paths of sockets are short.
+    # Socket paths have a length limit, which tmp_path could exceed.
     directory = Path(tempfile.mkdtemp(prefix="door"))
     door = ReverseProxy(directory, "*.tls.test")
     yield door
@@ -31,6 +31,6 @@ def front(haproxy: None) -> Iterator[ReverseProxy]:
 
 @pytest.fixture(scope="module")
 def program() -> Iterator[int]:
-    """The port of a program that says what it was asked."""
+    """The port of a backend that echoes each request as JSON."""
     with serving() as port:
         yield port

@@ -1,4 +1,4 @@
-"""A gRPC server behind the front door: grpc_server.py PORT. Answers every call with its host's name."""
+"""A gRPC server behind the reverse proxy: grpc_server.py PORT. Answers every call with its hostname."""
 
 import asyncio
 import signal

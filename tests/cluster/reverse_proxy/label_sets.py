@@ -1,6 +1,6 @@
 """Random sets of services with Traefik's labels, and requests for them, from a seed.
 
-Each set has hosts and names of its own, so that one proxy serves many sets at once.
+Each set has unique hosts and names, so that one proxy can serve many sets at once.
 """
 
 import base64
@@ -14,7 +14,7 @@ _ENDINGS = ("", "", "", "/", "/x", "x", ".php", "/admin", "/a/b.png")
 _CLIENTS = ("127.0.0.1", "127.0.0.2", "127.0.1.1")
 _NETWORKS = ("127.0.0.1", "127.0.0.0/24", "127.0.1.7/24", "10.0.0.0/8,127.0.0.2/32")
 _ENTRY_POINTS = (*("", "", "", "web", "websecure", "websecure", "web,websecure") * 3, "vpn", "vpn,web", "websecure,vpn")
-# By their names in the file. No visitor has a certificate.
+# TLS options by their names in the file provider. No test client has a certificate.
 TLS_OPTIONS = {
     "usual": {"minVersion": "VersionTLS12"},
     "modern": {"minVersion": "VersionTLS13"},
@@ -24,7 +24,7 @@ TLS_OPTIONS = {
 
 @dataclass
 class LabelSet:
-    # Service → its labels; and the middlewares called @file, as options of labels.
+    # `services`: service → labels. `file`: the @file middlewares, with options in label syntax.
     services: dict[str, dict[str, str]] = field(default_factory=dict)
     file: dict[str, dict[str, str]] = field(default_factory=dict)
     # Arguments of Visitor.ask.
@@ -67,7 +67,7 @@ class _Maker:
         if random.random() < 0.65:
             rule += f" && {self._condition(0)}"
         options = {"rule": rule}
-        # Between equal priorities Traefik's choice is chance.
+        # Traefik's choice between equal priorities is arbitrary, so keep priorities unique.
         priority = len(rule)
         while priority in self._priorities or random.random() < 0.2:
             priority = random.choice((-5, 1, 30, 60, 1000)) + random.randint(0, 4) or 7
@@ -106,7 +106,7 @@ class _Maker:
         return ("!" if random.random() < 0.15 else "") + random.choice(matchers)
 
     def _middleware(self, name: str, others: list[str]) -> str:
-        """Define one, on any service or in the file; returns how routers call it."""
+        """Define a middleware on a random service or in the file, and return its qualified name."""
         random, path = self._random, self._random.choice(_PATHS[1:-1])
         login = f"http://localhost:{self._login_port}/verify"
         kinds = [
@@ -143,7 +143,7 @@ class _Maker:
     def _request(self) -> dict[str, str]:
         random = self._random
         host = random.choice([*self._hosts, f"x.y.{self._id}.test"])
-        # To Traefik's HostRegexp, unlike its Host, a dot at the end makes another host.
+        # Traefik's HostRegexp, unlike its Host, treats a trailing dot as a different host.
         host = random.choice((*[host] * 6, host.upper(), f"{host}:8000", host if self._has_host_regex else f"{host}."))
         path = random.choice(_PATHS).replace(" ", "%20") + random.choice(_ENDINGS)
         spellings = (

@@ -1,4 +1,4 @@
-"""A front door on this machine's loopback: services' specs pass the managers' rules, and a real HAProxy serves them."""
+"""A reverse proxy on loopback: service specs pass the managers' validation, and a real HAProxy serves them."""
 
 import asyncio
 import http.client
@@ -39,12 +39,12 @@ def _trusting(version: ssl.TLSVersion) -> ssl.SSLContext:
     return context
 
 
-# By the newest version of TLS that the client speaks.
+# Client contexts by their highest TLS version.
 _CLIENTS = {"1.2": _trusting(ssl.TLSVersion.TLSv1_2), "1.3": _trusting(ssl.TLSVersion.TLSv1_3)}
 
 
 class Program(socketserver.StreamRequestHandler):
-    """Says what it was asked. Below /verify it is a login service, which admits the cookie `session=good`."""
+    """Echoes each request as JSON. Below /verify it is a login service that admits the cookie `session=good`."""
 
     def handle(self) -> None:
         with suppress(OSError):
@@ -78,7 +78,7 @@ class Server(socketserver.ThreadingTCPServer):
 
 @contextmanager
 def serving(handler: type[socketserver.BaseRequestHandler] = Program, tls: Path | None = None) -> Iterator[int]:
-    """The port of a program; `tls` is its certificate."""
+    """Run a backend and yield its port. `tls` is its certificate."""
     with Server(("127.0.0.1", 0), handler) as server:
         if tls is not None:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -90,7 +90,7 @@ def serving(handler: type[socketserver.BaseRequestHandler] = Program, tls: Path 
 
 
 def service(name: str, *routes: str, labels: Mapping[str, str] | None = None, port: int = 0) -> Service:
-    """As a client makes it and a manager accepts it."""
+    """Return a service whose routes are parsed as by a client and validated as by a manager."""
     made = Service(id=name)
     made.spec.annotations.name = name
     made.spec.annotations.labels.update(labels or {})
@@ -102,7 +102,10 @@ def service(name: str, *routes: str, labels: Mapping[str, str] | None = None, po
 
 
 def state_of(services: Iterable[Service], file: bytes = b"", trusted: Iterable[str] = (), tasks: int = 1) -> State:
-    """What a node hears of these services, whose tasks are on loopback. `file` has middlewares."""
+    """Return the proxy state that a node derives from these services, with tasks on loopback.
+
+    `file` has middlewares.
+    """
     services, cluster, config = list(services), Cluster(), Config(id="file")
     cluster.spec.trusted_proxies.extend(trusted)
     config.spec.annotations.labels[PURPOSE], config.spec.data = MIDDLEWARES, file
@@ -127,12 +130,12 @@ class Answer:
 
     @property
     def seen(self) -> dict:
-        """What the program says of the request."""
+        """The request as the backend received it."""
         return json.loads(self.body)
 
 
 class Visitor:
-    """Keeps its connections to the ports for HTTP and HTTPS."""
+    """An HTTP client that reuses its connections to the HTTP and HTTPS ports."""
 
     def __init__(self, http_port: int, https_port: int) -> None:
         self.ports = {False: http_port, True: https_port}
@@ -191,7 +194,7 @@ class ReverseProxy(Visitor):
     """The worker's Proxy with the HAProxy that is first in PATH."""
 
     def __init__(self, directory: Path, *names: str) -> None:
-        """Its certificate is also for `names`."""
+        """`names` are additional names in the proxy's certificate."""
         super().__init__(*free_ports(2))
         self._certificate = certificate_for(SERVER_NAME, *names)
         self._runner = asyncio.Runner()

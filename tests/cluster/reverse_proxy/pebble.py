@@ -1,4 +1,4 @@
-"""Pebble, the ACME server for tests of Let's Encrypt's makers."""
+"""Pebble, Let's Encrypt's ACME server for tests."""
 
 import json
 import os
@@ -21,7 +21,7 @@ from tests.needs import TOOLS, require
 
 @dataclass(frozen=True)
 class Pebble:
-    """`root` is that of its own HTTPS, not of the certificates that it signs."""
+    """A running Pebble. `root` is the CA of its own HTTPS endpoint, not of the certificates that it issues."""
 
     directory: str
     root: str
@@ -29,14 +29,14 @@ class Pebble:
     log: Path
 
     def signing_root(self) -> bytes:
-        """What visitors have to trust."""
+        """Return the root of the certificates that Pebble issues."""
         https = urllib.request.HTTPSHandler(context=ssl.create_default_context(cadata=self.root))
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), https)
         with opener.open(f"{self.management}/roots/0") as got:
             return got.read()
 
     def requests(self, words: str) -> int:
-        """How often its log has these words."""
+        """Count the occurrences of `words` in Pebble's log."""
         return self.log.read_text().count(words)
 
 
@@ -44,8 +44,9 @@ class Pebble:
 def pebble(
     folder: Path, life: int, address: str = "127.0.0.1", hosts: str = "", refused_nonces: int = 5, **options: object
 ) -> Iterator[Pebble]:
-    """Signs for `life` seconds. It validates hosts by `hosts`, the text of an /etc/hosts; without, it believes all.
+    """Run a Pebble that issues certificates valid for `life` seconds.
 
+    It resolves hosts for validation with `hosts`, the text of an /etc/hosts. Without that, every validation succeeds.
     `refused_nonces` is in percent.
     """
     require("pebble")

@@ -1,6 +1,6 @@
-"""A web server behind the front door: server.py PORT. Answers everything with JSON: who it is, and what it was asked.
+"""A web server behind the reverse proxy: server.py PORT. Responds with its hostname and the request as JSON.
 
-Connections are kept open as long as the visitor likes. Told to stop it answers what it has begun and closes the rest.
+Connections stay open until the client closes them. On SIGTERM it finishes active requests and closes idle connections.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ async def main(port: int) -> None:
                 idle.discard(writer)
                 headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
                 if "upgrade" in headers:
-                    # As with a websocket, only bytes pass from now on.
+                    # After the upgrade, the connection carries raw bytes, like a WebSocket.
                     writer.write(b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n")
                     while said := await reader.read(100):
                         writer.write(said)

@@ -53,7 +53,7 @@ class Visitor:
         return await asyncio.open_connection(address, 443, ssl=self.tls, server_hostname=host)
 
     async def ask(self, address: str, path: str = "/", host: str = HOST) -> tuple[int, dict[str, str], Any]:
-        """Status, headers and body of one answer, over a connection of its own."""
+        """Send one request on a new connection, and return the status, headers and body."""
         async with asyncio.timeout(30):
             reader, writer = await self.connect(address, host)
             try:
@@ -82,7 +82,7 @@ def asked(visitor: Visitor, address: str, path: str = "/", host: str = HOST) -> 
 
 @pytest.fixture
 def acme(swarm: Swarm, tmp_path: Path) -> Iterator[tuple[str, Path]]:
-    """An ACME server that finds HOST at w1: its directory, and its root."""
+    """An ACME server that resolves HOST to w1. Yields its directory URL and its root certificate."""
     here = own_address(swarm.lab.nodes["m1"].address)
     caddyfile, hosts = tmp_path / "Caddyfile", tmp_path / "hosts"
     caddyfile.write_text(

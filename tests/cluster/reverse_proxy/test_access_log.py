@@ -1,4 +1,4 @@
-"""The front doors of several nodes: one command shows their requests, another says which nodes have one."""
+"""Reverse proxies on several nodes: the merged access log, and the constraint that selects the proxy nodes."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +16,7 @@ pytestmark = [
 ]
 
 
-def test_the_access_log_shows_requests_of_all_nodes_and_only_chosen_ones_answer(swarm: Swarm) -> None:
+def test_the_access_log_covers_all_nodes_and_only_selected_nodes_run_the_proxy(swarm: Swarm) -> None:
     nodes, visitor = swarm.lab.nodes, Visitor()
     flota = nodes["m1"].flota
     create(swarm, "web", "--route", HOST, "--access-log")

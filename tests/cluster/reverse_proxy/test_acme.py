@@ -1,4 +1,4 @@
-"""The leader's certificate loop and its client against pebble. The loop's clock is the test's, so days pass at once."""
+"""The leader's certificate loop and its ACME client against Pebble. The test controls the loop's clock."""
 
 import asyncio
 import base64
@@ -75,7 +75,7 @@ class Leader:
         await self.store.update(lambda tx: tx.create(secret))
 
     async def settle(self) -> float | None:
-        """Take all steps that are due; the seconds until the next one."""
+        """Run all steps that are due, and return the seconds until the next one."""
         for _ in range(40):
             if (wait := await self.loop._round()) != 0:
                 return wait
@@ -97,7 +97,7 @@ class Leader:
         return dict(self.store.services.get("s").certificate_troubles)
 
     def account(self, server: Pebble, folder: Path) -> tuple[client.ClientV2, messages.RegistrationResource]:
-        """The swarm's account, as the server has it."""
+        """Return an ACME client for the swarm's account, and the account as the server has stored it."""
         (folder / "root.pem").write_text(server.root)
         key = JWKRSA(key=load_pem_private_key(self.data("acme.account"), None))
         network = client.ClientNetwork(key, verify_ssl=str(folder / "root.pem"))
@@ -105,7 +105,7 @@ class Leader:
         return acme, acme.query_registration(messages.RegistrationResource(body=messages.Registration()))
 
 
-async def test_renewals_follow_the_server_s_advice(tmp_path: Path) -> None:
+async def test_renewals_follow_the_servers_renewal_information(tmp_path: Path) -> None:
     leader = await Leader.of(HOST)
     with pebble(tmp_path / "pebble", 6 * DAY, refused_nonces=0) as server:
         await leader.configure(server, email="ops@example.com")
@@ -180,7 +180,7 @@ class Busy(http.server.BaseHTTPRequestHandler):
     def log_message(self, format: str, *args: object) -> None: ...
 
 
-async def test_a_busy_server_is_left_alone_for_as_long_as_it_asks_also_by_the_next_leader() -> None:
+async def test_retry_after_is_honoured_even_by_the_next_leader() -> None:
     leader = await Leader.of(HOST, "blog.example.com")
     with http.server.HTTPServer(("127.0.0.1", 0), Busy) as server:
         server.asked = 0
@@ -200,7 +200,7 @@ async def test_a_busy_server_is_left_alone_for_as_long_as_it_asks_also_by_the_ne
 
 
 class Rationing(Busy):
-    """In front of pebble, which has neither rate limits nor profiles. It refuses orders for the blog."""
+    """A proxy that adds rate limits and profiles, which Pebble lacks. It refuses orders for the blog."""
 
     def do_GET(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
@@ -234,7 +234,7 @@ class Rationing(Busy):
         self.wfile.write(data if isinstance(data, bytes) else json.dumps(data).encode())
 
 
-async def test_a_rate_limit_holds_up_its_host_only_and_orders_name_the_profile(tmp_path: Path) -> None:
+async def test_a_rate_limit_delays_only_its_host_and_orders_name_the_profile(tmp_path: Path) -> None:
     leader = await Leader.of(HOST, "blog.example.com")
     with pebble(tmp_path / "pebble", 6 * DAY) as real, http.server.HTTPServer(("127.0.0.1", 0), Rationing) as server:
         server.pebble, server.profiles = real, set()
@@ -253,7 +253,7 @@ async def test_a_rate_limit_holds_up_its_host_only_and_orders_name_the_profile(t
     assert server.profiles == {"shortlived"}
 
 
-async def test_a_change_of_the_settings_ends_a_request_that_hangs() -> None:
+async def test_a_settings_change_cancels_a_hanging_request() -> None:
     leader = await Leader.of(HOST)
     with socket.create_server(("127.0.0.1", 0)) as unreachable:
         unreachable.setblocking(False)
@@ -266,7 +266,7 @@ async def test_a_change_of_the_settings_ends_a_request_that_hangs() -> None:
     assert not leader.store.cluster.certificate_retries, "it has not run into its time limit"
 
 
-async def test_no_name_of_a_host_or_of_a_user_s_secret_collides() -> None:
+async def test_managed_secret_names_avoid_collisions_with_hosts_and_user_secrets() -> None:
     leader = await Leader.of("account", "shop.lan", internal=("account", "lan"))
     await leader.add("acme.account", b"key", {PURPOSE: "account", records.ISSUER: "acme"})
     for name in ("internal-ca", "acme.shop.lan"):
@@ -284,7 +284,7 @@ async def test_no_name_of_a_host_or_of_a_user_s_secret_collides() -> None:
             assert read(leader.data(name)).renew_at > leader.now()
 
 
-async def test_certificates_of_earlier_releases_stay_and_obsolete_ones_go() -> None:
+async def test_certificates_of_earlier_releases_are_kept_and_obsolete_ones_are_removed() -> None:
     leader = await Leader.of(HOST)
     managed = {PURPOSE: CERTIFICATE, records.ISSUER: "acme"}
     await leader.add(f"acme.{HOST}", certificate_for(HOST, days=(-1, 89)), managed)

@@ -1,4 +1,4 @@
-"""A real HAProxy takes new routes and certificates while it runs, on this machine's loopback."""
+"""A real HAProxy on loopback accepts new routes and certificates at run time."""
 
 import ssl
 from dataclasses import replace
@@ -46,7 +46,7 @@ def test_new_routes_and_certificates_need_no_new_process(front: ReverseProxy, pr
         assert (front.ask("new.test").status, front.ask("https://new.test").seen["port"]) == (308, other)
         assert front.ask("old.test").status == 200
 
-        # The next worker adopts the process with what it was given.
+        # A restarted worker adopts the process, including its run-time additions.
         wanted = front.configuration(
             Spares(front.proxy.directory / "spares").assign(replace(state_of(services), certificates=certificates))
         )
@@ -54,7 +54,7 @@ def test_new_routes_and_certificates_need_no_new_process(front: ReverseProxy, pr
         front.run(successor.restore(wanted))
         assert successor.pid == pid
 
-        # HAProxy takes no command that is larger than its buffer.
+        # HAProxy refuses a command that exceeds its buffer, so this certificate needs a new process.
         certificates["large"] = certificate_for(*(f"h{number}.large.test" for number in range(1500)))
         assert serve() != pid
         assert shows(front, "h1499.large.test", certificates["large"])
@@ -64,7 +64,7 @@ def test_new_routes_and_certificates_need_no_new_process(front: ReverseProxy, pr
         assert front.ask("https://new.test").status == 404
 
 
-def test_the_first_certificate_is_shown_only_for_its_names(front: ReverseProxy, program: int) -> None:
+def test_the_first_certificate_is_served_only_for_its_names(front: ReverseProxy, program: int) -> None:
     state, pem = state_of([service("web", "a.test", port=program)]), certificate_for("a.test")
     ports = {"0.0.0.0:80": front.ports[False], "0.0.0.0:443": front.ports[True]}
     for certificates in ({}, {"a": pem}):

@@ -1,4 +1,4 @@
-"""No route can harm another: HAProxy takes all that managers accept, and what it refuses all the same is left out."""
+"""No route can break another: HAProxy accepts every valid route, and a route that it still refuses is left out."""
 
 import asyncio
 import string
@@ -38,7 +38,7 @@ SYNTAX = "'\"\\#%$ {}[]()|&,;if"
 
 
 def texts(alphabet: str, longest: int) -> st.SearchStrategy[str]:
-    """Short ones, and those of the greatest length."""
+    """Return a strategy for short texts and texts of the maximum length."""
     short = st.text(alphabet, min_size=1, max_size=min(12, longest))
     return short | short | short.map(lambda text: (text * longest)[:longest])
 
@@ -107,7 +107,7 @@ MIDDLEWARE = st.one_of(
 
 
 def accepted(number: int, options: dict) -> Service:
-    """A service whose route has as many of the options as managers take."""
+    """Return a service whose route has as many of the options as pass validation."""
     made = service(f"s{number}", f"h{number}.test")
     for name, value in options.items():
         with suppress(SpecError):
@@ -126,7 +126,7 @@ async def why_refused(state: State, directory: Path) -> str:
 @given(
     st.lists(st.fixed_dictionaries({}, optional=OPTIONS), min_size=5, max_size=5), st.sampled_from([0, LARGEST_PAGE])
 )
-def test_haproxy_takes_every_option(haproxy: None, tmp_path: Path, routes: list[dict], page: int) -> None:
+def test_haproxy_accepts_every_valid_option(haproxy: None, tmp_path: Path, routes: list[dict], page: int) -> None:
     state = state_of([service("login", "@auth"), *(accepted(*one) for one in enumerate(routes))])
     state = replace(state, targets=tuple(replace(one, page=b"x" * page) for one in state.targets))
     assert asyncio.run(why_refused(state, tmp_path)) == ""
@@ -134,7 +134,7 @@ def test_haproxy_takes_every_option(haproxy: None, tmp_path: Path, routes: list[
 
 @SOME
 @given(st.lists(st.tuples(MATCHER, st.sampled_from([1, 32, 40]), MIDDLEWARE), min_size=12, max_size=12))
-def test_haproxy_takes_any_labels(haproxy: None, tmp_path: Path, routers: list[tuple[str, int, dict]]) -> None:
+def test_haproxy_accepts_any_labels(haproxy: None, tmp_path: Path, routers: list[tuple[str, int, dict]]) -> None:
     services = [service("login", "@auth")]
     for number, (matcher, times, middleware) in enumerate(routers):
         labels = {f"traefik.http.middlewares.m.{key}": value for key, value in middleware.items()}
@@ -144,7 +144,7 @@ def test_haproxy_takes_any_labels(haproxy: None, tmp_path: Path, routers: list[t
     assert asyncio.run(why_refused(state_of(services, trusted=["::1"]), tmp_path)) == ""
 
 
-def test_the_largest_headers_and_pages_arrive_as_they_were_given(front: ReverseProxy, program: int) -> None:
+def test_the_largest_headers_and_pages_arrive_unchanged(front: ReverseProxy, program: int) -> None:
     headers = {f"x-{n}": "a" + ((SYNTAX + "+?%20") * 200)[:4000] + "a" for n in range(4)}
     app = accepted(1, {"request_headers": headers, "response_headers": headers, "port": program})
     state = state_of([app, service("gone", "gone.test,port=1")])
@@ -158,7 +158,7 @@ def test_the_largest_headers_and_pages_arrive_as_they_were_given(front: ReverseP
     assert front.ask("gone.test").body == page
 
 
-def test_what_haproxy_refuses_is_left_out_and_others_follow_their_tasks(
+def test_routes_that_haproxy_refuses_are_left_out_and_others_keep_being_updated(
     front: ReverseProxy, program: int, tmp_path: Path
 ) -> None:
     services = [service(f"s{n}", f"h{n}.test", port=program) for n in range(4)]

@@ -1,4 +1,4 @@
-"""Of several certificates a real HAProxy shows the one that flota has chosen."""
+"""A real HAProxy serves the certificate that flota has chosen among several."""
 
 import socket
 import ssl
@@ -15,7 +15,7 @@ from tests.needs import TOOLS, require
 
 
 def shown(path: Path, host: str) -> str:
-    """PEM of the certificate that a visitor gets."""
+    """Return the PEM of the certificate that HAProxy serves for `host`."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with socket.socket(socket.AF_UNIX) as plain:
@@ -26,7 +26,7 @@ def shown(path: Path, host: str) -> str:
 
 
 @pytest.mark.parametrize("program", ["haproxy", "haproxy-13"])
-def test_visitors_get_a_valid_certificate_whenever_one_exists(program: str, tmp_path: Path) -> None:
+def test_clients_get_a_valid_certificate_whenever_one_exists(program: str, tmp_path: Path) -> None:
     require(program)
     past, future = (-9, -1), (1, 90)
     given = {

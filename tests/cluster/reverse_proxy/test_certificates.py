@@ -1,4 +1,4 @@
-"""Certificates in a swarm: wildcards by DNS, internal names by an own authority, and renewals."""
+"""Certificates in a swarm: wildcards by DNS-01, internal names from the swarm's own CA, and renewals."""
 
 import socket
 import ssl
@@ -25,7 +25,7 @@ pytestmark = [
 
 @pytest.fixture
 def record(swarm: Swarm, tmp_path: Path) -> Iterator[Path]:
-    """A file: what it says is the TXT record that the ACME server's name server knows, under any name."""
+    """A file whose content the ACME server's name server returns as the TXT record of any name."""
     path = tmp_path / "record"
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
         server.bind((own_address(swarm.lab.nodes["m1"].address), 53))
@@ -48,7 +48,7 @@ def record(swarm: Swarm, tmp_path: Path) -> Iterator[Path]:
         thread.join()
 
 
-def test_wildcards_are_proved_by_dns_and_internal_hosts_need_no_proof(
+def test_wildcards_are_validated_by_dns_and_internal_hosts_need_no_validation(
     swarm: Swarm, acme: tuple[str, Path], record: Path, tmp_path: Path
 ) -> None:
     m1, (server, root) = swarm.lab.nodes["m1"], acme
@@ -83,7 +83,7 @@ def test_a_certificate_is_renewed_before_it_expires(swarm: Swarm, tmp_path: Path
         context = ssl.create_default_context(cadata=server.signing_root().decode())
 
         def serial() -> str:
-            """Raises SSLCertVerificationError for a certificate that has expired."""
+            """Return the served certificate's serial number. Fails the test if the certificate has expired."""
             try:
                 with (
                     socket.create_connection((w1.address, 443), 10) as plain,

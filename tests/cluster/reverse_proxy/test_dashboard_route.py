@@ -4,7 +4,7 @@ from flota.v1.reverse_proxy import DASHBOARD
 from tests.cluster.reverse_proxy.loopback import ReverseProxy, service, state_of
 
 
-def test_no_router_outranks_the_dashboard_and_it_is_never_plain(front: ReverseProxy, program: int) -> None:
+def test_no_router_outranks_the_dashboard_and_http_is_redirected(front: ReverseProxy, program: int) -> None:
     labels = {"traefik.http.routers.all.rule": "PathPrefix(`/`)", "traefik.http.routers.all.priority": "1000000"}
     dashboard = service(DASHBOARD, "admin.tls.test", port=8443)
     front.serve(state_of([service("greedy", labels=labels, port=program), dashboard], tasks=0))

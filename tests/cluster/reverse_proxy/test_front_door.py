@@ -1,4 +1,4 @@
-"""The front door of a whole swarm: HTTPS on every node, and an update loses no request."""
+"""The reverse proxy of a whole swarm: HTTPS on every node, and an update loses no request."""
 
 import asyncio
 import json
@@ -42,7 +42,7 @@ KINDS = ("", "gRPC ", "websocket ", "HTTP/2 ")
 
 
 def trust(swarm: Swarm, *names: str) -> bytes:
-    """Give the swarm a certificate for these names; what visitors are to trust."""
+    """Give the swarm a certificate for these names, and return the certificate for clients to trust."""
     pem = certificate_for(*names)
     label = ("--label", "flota.front-door=certificate")
     swarm.lab.nodes["m1"].exec(["flota", "secret", "create", *label, "certificate", "-"], input=pem.decode())
@@ -54,10 +54,10 @@ def test_every_node_answers_by_https_and_an_update_loses_no_request(swarm: Swarm
     swarm.lab.nodes["m1"].flota("swarm", "update", "--dispatcher-heartbeat", "30s")
     trusted = trust(swarm, HOST, RPC, LIVE)
     secure, plain = Visitor(trusted), Visitor()
-    # An update replaces all of them at once as soon as the new ones listen, and needs nothing of w1.
+    # An update replaces all tasks at once, as soon as the new tasks listen. It does not depend on w1.
     quick = ("--update-monitor", "100ms", "--update-parallelism", "0", "--update-order", "start-first")
     health = ("--health-cmd", "wget -q -O /dev/null http://127.0.0.1:8080/", "--health-interval", "500ms")
-    # Without a start period three checks, 1.5 s, would decide over a server that a busy machine starts slowly.
+    # Without a start period, three failed checks (1.5 s) would kill a server that starts slowly on a busy machine.
     health += ("--health-start-period", "60s")
     create(swarm, "shop", "--hostname", "v1", "--route", HOST, "--constraint", "node.hostname!=w1", *quick, *health)
     program = ("busybox:latest", f"{sys.prefix}/bin/python", "/srv/grpc_server.py", "8080")
@@ -95,7 +95,7 @@ def test_every_node_answers_by_https_and_an_update_loses_no_request(swarm: Swarm
 
 
 async def upgraded(visitor: Visitor, address: str) -> bytes:
-    """What comes back over a connection that was HTTP at first, as websockets are."""
+    """Upgrade an HTTP connection like a WebSocket, send bytes, and return the echo."""
     async with asyncio.timeout(30):
         reader, writer = await visitor.connect(address)
         writer.write(f"GET / HTTP/1.1\r\nHost: {HOST}\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n".encode())
@@ -107,7 +107,7 @@ async def upgraded(visitor: Visitor, address: str) -> bytes:
 
 
 def answering(admin: Path) -> int:
-    """Which process is behind HAProxy's administration socket; 0 = none."""
+    """Return the PID behind HAProxy's admin socket, or 0."""
     with suppress(HAProxyError):
         return asyncio.run(process_id(admin))
     return 0
@@ -119,7 +119,7 @@ def channel(trusted: bytes, address: str) -> grpc.aio.Channel:
 
 
 def called(trusted: bytes, address: str) -> str:
-    """Who answers a gRPC call; empty when nobody does."""
+    """Make a gRPC call and return the server's hostname, or an empty string on failure."""
 
     async def call() -> str:
         async with channel(trusted, address) as opened:
@@ -132,9 +132,9 @@ def called(trusted: bytes, address: str) -> str:
 
 
 @pytest.mark.needs("caddy")
-def test_certificates_come_by_themselves(swarm: Swarm, acme: tuple[str, Path]) -> None:
+def test_certificates_are_obtained_automatically(swarm: Swarm, acme: tuple[str, Path]) -> None:
     nodes, (server, root) = swarm.lab.nodes, acme
-    # As people have it who came from Traefik: nothing in the file is about flota.
+    # A stack file as written for Traefik, with no flota settings.
     labels = {
         "traefik.enable": "true",
         "traefik.http.routers.shop.rule": f"Host(`{HOST}`)",
@@ -153,7 +153,7 @@ def test_certificates_come_by_themselves(swarm: Swarm, acme: tuple[str, Path]) -
     secure = Visitor(root.read_bytes())
 
     def serial(address: str) -> str:
-        """Of the certificate that a visitor sees; empty while he does not trust any."""
+        """Return the served certificate's serial number, or an empty string if there is no trusted certificate."""
 
         async def poll() -> str:
             _, writer = await secure.connect(address)
@@ -177,7 +177,7 @@ def test_certificates_come_by_themselves(swarm: Swarm, acme: tuple[str, Path]) -
 
 
 async def visit_during_update(swarm: Swarm, visitor: Visitor, trusted: bytes) -> tuple[Counter[str], list[str]]:
-    """All tasks are replaced while visitors ask, each time anew or again and again over one connection."""
+    """Replace all tasks while clients send requests, on new connections and on persistent ones."""
     answers: Counter[str] = Counter()
     errors: list[str] = []
     done = asyncio.Event()
@@ -206,7 +206,7 @@ async def visit_during_update(swarm: Swarm, visitor: Visitor, trusted: bytes) ->
                 errors.append(f"{method} over one connection: {error!r}")
                 return
             if headers.get("connection") == "close":
-                # Another process has taken over.
+                # A new HAProxy process has taken over.
                 writer.close()
                 reader, writer = await visitor.connect(address)
             await asyncio.sleep(0.02)
@@ -223,8 +223,8 @@ async def visit_during_update(swarm: Swarm, visitor: Visitor, trusted: bytes) ->
                 await asyncio.sleep(0.02)
 
     async def talk(address: str) -> None:
-        """Open a websocket, say some words, close it, and again. One whose task stops may be closed with a good-bye."""
-        # Host names in URLs are looked up.
+        """Repeatedly open a WebSocket, exchange messages and close it. A stopping task may send GOING_AWAY."""
+        # A host name in the URL would need DNS, so pass it separately.
         whom = {"ssl": visitor.tls, "server_hostname": LIVE, "headers": {"Host": LIVE}}
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(30)) as session:
             while not done.is_set():
@@ -232,7 +232,7 @@ async def visit_during_update(swarm: Swarm, visitor: Visitor, trusted: bytes) ->
                     async with session.ws_connect(f"https://{address}/", **whom) as websocket:
                         for _ in range(20):
                             with suppress(aiohttp.ClientConnectionResetError):
-                                # What says good-bye can have come before this, and waits to be read.
+                                # A close frame may have arrived before this send, and is read below.
                                 await websocket.send_str("hello")
                             said = await websocket.receive(30)
                             if (said.type, said.data) == (aiohttp.WSMsgType.CLOSE, aiohttp.WSCloseCode.GOING_AWAY):
@@ -245,7 +245,7 @@ async def visit_during_update(swarm: Swarm, visitor: Visitor, trusted: bytes) ->
                     await asyncio.sleep(0.02)
 
     async def stay_with_http2(address: str) -> None:
-        """One request after another over one connection, as long as it is not told to take another."""
+        """Send sequential HTTP/2 requests on one connection, and reconnect only when the server asks for it."""
         said = "%{stderr}%{http_version} %{http_code} %header{x-host}\\n"
         curl = await asyncio.create_subprocess_exec(
             "curl", "--silent", "--show-error", "--http2", "--max-time", "30", "--rate", "50/s", "--cacert", root.name,
@@ -272,8 +272,8 @@ async def visit_during_update(swarm: Swarm, visitor: Visitor, trusted: bytes) ->
         wait_until(lambda: errors or all(answers[kind + version] for kind in KINDS), f"all clients reach {version}")
 
     def update() -> None:
-        # A worker that dies takes nobody's connection with it, and its front door leads to no task that has gone
-        # meanwhile: all are replaced at once.
+        # Killing a worker must break no connection. Its reverse proxy must not route to removed tasks, although all
+        # tasks are replaced at once.
         run = swarm.lab.nodes["w1"].run_directory / "flota"
         before = answering(run / "door/admin")
         assert before

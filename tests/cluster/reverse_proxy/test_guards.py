@@ -1,4 +1,4 @@
-"""Guards, single sign-on, proxies and further options of routes, kept by the real HAProxy of Debian 12 and 13."""
+"""Guards, single sign-on, trusted proxies and other route options, with the real HAProxy of Debian 12 and 13."""
 
 import base64
 import gzip
@@ -23,7 +23,7 @@ def login(name: str) -> str:
     return f"Basic {base64.b64encode(f'{name}:secret'.encode()).decode()}"
 
 
-def test_a_guard_holds_for_every_spelling(front: ReverseProxy, program: int) -> None:
+def test_a_guard_applies_to_every_spelling_of_its_host_and_path(front: ReverseProxy, program: int) -> None:
     labels = {
         f"{R}site.rule": "Host(`b.test`)",
         f"{R}admin.rule": "Host(`b.test`) && PathPrefix(`/admin`)",
@@ -50,7 +50,7 @@ def test_a_guard_holds_for_every_spelling(front: ReverseProxy, program: int) -> 
     assert front.ask("c.test//a/../%62").seen["target"] == "//a/../%62", "where no path decides, it stays as it is"
 
 
-def test_guards_that_follow_one_another_all_hold(front: ReverseProxy, program: int) -> None:
+def test_all_chained_guards_apply(front: ReverseProxy, program: int) -> None:
     labels = {
         f"{R}r.rule": "Host(`a.test`)",
         f"{R}r.middlewares": "one,two",
@@ -69,7 +69,7 @@ def test_guards_that_follow_one_another_all_hold(front: ReverseProxy, program: i
     assert front.ask(f"slow.test/{'a' * 60}cb").status == 400, "an expression that takes too long decides nothing"
 
 
-def test_without_the_password_checker_only_remembered_logins_pass(front: ReverseProxy, program: int) -> None:
+def test_without_the_password_checker_only_cached_logins_pass(front: ReverseProxy, program: int) -> None:
     state = state_of(
         [service("app", f"a.test,user=ann:{SHA256},user=bob:{APR1},user=eve:{SHA1}", "b.test", port=program)]
     )
@@ -88,7 +88,7 @@ def test_without_the_password_checker_only_remembered_logins_pass(front: Reverse
     assert statuses(login("bob"), login("eve")) == [200, 200]
 
 
-def test_limits_hold_in_http_2(front: ReverseProxy, program: int) -> None:
+def test_limits_apply_to_http_2(front: ReverseProxy, program: int) -> None:
     front.serve(state_of([service("app", "a.test,max-body=10", "b.test,max-requests=1,burst=5", port=program)]))
 
     def curl(*words: str) -> str:
@@ -126,9 +126,7 @@ def test_single_sign_on(front: ReverseProxy, program: int) -> None:
     assert front.ask("a.test", cookie="session=good").status == 403, "there is no such service"
 
 
-def test_no_spelling_of_a_header_that_programs_believe_comes_from_the_visitor(
-    front: ReverseProxy, program: int
-) -> None:
+def test_clients_cannot_forge_trusted_headers_in_any_spelling(front: ReverseProxy, program: int) -> None:
     labels = {
         f"{R}r.rule": "Host(`a.test`)",
         f"{R}r.middlewares": "strip,sso,staff,set",
@@ -158,7 +156,7 @@ def test_no_spelling_of_a_header_that_programs_believe_comes_from_the_visitor(
     assert (got["remote-user"], got["x-web-user"], got["host"]) == ("ann", "ann", "inner.test")
 
 
-def test_trusted_proxies_name_the_client_and_others_cannot(front: ReverseProxy, program: int) -> None:
+def test_only_trusted_proxies_can_set_the_client_address(front: ReverseProxy, program: int) -> None:
     near = "near.test,allow=127.0.0.2,allow=10.0.0.0/8"
     app = service("app", "a.test,allow=203.0.113.0/24", near, "x.tls.test", port=program)
     front.serve(state_of([app]))
@@ -229,7 +227,7 @@ class Echo(socketserver.StreamRequestHandler):
 
 
 @pytest.mark.parametrize("trusted", [(), ("127.0.0.9",)])
-def test_containers_that_speak_tls_and_routes_by_server_name(
+def test_tls_backends_and_routes_by_sni(
     front: ReverseProxy, program: int, tmp_path: Path, trusted: tuple[str, ...]
 ) -> None:
     (own := tmp_path / "own.pem").write_bytes(certificate_for("own.test"))
@@ -238,7 +236,7 @@ def test_containers_that_speak_tls_and_routes_by_server_name(
             f"a.test,protocol=https,port={secure}", f"own.test,protocol=passthrough,port={secure}",
             f"db.tls.test,protocol=tcp,port={plain},allow=127.0.0.1",
         )  # fmt: skip
-        # The second process takes the sockets over; tasks come at run time.
+        # The second process takes over the sockets, and tasks are added at run time.
         front.serve(state_of([service("app", *routes, "old.test")]))
         for tasks in (0, 1):
             front.serve(state_of([service("app", *routes)], trusted=trusted, tasks=tasks))

@@ -1,4 +1,4 @@
-"""HAProxy keeps its connections to tasks, on this machine's loopback."""
+"""HAProxy reuses its connections to tasks. Runs on loopback."""
 
 from dataclasses import replace
 
@@ -6,7 +6,7 @@ from tests.cluster.reverse_proxy.loopback import Program, ReverseProxy, service,
 from tests.cluster.waiting import wait_until
 
 
-def test_connections_to_a_task_that_came_later_are_reused_and_closed_when_it_leaves(front: ReverseProxy) -> None:
+def test_connections_to_a_task_added_at_run_time_are_reused_and_closed_on_its_removal(front: ReverseProxy) -> None:
     accepted, closed = [], []
 
     class Counting(Program):

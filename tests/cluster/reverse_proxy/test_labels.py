@@ -1,4 +1,4 @@
-"""Labels for Traefik in a running swarm: middlewares of other stacks and of configs, and what users are told."""
+"""Traefik labels in a running swarm: middlewares from other stacks and from configs, and the warnings for users."""
 
 import base64
 import os
@@ -35,7 +35,7 @@ services:
 FILE = "http: {middlewares: {near: {ipAllowList: {sourceRange: [203.0.113.0/24]}}}}"
 
 
-def test_a_route_follows_what_it_names(
+def test_a_route_opens_and_closes_with_the_middlewares_that_it_references(
     make_lab: Callable[..., Lab], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{HAPROXY}")

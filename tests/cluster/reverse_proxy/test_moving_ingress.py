@@ -1,4 +1,4 @@
-"""The ingress network moves to other subnets under the front door, and no connection notices."""
+"""The ingress network moves to other subnets under the reverse proxy without affecting any connection."""
 
 import asyncio
 import json
@@ -23,7 +23,7 @@ def in_ingress(node: LabNode, ingress: str, command: str) -> str:
 
 
 async def upgraded(node: LabNode) -> Connection:
-    """A connection on which only bytes pass, as with a WebSocket."""
+    """Open an upgraded connection that carries raw bytes, like a WebSocket."""
     reader, writer = await Visitor().connect(node.address)
     writer.write(f"GET / HTTP/1.1\r\nHost: {HOST}\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n".encode())
     assert b" 101 " in await reader.readuntil(b"\r\n\r\n")
@@ -38,7 +38,7 @@ async def echo(connections: list[Connection]) -> None:
 
 
 async def keep_asking(node: LabNode, answers: Counter[object], is_over: asyncio.Event) -> None:
-    """POST, which HAProxy does not try again; its connections to tasks stay open with the visitor's."""
+    """Send POSTs, which HAProxy does not retry. Its connection to the task stays open as long as the client's."""
     reader, writer = await Visitor().connect(node.address)
     while not is_over.is_set():
         async with asyncio.timeout(HANGS):
@@ -63,7 +63,7 @@ async def visit_during_moves(swarm: Swarm, ingress: str) -> Counter[object]:
     answers: Counter[object] = Counter()
     is_over = asyncio.Event()
     opened = [await upgraded(node) for node in nodes for _ in range(2)]
-    # As under a worker of an earlier release, which gave connections the gateway's address.
+    # Simulate a worker of an earlier release, which used the gateway's address as the source of connections.
     in_ingress(w1, ingress, "ip route replace 10.0.0.0/24 dev br0 src 10.0.0.1")
     earlier = [await upgraded(w1) for _ in range(2)]
     async with asyncio.TaskGroup() as group:
@@ -74,7 +74,7 @@ async def visit_during_moves(swarm: Swarm, ingress: str) -> Counter[object]:
         assert "10.0.0.1/" not in in_ingress(m1, ingress, "ip -4 address"), "it may be the machines' router"
         for _, writer in earlier:
             writer.close()
-        # To tasks in the retired subnet and in the new one.
+        # Open connections to tasks in both the retired subnet and the new one.
         await asyncio.to_thread(m1.flota, "service", "scale", "shop=4")
         opened += [await upgraded(node) for node in nodes for _ in range(4)]
         await move("--ingress-subnet", "10.202.0.0/24", gateway="10.202.0.1/24")

@@ -21,10 +21,10 @@ def listens(port: int) -> bool:
 
 
 @pytest.mark.needs("oauth2-proxy")
-def test_a_visitor_signs_in_and_comes_back(front: ReverseProxy, program: int, tmp_path: Path) -> None:
+def test_a_user_signs_in_and_is_redirected_back(front: ReverseProxy, program: int, tmp_path: Path) -> None:
     [port] = free_ports(1)
     (users := tmp_path / "users").write_text(f"ann:{SHA1}\n")
-    # Users of a file sign in without the provider, which has to be named all the same.
+    # htpasswd users sign in without the provider, but oauth2-proxy still requires the provider's settings.
     command = [
         TOOLS["oauth2-proxy"], f"--http-address=127.0.0.1:{port}", f"--htpasswd-file={users}", "--client-id=a",
         "--client-secret=b", f"--cookie-secret={'c' * 32}", "--email-domain=*", "--reverse-proxy", "--set-xauthrequest",

@@ -1,4 +1,4 @@
-"""Another HAProxy takes over while visitors have connections to the one before it, on this machine's loopback."""
+"""A new HAProxy process takes over while clients are connected to the old one. Runs on loopback."""
 
 import asyncio
 import os
@@ -34,7 +34,7 @@ async def program(name: str) -> asyncio.Server:
 
 
 async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[str, str, bool]:
-    """Status, body, and whether another request may come over this connection."""
+    """Send a request. Return the status, the body, and whether the connection stays open."""
     writer.write(b"GET / HTTP/1.1\r\nHost: a.example.com\r\n\r\n")
     head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
     length = int(head.partition("content-length: ")[2].split()[0])
@@ -44,7 +44,7 @@ async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tup
 @pytest.mark.parametrize(
     "next_worker", [None, "/more", "/other"], ids=["one worker", "the next one", "and a new route"]
 )
-async def test_an_idle_connection_to_a_replaced_process_leads_to_tasks_that_came_later(
+async def test_an_idle_connection_to_a_replaced_process_reaches_newly_added_tasks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, next_worker: str | None
 ) -> None:
     monkeypatch.setenv("PATH", f"{HAPROXY}:{os.environ['PATH']}")
@@ -74,12 +74,12 @@ async def test_an_idle_connection_to_a_replaced_process_leads_to_tasks_that_came
             await proxy.apply(wanted("old"))
             visitor = await asyncio.open_connection("127.0.0.1", port)
             assert await ask(*visitor) == ("200", "old", True)
-            # Over HTTP/2 one request after another, as long as the connection is not taken away.
+            # curl sends sequential HTTP/2 requests, and reuses its connection until the server closes it.
             curl = await asyncio.create_subprocess_exec(
                 "curl", "--silent", "--http2", "--insecure", "--rate", "20/s", "--output", "/dev/null",
                 "--write-out", "%{stderr}%{http_version} %{http_code} %{num_connects}\n",
                 "--resolve", f"a.example.com:{tls}:127.0.0.1", f"https://a.example.com:{tls}/[1-10000]",
-                # Not its standard output: curl writes that in blocks of hundreds of requests.
+                # Read stderr, because curl buffers stdout for hundreds of requests.
                 stderr=asyncio.subprocess.PIPE,
             )  # fmt: skip
             assert curl.stderr is not None
@@ -88,7 +88,7 @@ async def test_an_idle_connection_to_a_replaced_process_leads_to_tasks_that_came
             assert len(started) == 2
             more = next_worker or "/more"
             if next_worker:
-                # The connections of the earlier worker end with it: until then the old process would not.
+                # Close the old worker's connections, as its exit would. They keep the old process alive.
                 for one in proxy._replaced:
                     one.close()
                 proxy = Proxy(tmp_path, inside)
@@ -102,7 +102,7 @@ async def test_an_idle_connection_to_a_replaced_process_leads_to_tasks_that_came
                 assert await ask(*newcomer) == ("200", "new", True), "the newest process answers"
                 newcomer[1].close()
             while started[0].poll() is None:
-                # As the door does each second.
+                # The worker applies the configuration every second.
                 await proxy.apply(wanted("new", more))
                 await asyncio.sleep(0.05)
             assert started[-1].poll() is None

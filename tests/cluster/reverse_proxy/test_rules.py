@@ -1,4 +1,4 @@
-"""What a route says, kept by a real HAProxy on this machine's loopback."""
+"""Route options as enforced by a real HAProxy on loopback."""
 
 import asyncio
 import base64
@@ -37,19 +37,19 @@ pytestmark = pytest.mark.needs("haproxy")
 # The password is `secret`: openssl passwd -apr1, and -5.
 APR1 = "$apr1$ljxVEkOR$RrWmzdJXXES7EAJhSM77F."
 SHA256 = "$5$saltsalt$0IyaXrmV7.sGNS6tirgqHLqX/G.FBvgkYA.lpPdS5sA"
-# (path, headers, body) → status, and what the program saw.
+# (path, headers, body) → the status, and the request as the backend received it.
 Ask = Callable[..., tuple[int, dict[str, str]]]
 
 
 class Program(http.server.BaseHTTPRequestHandler):
-    """Says what it was asked."""
+    """Echoes each request as JSON."""
 
     protocol_version = "HTTP/1.1"
-    # Requests whose connection it closed instead of answering: once each.
+    # The requests whose connection was closed without a response. Each is dropped only once.
     dropped: ClassVar[set[str]] = set()
 
     def handle(self) -> None:
-        # The door resets idle connections when it ends.
+        # The reverse proxy resets idle connections when it exits.
         with suppress(ConnectionResetError):
             super().handle()
 
@@ -59,7 +59,7 @@ class Program(http.server.BaseHTTPRequestHandler):
             self.close_connection = True
             return
         if self.path.endswith("/stuck"):
-            # Until the door hangs up.
+            # Block until the reverse proxy closes the connection.
             self.rfile.read(1)
             return
         body = json.dumps({"path": self.path} | {name.lower(): value for name, value in self.headers.items()}).encode()
@@ -77,7 +77,7 @@ class Program(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture
 def door(tmp_path: Path) -> Iterator[Callable[..., Ask]]:
-    """Open it with these routes of a program; gives what asks it."""
+    """A function that starts HAProxy with the given routes to a backend, and returns a request function."""
     program = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Program)
     threading.Thread(target=program.serve_forever, daemon=True).start()
     started: list[subprocess.Popen[bytes]] = []
@@ -134,7 +134,7 @@ def basic(name: str, password: str) -> str:
     return f"Basic {base64.b64encode(f'{name}:{password}'.encode()).decode()}"
 
 
-def test_the_best_route_wins(door: Callable[..., Ask]) -> None:
+def test_the_most_specific_route_wins(door: Callable[..., Ask]) -> None:
     def mark(place: str) -> str:
         return f"{place},request-header=X-Route:{place}"
 
@@ -152,7 +152,7 @@ def test_the_best_route_wins(door: Callable[..., Ask]) -> None:
         assert ask(path, host=host)[1]["x-route"] == place, (host, path)
 
 
-def test_paths_and_headers_are_changed_as_is_said(door: Callable[..., Ask]) -> None:
+def test_paths_and_headers_are_rewritten_as_configured(door: Callable[..., Ask]) -> None:
     ask = door('/it\'s,strip-path,request-header=X-A:50% "of" it,request-header=X-B:,response-header=X-C:c')
     status, seen = ask("/it's/x?y=1", x_b="gone", x_forwarded_for="6.6.6.6")
     assert (status, seen["path"], seen["x-a"], seen["answer x-c"]) == (200, "/x?y=1", '50% "of" it', "c")
@@ -162,11 +162,13 @@ def test_paths_and_headers_are_changed_as_is_said(door: Callable[..., Ask]) -> N
 
 
 @pytest.mark.parametrize("hashes", [(APR1,), (SHA256,), (SHA256, APR1)])
-def test_only_users_with_their_passwords_come_in(door: Callable[..., Ask], hashes: tuple[str, ...]) -> None:
+def test_basic_auth_admits_only_users_with_the_right_password(
+    door: Callable[..., Ask], hashes: tuple[str, ...]
+) -> None:
     ask = door(",".join(["*", *(f"user=joe{number}:{hash}" for number, hash in enumerate(hashes))]), "/open")
     assert ask("/open")[0] == 200
     for _ in range(2):
-        # The second time, the verdicts are remembered.
+        # The second pass uses cached results.
         for number in range(len(hashes)):
             assert ask(authorization=basic(f"joe{number}", "secret"))[0] == 200
             assert ask(authorization=basic(f"joe{number}", "Secret"))[0] == 401
@@ -175,7 +177,7 @@ def test_only_users_with_their_passwords_come_in(door: Callable[..., Ask], hashe
         assert ask()[0] == 401
 
 
-def test_limits(door: Callable[..., Ask]) -> None:
+def test_allow_lists_body_limits_and_rate_limits_apply(door: Callable[..., Ask]) -> None:
     ask = door(
         "/far,allow=10.0.0.0/8", "/near,allow=10.0.0.0/8,allow=127.0.0.1", "/small,max-body=10", "/slow,max-requests=3"
     )
@@ -186,7 +188,7 @@ def test_limits(door: Callable[..., Ask]) -> None:
     assert 429 in [ask("/slow")[0] for _ in range(10)]
 
 
-def test_a_page_of_ones_own_stands_for_answers_that_there_are_not(door: Callable[..., Ask]) -> None:
+def test_a_custom_error_page_is_served_without_tasks_and_in_maintenance(door: Callable[..., Ask]) -> None:
     page = "<h1>Back söön</h1>".encode()
     ask = door("*", "/gone", "/shut,maintenance", page=page)
     assert ask()[0] == 200
@@ -194,18 +196,18 @@ def test_a_page_of_ones_own_stands_for_answers_that_there_are_not(door: Callable
         assert ask(path) == (503, {"said": page.decode()})
 
 
-def test_maintenance_has_words_without_a_page(door: Callable[..., Ask]) -> None:
+def test_maintenance_has_a_default_message(door: Callable[..., Ask]) -> None:
     ask = door("*", "/shut,maintenance")
     assert ask("/shut/x") == (503, {"said": "down for maintenance\n"})
 
 
-def test_a_program_that_says_nothing_for_too_long_is_given_up(door: Callable[..., Ask]) -> None:
+def test_a_backend_that_exceeds_the_timeout_gives_504(door: Callable[..., Ask]) -> None:
     ask = door("*", "/slow,timeout=200ms")
     assert ask("/")[0] == 200
     assert ask("/slow/stuck")[0] == 504
 
 
-def test_a_request_without_an_answer_is_repeated_unless_it_may_have_had_an_effect(door: Callable[..., Ask]) -> None:
+def test_an_unanswered_request_is_retried_unless_it_may_have_had_an_effect(door: Callable[..., Ask]) -> None:
     ask = door("*")
     visitor = http.client.HTTPConnection("127.0.0.1", ask.port, timeout=30)  # type: ignore[attr-defined]
     # From the second request on, the connection to the program is one that was idle.

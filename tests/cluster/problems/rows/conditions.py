@@ -6,7 +6,7 @@ import sys
 from tests.cluster.problems.frame import row
 from tests.cluster.waiting import wait_until
 
-# A FUSE file system that accepts lookups and never answers them. Their callers cannot be killed until it ends.
+# A FUSE file system that never answers lookups. The callers cannot be killed until the server exits.
 HANGING_SHARE = """
 import ctypes, os, struct, sys
 fuse = os.open("/dev/fuse", os.O_RDWR)

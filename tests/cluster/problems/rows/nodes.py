@@ -23,7 +23,7 @@ def node_that_left(scene):
 def full_disk(scene):
     w2 = scene.nodes["w2"]
     state = w2.disk / "flota"
-    # The mount is in the node's own namespace, and goes with it.
+    # The mount is in the node's own namespace, and disappears with the node.
     small = f"mkdir /run/small && mount -t tmpfs -o size=32m small /run/small && cp -a {state}/. /run/small"
     w2.exec(["sh", "-c", f"{small} && mount --bind /run/small {state} && ! cat /dev/zero >{state}/filler"])
     yield
@@ -53,7 +53,7 @@ def clone(scene):
 def machine_that_joins_again(scene):
     w4 = scene.nodes["w4"]
     w4.flota("swarm", "leave", check=False)
-    # From its former address it would take the place of its former node.
+    # With its old address, the machine would replace its old node instead of duplicating the hostname.
     address = f"{w4.address.rpartition('.')[0]}.99"
     w4.exec(["sh", "-c", f"ip address del {w4.address}/24 dev eth0; ip address add {address}/24 dev eth0"])
     w4.flota(

@@ -1,4 +1,4 @@
-"""Rows for notifiers, users, and what runs with a user's rights."""
+"""Rows for notifiers, users, and objects that run with a user's permissions."""
 
 from tests.cluster.problems.frame import row
 from tests.cluster.problems.rows.services import follow
@@ -30,7 +30,7 @@ def followed_stack_of_a_demoted_user(scene):
     new_user(scene, "ben", "operator")
     assert scene.run_fix((yield), USER="ben") == "the followed stack of-ann now belongs to ben\n"
 
-    # A removal with a transfer leaves nothing behind, and one whose transfer is refused removes nobody.
+    # A removal with a transfer leaves no orphaned object. If the transfer is refused, the user is not removed.
     new_user(scene, "cid", "operator")
     refused = scene.nodes["m1"].exec(["flota", "user", "rm", "--transfer-to", "ann", "ben"], check=False)
     assert (refused.returncode, "cannot be transferred: user ann is viewer" in refused.stderr) == (1, True)

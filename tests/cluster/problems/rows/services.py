@@ -9,7 +9,7 @@ STACK = "services: {{app: {{image: busybox, command: sleep 1d, stop_grace_period
 
 
 def switch(scene, name):
-    """A file that a test creates and removes, and the flags that show it to a task as /switch/on."""
+    """Return a switch file for the test to create and remove, and the flags that mount it as /switch/on."""
     (folder := scene.folder / name).mkdir()
     return folder / "on", ("--mount", f"type=bind,src={folder},dst=/switch")
 

@@ -1,4 +1,4 @@
-"""Rows for what earlier releases leave behind in an upgraded swarm."""
+"""Rows for the state that earlier releases leave in an upgraded swarm."""
 
 from tests.cluster.git_sync.repository import Repository
 from tests.cluster.problems.frame import row

@@ -75,7 +75,7 @@ def stop_scheduled_backups(scene, name):
     schedule_backups(scene, name, "0 3 29 2 *")
 
     def has_ended():
-        # A backup that is due stays the next one until it has ended.
+        # A due backup is listed as the next backup until it has finished.
         return re.search(rf"(?m)^{name} .*-02-29T", scene.flota("volume", "backup", "ls"))
 
     wait_until(has_ended, "the last scheduled backup has ended", 180, step=1)
