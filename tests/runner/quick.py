@@ -17,6 +17,8 @@ _LOCAL_TESTS = (_UNIT, Path("tests/simulation"))
 # Folders outside flota/ that are packages of flota.
 _LINKED = {"manager": "manager", "overlay": "overlay", "stacks": "stacks", "worker": "worker", "proto/flota/v1": "v1"}
 _ALSO_TYPED = {"bench": "bench", "tools/demo": "tools.demo"}
+# For fewer test files, starting a second process takes longer than it saves.
+_MAX_SERIAL_FILES = 15
 
 
 @dataclass
@@ -148,7 +150,8 @@ def main(names: list[str]) -> int:
     passed = True
     if chosen.tests:
         print("Testing", ", ".join(sorted({str(file.parent) for file in chosen.tests})), flush=True)
-        passed = _run("pytest", "-x", "-m", "not slow and not soak", *sorted(chosen.tests))
+        workers = ["-n", "2", "--dist=worksteal"] if len(chosen.tests) > _MAX_SERIAL_FILES else []
+        passed = _run("pytest", "-x", "-m", "not slow and not soak", *workers, *sorted(chosen.tests))
     if mypy:
         print(f"mypy ({', '.join(typed)}): {mypy.communicate()[0]}", end="")
     if chosen.untested:
