@@ -10,7 +10,7 @@ from flota.lab import Lab
 
 @contextmanager
 def small_disk(lab: Lab, name: str, size: str) -> Iterator[Path]:
-    """The node boots again, with its state on a disk of that size."""
+    """Reboot the node with its state on a tmpfs of the given size."""
     disk = lab.nodes[name].disk / "flota"
     lab.kill(name)
     old = disk.rename(disk.with_name("old"))

@@ -1,4 +1,4 @@
-"""A lab's swarm as tests talk to it: blocking calls over the nodes' own sockets, cheap enough to poll with."""
+"""A test client for a lab's swarm: blocking calls over the nodes' local sockets, cheap enough for polling."""
 
 from collections import Counter
 from types import TracebackType
@@ -20,7 +20,7 @@ from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import NODE_STATE_READY, TASK_STATE_RUNNING
 from tests.cluster.waiting import wait_until
 
-# Seconds that a call may take. Long: a machine with much to do is no error; a call without an end is one.
+# The timeout of a call, in seconds. It is long, to tolerate a busy machine and catch only hangs.
 TIMEOUT = 60.0
 
 
@@ -52,15 +52,15 @@ class Swarm:
         return self._channels[node]
 
     def control(self, via: str = "m1") -> ControlStub:
-        """What the cluster answers."""
+        """Return a stub for the managers' Control API."""
         return ControlStub(self.channel(via))
 
     def local(self, node: str) -> LocalStub:
-        """What a node's daemon answers."""
+        """Return a stub for a node's daemon."""
         return LocalStub(self.channel(node))
 
     def agent(self, node: str) -> AgentStub:
-        """What a node's worker answers."""
+        """Return a stub for a node's worker."""
         return AgentStub(self.channel(node))
 
     def nodes(self, via: str = "m1", limit: float = TIMEOUT) -> dict[str, Node]:
@@ -76,7 +76,7 @@ class Swarm:
             return set()
 
     def tasks(self, service: str, via: str = "m1") -> list[Task]:
-        """The tasks of a service that ought to run."""
+        """Return the service's tasks whose desired state is RUNNING."""
         request = ListTasksRequest(filters=ListFilters(desired_states=[TASK_STATE_RUNNING]))
         answer = self.control(via).ListTasks(request, timeout=TIMEOUT)
         return [task for task in answer.tasks if task.service_annotations.name == service]
@@ -88,7 +88,7 @@ class Swarm:
         return Counter(names.get(task.node_id, "?") for task in tasks if task.status.state == TASK_STATE_RUNNING)
 
     def runs(self, service: str, count: int) -> bool:
-        """Whether just so many tasks run; not while managers that have just booted are without a leader."""
+        """Whether exactly `count` tasks run. False while freshly booted managers have no leader."""
         try:
             return self.running(service).total() == count
         except grpc.RpcError as error:
@@ -101,7 +101,7 @@ class Swarm:
         return self.agent(node).Status(AgentStatusRequest(), timeout=TIMEOUT).containers_running
 
     def make_clean(self) -> None:
-        """End partitions, boot dead nodes, remove all services, wait until all is well."""
+        """Heal partitions, boot dead nodes, remove all services, and wait until all containers are gone."""
         self.lab.heal()
         for node in self.lab.nodes.values():
             if not node.running:

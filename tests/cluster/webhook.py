@@ -29,7 +29,7 @@ sys.stdin.read()
 
 @contextmanager
 def receiver(node):
-    """A webhook on the node: its URL, and the messages that it has got. Paths below the URL work too."""
+    """Run a webhook on the node. Yield its URL and the list of received messages. Paths below the URL work too."""
     argv = machine.entering(node.pid, [sys.executable, "-c", _RECEIVER])
     messages = []
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:

@@ -1,4 +1,4 @@
-"""Stories told within a machine of its own (vagrant/machine-test), where the kernel has what a test machine's may lack.
+"""Scenarios that run in a dedicated machine (vagrant/machine-test), whose kernel has features that others may lack.
 
-Each module is a program: it says what it does and whether that is as it should be, and ends with status 1 if it is not.
+Each module is a program that prints its checks, and exits with status 1 if one fails.
 """

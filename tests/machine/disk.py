@@ -1,7 +1,7 @@
-"""A leader's disk answers EIO (dm-flakey): it steps down and says so, others lead, and nothing acknowledged is lost.
+"""A leader's disk returns EIO (dm-flakey): it steps down and reports why, and no acknowledged write is lost.
 
-Without a journal the file system stays as it is, and the manager comes back by itself when the disk does. With one, as
-machines have it, ext4 gives up, and has to be mounted again.
+Without a journal, the file system stays usable, and the manager recovers when the disk does. With a journal, as on real
+machines, ext4 aborts and must be remounted.
 """
 
 import asyncio
@@ -52,14 +52,14 @@ class Disk:
         sh(f"dmsetup --noudevsync load {name} --table '{table}' && dmsetup --noudevsync resume {name}")
 
     def fail(self) -> None:
-        """Every write ends with EIO."""
+        """Make every write fail with EIO."""
         self._become(f"0 {self._size} flakey {self._device} 0 0 1000000 1 error_writes")
 
     def mend(self) -> None:
         self._become(self._linear)
 
     def mount_again(self) -> None:
-        """Only what the device has stays."""
+        """Unmount, check and remount the file system, which drops all unsynced data."""
         sh(f"umount {self.path}; fsck.ext4 -p {self._node} || [ $? -lt 4 ]; mount {self._node} {self.path}")
 
     def remove(self) -> None:
@@ -67,7 +67,7 @@ class Disk:
 
 
 def log(disk: Disk) -> None:
-    """One log by itself: what was acknowledged is there, also when the page cache is gone."""
+    """Check that a single Raft log keeps its acknowledged entries after the page cache is dropped."""
     command = [sys.executable, log_on_disk.__file__, str(disk.path / "log")]
 
     def read() -> list[int]:
@@ -121,7 +121,7 @@ async def managers(disk: Disk, *, journal: bool) -> None:
         disk.mount_again()
         for manager in everyone:
             await manager.start(manager.config())
-        # What was refused for want of a quorum may have been decided since.
+        # The write that failed without a quorum may have been committed since.
         found = [await failing.names(manager) - {"never"} for manager in everyone]
         must(f"killed, and mounted again: each has all {len(written)} acknowledged writes", found == [written] * 3)
     finally:

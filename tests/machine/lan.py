@@ -1,6 +1,6 @@
-"""Networks in the LAN with what this machine's kernel may lack: devices of VLANs, and the driver ipvlan.
+"""LAN networks that need kernel features that a test machine may lack: VLAN devices and ipvlan.
 
-The overlay's segments in this process; a client in a namespace of its own, at the other end of eth0's wire.
+The overlay's segments run in this process. The client is in a separate namespace, at the other end of eth0.
 """
 
 import subprocess
@@ -47,7 +47,7 @@ class Node:
         self.start()
 
     def start(self) -> None:
-        """As after the end of an earlier worker."""
+        """Start as a restarted worker would."""
         self._segments = Segments(self.run, self._underlay, _NoTunnels())  # type: ignore[arg-type]
 
     def adopt(self, *task_ids: str) -> None:
@@ -65,7 +65,7 @@ class Node:
 
 
 def lan(name: str, driver: str, parent: str, *subnets: str) -> Network:
-    """Their gateway is the client."""
+    """Return a LAN network whose gateway is the client."""
     spec = NetworkSpec(annotations=Annotations(name=name), driver=Driver(name=driver), ipv6_enabled=len(subnets) > 1)
     spec.driver.options["parent"] = parent
     ipam = [IpamConfig(subnet=one, gateway=one.replace("0/24", "254").replace("::/64", "::fe")) for one in subnets]
@@ -78,7 +78,7 @@ def reaches(address: str) -> bool:
 
 
 def devices() -> set[str]:
-    """Those of VLANs."""
+    """Return the names of the VLAN devices."""
     lines = Path("/proc/thread-self/net/dev").read_text().splitlines()[2:]
     return {name for line in lines if "." in (name := line.partition(":")[0].strip())}
 
@@ -113,7 +113,7 @@ def ipvlan(node: Node) -> None:
     node.attach("two", house, "192.0.2.71/24", "2001:db8::71/64")
     for _ in range(2):
         must("both answer", all(map(reaches, ("192.0.2.70", "2001:db8::70", "192.0.2.71", "2001:db8::71"))))
-        # Its successor has the addresses at once.
+        # A replacement task can reuse the addresses at once.
         node.detach("one")
         node.attach("one", house, "192.0.2.70/24", "2001:db8::70/64")
     other = lan("other", "macvlan", "eth0", "192.0.2.0/24")

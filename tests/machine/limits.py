@@ -1,4 +1,4 @@
-"""Containers on cgroup v2 with every controller, by crun and by runc; beside systemd where it is the first process."""
+"""Containers on cgroup v2 with every controller, with crun and runc, and beside systemd if that is PID 1."""
 
 import asyncio
 import subprocess
@@ -24,7 +24,7 @@ BUSY = (
     "(for i in 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15; do sleep 1000 & done); exec sleep 1000"
 )
 FILES = ("cpu.max", "memory.max", "memory.swap.max", "pids.max")
-# What has systemd look at all groups again.
+# Commands that make systemd reapply its settings to all cgroups.
 RECHECK = (
     "systemctl set-property --runtime flota.service CPUWeight= IOWeight=; systemctl daemon-reload; "
     "systemctl daemon-reexec"
@@ -97,7 +97,7 @@ async def bounded(world: World, runtime: Runtime) -> None:
 def recheck() -> None:
     say(RECHECK)
     subprocess.run(["sh", "-c", RECHECK], check=True)
-    # It does so in its own time.
+    # systemd applies the settings asynchronously.
     time.sleep(3)
 
 

@@ -1,6 +1,6 @@
-"""The kernel's WireGuard and SCTP: nothing readable on the wire, keys replaced under load, a published SCTP port.
+"""The kernel's WireGuard and SCTP: no plaintext on the wire, key rotation under load, and a published SCTP port.
 
-Two nodes in network namespaces of one machine, as in tests/cluster/overlay, whose tests these are in part.
+Two nodes run in network namespaces of one machine. Some tests are reused from tests/cluster/overlay.
 """
 
 import json
@@ -20,7 +20,7 @@ from tests.cluster import waiting
 from tests.cluster.overlay import machines as nodes
 from tests.machine.telling import end, must, say, tried
 
-# The machine may be so much slower than those that the tests' limits are for.
+# The factor for the tests' timeouts, because this machine may be that much slower.
 SLOWER = 40
 HIDDEN = Path("/etc/modprobe.d/hidden.conf")
 
@@ -80,7 +80,7 @@ def on_the_wire() -> None:
     with made() as found:
         carried = found.nodes[0].call("implementation")["implementation"]
         must("chosen by itself", carried == "kernel", carried)
-        encryption.test_the_wire_shows_nothing_of_it(found, True)
+        encryption.test_the_payload_is_visible_on_the_wire_only_without_encryption(found, True)
         must("a capture shows nothing of what tasks say", True)
         go = subprocess.run(["pgrep", "wireguard-go"], capture_output=True).stdout.split()
         must("no wireguard-go runs", not go)
@@ -88,7 +88,7 @@ def on_the_wire() -> None:
 
 def not_encrypted() -> None:
     with made() as found:
-        encryption.test_what_is_not_encrypted_does_not_get_in(found)
+        encryption.test_unencrypted_packets_are_dropped_on_an_encrypted_network(found)
     must("a plain VXLAN packet does not get in", True)
 
 
@@ -112,7 +112,7 @@ def between_nodes() -> None:
 
 
 class _Without:
-    """iperf3's 250 datagrams a second are more than a translated machine takes at any time."""
+    """Replaces shutil to hide iperf3, whose datagram rate is too high for an emulated machine."""
 
     @staticmethod
     def which(_: str) -> None:
@@ -122,7 +122,7 @@ class _Without:
 def rotation() -> None:
     encryption.shutil = _Without  # type: ignore[assignment]
     with made() as found:
-        encryption.test_keys_are_replaced_and_no_packet_is_lost(found)
+        encryption.test_key_rotation_loses_no_packet(found)
     must("keys were replaced, no packet of a stream was lost", True)
 
 

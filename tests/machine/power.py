@@ -1,6 +1,6 @@
-"""A manager that writes until its machine's power is cut; what it finds when the machine is on again.
+"""A manager writes until its machine loses power, and lists the writes that it finds after the next boot.
 
-The machine is cut off by whoever started it (vagrant/machine-test), who has read which writes were acknowledged.
+vagrant/machine-test cuts the power, and compares the list with the acknowledged writes.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""How stories are told: lines for people, and what is not so counted."""
+"""Output of the scenarios: progress lines, and a record of the failed checks."""
 
 import time
 import traceback
@@ -8,20 +8,20 @@ _not_so: list[str] = []
 
 
 def say(*words: object) -> None:
-    """A line of the story, or more."""
+    """Print lines of the scenario's report."""
     for line in " ".join(map(str, words)).splitlines():
         print("STORY", line, flush=True)
 
 
 def must(what: str, holds: bool, seen: object = "") -> None:
-    """What is to be so."""
+    """Print a check's result, and record it if it failed."""
     say("✓" if holds else "✗ not so:", what, seen)
     if not holds:
         _not_so.append(what)
 
 
 def tried(what: str, act: Callable[[], object]) -> None:
-    """A part of the story; when it breaks off, the others are told all the same."""
+    """Run one part of the scenario. An exception is recorded as a failure, and the other parts still run."""
     say("##", what)
     start = time.monotonic()
     try:
@@ -32,6 +32,6 @@ def tried(what: str, act: Callable[[], object]) -> None:
 
 
 def end() -> int:
-    """The exit status."""
+    """Print the summary and return the exit status."""
     say("end:", f"not so: {'; '.join(_not_so)}" if _not_so else "everything is as it should be")
     return 1 if _not_so else 0

@@ -35,7 +35,7 @@ def routed(address: str, host: str, *root: str) -> str:
 
 
 def rows(node: LabNode, *command: str) -> list[str]:
-    """What a list says, in a template of its own, sorted."""
+    """Run a list command and return its lines, sorted."""
     return sorted(node.flota(*command).splitlines())
 
 
@@ -50,7 +50,7 @@ def page(address: str) -> str:
 
 
 class Visitor:
-    """Asks for the page at one node after the other, each time over a new connection, until its block ends."""
+    """Requests the page from each node in turn, on a new connection each time, until the block ends."""
 
     def __init__(self, lab: Lab, expected: str) -> None:
         self._expected = expected
@@ -85,7 +85,7 @@ def configs(swarm: Swarm, via: str) -> set[str]:
 
 
 def roll(lab: Lab, nodes: Sequence[str], environment: Path) -> None:
-    """Have nodes run another release, one after the other; after each the swarm takes a change and all can read it."""
+    """Switch nodes to another release one by one. After each, a write must be readable on all managers."""
     for name in nodes:
         lab.upgrade(name, environment)
         note = CreateConfigRequest()
@@ -97,5 +97,5 @@ def roll(lab: Lab, nodes: Sequence[str], environment: Path) -> None:
 
 
 def containers(lab: Lab) -> dict[str, list[str]]:
-    """The processes of the web servers, as each node has them."""
+    """Return the PIDs of the web servers on each node."""
     return {name: sorted(node.exec(["pidof", "httpd"], check=False).stdout.split()) for name, node in lab.nodes.items()}

@@ -1,4 +1,4 @@
-"""Machines with what a release left on their disks, and that release itself, from the history."""
+"""Labs with the disks that a release left, and that release itself from the git history."""
 
 import io
 import subprocess
@@ -16,9 +16,9 @@ from tests.needs import lacking
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 FIRST, SECOND, THIRD = "a050446", "8374647", "4063426"
-# With the extended attributes that overlayfs has made, and everybody's numbers.
+# tar options that keep overlayfs's extended attributes and the numeric owners.
 KEEPING = ["--xattrs", "--xattrs-include=*", "--numeric-owner"]
-# The program in the layers of images and in the build cache. It is empty in the archives.
+# The busybox binary in image layers and the build cache. It is empty in the archives.
 BUSYBOX = "flota/**/bin/busybox"
 
 
@@ -40,7 +40,7 @@ LABS = {
 
 
 def boot(name: str) -> Lab:
-    """One of LABS, with today's flota."""
+    """Boot one of LABS with the current flota."""
     commit, managers, workers, subnet = LABS[name]
 
     def furnish(disks: Path) -> None:

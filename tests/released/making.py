@@ -13,7 +13,7 @@ from tests.released.disks import BUSYBOX, KEEPING, LABS
 
 
 def main(archive: Path, made: Path, labs: list[str]) -> None:
-    """Unpack, take the program out, pack."""
+    """Unpack the disks, empty the busybox binaries, and pack the disks again."""
     with tempfile.TemporaryDirectory() as scratch:
         given, disks = Path(scratch, "given"), Path(scratch, "disks")
         given.mkdir()

@@ -1,4 +1,4 @@
-"""What the release a050446 has stored opens whole, and its daemons run beside today's (README.md has what there is)."""
+"""The state of release a050446 loads completely, and its daemons run beside current ones. README.md lists the state."""
 
 import json
 import sys
@@ -32,7 +32,7 @@ def locked() -> Iterator[Lab]:
         yield lab
 
 
-def test_services_run_again_on_the_nodes_there_were(rel: Lab) -> None:
+def test_services_run_again_on_the_stored_nodes(rel: Lab) -> None:
     m1, expected = rel.nodes["m1"], {
         "agent": "4/4",
         "everywhere": "0/0 (4/4 completed)",
@@ -58,7 +58,7 @@ def test_services_run_again_on_the_nodes_there_were(rel: Lab) -> None:
         wait_until(lambda node=node: page(node.address) == "colour = green\n", f"the page, by {node.name}")  # type: ignore[misc]
 
 
-def test_objects_and_history_are_whole(rel: Lab) -> None:
+def test_objects_and_history_are_kept(rel: Lab) -> None:
     m1 = rel.nodes["m1"]
     with Swarm(rel) as swarm:
         control = swarm.control()
@@ -72,7 +72,7 @@ def test_objects_and_history_are_whole(rel: Lab) -> None:
     assert [line.split()[0] for line in m1.flota("service", "history", "web").splitlines()] == ["REVISION", "2", "1"]
 
 
-def test_volumes_and_containers_without_a_service_are_there(rel: Lab) -> None:
+def test_volumes_and_standalone_containers_are_kept(rel: Lab) -> None:
     m1, m2, w1 = (rel.nodes[name] for name in ("m1", "m2", "w1"))
     there = rows(m1, "volume", "ls", "--format", "{{.Node}} {{.Name}}")
     assert {"w1 precious", "w1 bound", "m2 alonedata"} <= set(there)
@@ -96,7 +96,7 @@ def test_volumes_and_containers_without_a_service_are_there(rel: Lab) -> None:
 
 def roll_down_and_up(lab: Lab, nodes: Sequence[str], old: Path) -> None:
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
-    # A busy machine takes its time to start a daemon.
+    # A busy machine may be slow to start a daemon.
     m1.flota("swarm", "update", "--dispatcher-heartbeat", "10s")
     options = ("--opt", "type=none", "--opt", "device=/srv", "--opt", "o=bind")
     w1.flota("volume", "create", *options, "made-today")
@@ -104,7 +104,7 @@ def roll_down_and_up(lab: Lab, nodes: Sequence[str], old: Path) -> None:
     before = containers(lab)
     with Visitor(lab, "colour = green\n") as visitor:
         roll(lab, nodes, old)
-        # What today's flota has written, the release reads.
+        # The old release can read a volume that the current flota has created.
         assert '"device": "/srv"' in w1.flota("volume", "inspect", "made-today")
         assert services(m1)["keeper"] == "1/1"
         roll(lab, nodes, Path(sys.prefix))
@@ -114,16 +114,16 @@ def roll_down_and_up(lab: Lab, nodes: Sequence[str], old: Path) -> None:
     w1.flota("volume", "rm", "made-today")
 
 
-def test_both_releases_side_by_side_down_and_up_again(rel: Lab, tmp_path: Path) -> None:
+def test_two_nodes_downgrade_and_upgrade_without_losing_a_request(rel: Lab, tmp_path: Path) -> None:
     roll_down_and_up(rel, ["m2", "w1"], disks.release(tmp_path))
 
 
 @pytest.mark.slow
-def test_every_node_down_and_up_again(rel: Lab, tmp_path: Path) -> None:
+def test_all_nodes_downgrade_and_upgrade_without_losing_a_request(rel: Lab, tmp_path: Path) -> None:
     roll_down_and_up(rel, ["m2", "m3", "m1", "w1"], disks.release(tmp_path))
 
 
-def test_a_locked_manager_and_a_backup(locked: Lab) -> None:
+def test_a_locked_manager_unlocks_and_a_backup_restores(locked: Lab) -> None:
     m1 = locked.nodes["m1"]
     wait_until(lambda: "locked" in m1.exec(["flota", "info"], check=False).stdout, "it asks for its key", 60)
     m1.exec(["flota", "swarm", "unlock"], input=(FILES / "locked.unlock-key").read_text())

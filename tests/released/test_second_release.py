@@ -1,4 +1,4 @@
-"""What the release 8374647 has stored opens whole, and its daemons run beside today's (README.md has what there is)."""
+"""The state of release 8374647 loads completely, and its daemons run beside current ones. README.md lists the state."""
 
 import json
 import sys
@@ -36,7 +36,7 @@ def rel2() -> Iterator[Lab]:
             yield lab
 
 
-def test_services_and_the_built_image_are_as_they_were(rel2: Lab) -> None:
+def test_services_and_the_built_image_are_kept(rel2: Lab) -> None:
     expected = {
         "halted": "0/0 (stopped)",
         "keeper": "1/1",
@@ -57,7 +57,7 @@ def test_routes_answer_at_the_floating_address_with_the_same_root(rel2: Lab) -> 
     wait_until(lambda: routed(FLOATING, "nap.lan") == PAGE, "nap.lan wakes its service", step=0.5)
 
 
-def test_volumes_history_users_and_audit_log_are_whole(rel2: Lab) -> None:
+def test_volumes_history_users_and_audit_log_are_kept(rel2: Lab) -> None:
     m1, m2, w1 = (rel2.nodes[name] for name in ("m1", "m2", "w1"))
     assert json.loads(m1.flota("node", "inspect", "w1", "--format", "{{json .Spec.Labels}}")) == {"disk": "ssd"}
     volumes = set(rows(m1, "volume", "ls", "--format", "{{.Node}} {{.Name}}"))
@@ -86,9 +86,9 @@ def test_status_names_the_protection_that_is_off(rel2: Lab) -> None:
     assert problem["Advice"].endswith("is upgraded: flota swarm update --volume-on-loss wait")
 
 
-def test_both_releases_side_by_side_down_and_up_again(rel2: Lab, tmp_path: Path) -> None:
+def test_a_manager_downgrades_and_upgrades_without_losing_a_request(rel2: Lab, tmp_path: Path) -> None:
     old = disks.release(tmp_path, disks.SECOND)
-    # A busy machine takes its time to start a daemon.
+    # A busy machine may be slow to start a daemon.
     rel2.nodes["m1"].flota("swarm", "update", "--dispatcher-heartbeat", "10s")
     wait_until(lambda: services(rel2.nodes["m1"])["nap"] == "0/0 (asleep)", "nap sleeps", step=1)
     wait_until(lambda: sum(map(len, containers(rel2).values())) == 2, "only site has servers", step=0.5)
@@ -102,8 +102,8 @@ def test_both_releases_side_by_side_down_and_up_again(rel2: Lab, tmp_path: Path)
     assert containers(rel2) == before
 
 
-def test_its_backup_is_restored(rel2: Lab) -> None:
-    """The last of the module: m1 leaves the swarm."""
+def test_the_releases_backup_is_restored(rel2: Lab) -> None:
+    """Must run last: m1 leaves the swarm."""
     m1 = rel2.nodes["m1"]
     for name in ("m2", "m3", "w1"):
         rel2.kill(name)

@@ -1,4 +1,4 @@
-"""The state that release 0.2.0 (4063426) stored opens whole, and its daemons run beside the current ones."""
+"""The state that release 0.2.0 (4063426) stored loads completely, and its daemons run beside the current ones."""
 
 import json
 import shutil

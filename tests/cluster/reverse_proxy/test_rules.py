@@ -210,7 +210,7 @@ def test_a_backend_that_exceeds_the_timeout_gives_504(door: Callable[..., Ask]) 
 def test_an_unanswered_request_is_retried_unless_it_may_have_had_an_effect(door: Callable[..., Ask]) -> None:
     ask = door("*")
     visitor = http.client.HTTPConnection("127.0.0.1", ask.port, timeout=30)  # type: ignore[attr-defined]
-    # From the second request on, the connection to the program is one that was idle.
+    # From the second request on, HAProxy reuses an idle backend connection.
     for number, path in enumerate(("/", "/dropped/a", "/dropped/b", "/")):
         visitor.request("GET", path, headers={"X-Number": str(number)})
         answer = visitor.getresponse()
@@ -230,14 +230,14 @@ def test_the_access_log_has_a_line_for_each_request_of_its_routes(door: Callable
 
     wait_until(lambda: len(lines()) == 3, "all is written", 30)
     words = [line.split() for line in lines()]
-    # The first is the fixture's.
+    # The first line is the fixture's readiness request.
     assert [line[2:6] for line in words[1:]] == [
         ["127.0.0.1", "POST", "shop.example.com/a%20b", "200"],
         ["127.0.0.1", "GET", "a%20b/c", "200"],
     ]
 
 
-def test_who_waits_for_a_task_in_a_process_that_was_replaced_is_to_come_again(
+def test_a_request_waiting_in_a_replaced_process_is_redirected_to_retry(
     door: Callable[..., Ask], tmp_path: Path
 ) -> None:
     door("*", "/asleep")
@@ -255,12 +255,12 @@ def test_who_waits_for_a_task_in_a_process_that_was_replaced_is_to_come_again(
         waiting = pool.submit(until_answered)
         wait_until(lambda: ",BACKEND,0,0,1," in asyncio.run(admin.ask(tmp_path / "admin", "show stat")), "it waits", 30)
         pid = asyncio.run(admin.process_id(tmp_path / "admin"))
-        # As another process has it end that takes over.
+        # A new process sends this signal when it takes over.
         os.kill(pid, signal.SIGUSR1)
         assert waiting.result(30) == (307, "/asleep/x?a=b")
 
 
-def test_who_asks_too_much_or_too_slowly_is_refused_and_nobody_else_waits(door: Callable[..., Ask]) -> None:
+def test_oversized_and_slow_requests_are_refused_without_delaying_others(door: Callable[..., Ask]) -> None:
     ask = door("*")
     assert ask(cookie="x" * 14_000)[0] == 200
     port = ask.port  # type: ignore[attr-defined]

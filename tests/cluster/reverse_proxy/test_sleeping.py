@@ -1,4 +1,4 @@
-"""Services that sleep: nobody asks, no task; the next request waits for one, whichever node it comes to."""
+"""Scale to zero: an idle service has no task, and the next request on any node waits until one starts."""
 
 import time
 
@@ -32,13 +32,13 @@ def test_a_service_that_sleeps_starts_for_the_first_request_of_any_node(swarm: S
         print(f"first answer through {name} after {time.monotonic() - began:.3f} s")
         assert status == 200
     wait_until(is_asleep, "it sleeps")
-    # HAProxy answers on while nobody hears its bell; the next worker does, or has the visitor come again.
+    # HAProxy keeps running without a worker to wake the service. The next worker wakes it, or redirects the client.
     worker = (nodes["w1"].run_directory / "flota/worker.pid").read_text().split()[0]
     nodes["w1"].exec(["kill", "-9", worker])
     status = asked(visitor, nodes["w1"].address, "/hostname")[0]
     assert status == 200 or (status, asked(visitor, nodes["w1"].address, "/hostname")[0]) == (307, 200)
     wait_until(is_asleep, "it sleeps")
-    # A program that does not mind the signal to stop.
+    # The program ignores this stop signal.
     stubborn = ("--stop-signal", "SIGWINCH", "--stop-grace-period", "20s")
     flota("service", "update", "--detach", *stubborn, "web")
     wait_until(lambda: bool(swarm.tasks("web")), "a change starts it")

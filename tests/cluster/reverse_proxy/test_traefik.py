@@ -1,7 +1,7 @@
-"""The same labels and requests go to the front door and to a real Traefik, which reads them from Docker's API.
+"""The same labels and requests go to flota's reverse proxy and to a real Traefik, which reads them from Docker's API.
 
-They must agree on who gets in, and where a request leads. docs/reference/traefik.md lists the intended differences.
-flota is stricter in each of them, and the test counts them.
+Both must agree on access and routing. docs/reference/traefik.md lists the intended differences. flota is stricter in
+each of them, and the test counts them.
 """
 
 import http.client
@@ -37,7 +37,7 @@ LISTS = ("users", "sourcerange", "prefixes", "middlewares", "authResponseHeaders
 
 @contextmanager
 def docker_api(services: dict[str, dict[str, str]]) -> Iterator[int]:
-    """As much of Docker as Traefik needs to find containers on loopback with these labels."""
+    """A minimal Docker API from which Traefik discovers containers on loopback with these labels."""
     ended = threading.Event()
 
     class Docker(http.server.BaseHTTPRequestHandler):
@@ -86,7 +86,7 @@ def file_of(sets: list[LabelSet]) -> bytes:
 @contextmanager
 def traefik(directory: Path, services: dict[str, dict[str, str]], file: bytes, *flags: str) -> Iterator[Visitor]:
     (directory / "file.yml").write_bytes(file)
-    # It answers once both providers have been read.
+    # This route responds once Traefik has read both providers.
     ready = {
         "traefik.http.routers.ready.rule": "Host(`ready`)",
         "traefik.http.routers.ready.middlewares": "unused@file",
@@ -127,8 +127,9 @@ def outcome(answer: Answer) -> tuple:
 
 
 def best_answer(real: Visitor, request: dict[str, str]) -> Answer:
-    """Traefik chooses TLS options by the server name, and answers 421 if they are not the host's. A client gets in
-    if it does under any name; a refused handshake counts as 403.
+    """Return Traefik's response under any TLS server name that it accepts. A refused handshake counts as 403.
+
+    Traefik chooses TLS options by the server name, and responds with 421 if they are not the host's.
     """
     answer = real.ask(**request)
     if answer.status != 421:
@@ -144,7 +145,7 @@ def best_answer(real: Visitor, request: dict[str, str]) -> Answer:
 
 
 def fails_tls_options(request: dict[str, str], route: HttpRoute, routes: list[HttpRoute]) -> bool:
-    """Whether the client does not fulfil those of its router, or of one that names its host."""
+    """Whether the client fails the TLS options of its router, or of another router for its host."""
     host, failed = request_of(request["url"], "GET", [], "").host, ["devices@file"]
     failed += ["modern@file"] if request["tls"] == "1.2" else []
     strict = [one for one in routes if one.router.tls_options in failed]
@@ -155,7 +156,7 @@ def fails_tls_options(request: dict[str, str], route: HttpRoute, routes: list[Ht
 def intended(
     route: HttpRoute | None, routes: list[HttpRoute], request: dict[str, str], ours: Answer, theirs: Answer
 ) -> str:
-    """The name of a difference that docs/reference/traefik.md has."""
+    """Return the name of the difference if docs/reference/traefik.md documents it, or an empty string."""
     if route is None:
         return ""
     router, url = route.router, request["url"]
@@ -176,7 +177,7 @@ def intended(
 
 
 def judge(one: LabelSet, routes: list[HttpRoute], door: Visitor, real: Visitor) -> Iterator[str]:
-    """For each request the status that both give, the name of an intended difference, or a line about another one."""
+    """Yield for each request the common status, the name of an intended difference, or "!" and a mismatch."""
     for request in one.requests:
         ours, theirs = door.ask(**request), best_answer(real, request)
         headers = [f"x-kind:{request['x_kind']}"] if "x_kind" in request else []
@@ -219,19 +220,19 @@ def differences(counts: Counter[str]) -> str:
 @pytest.mark.parametrize(
     "seeds", [range(30), *soak(range(first, first + SETS_AT_ONCE) for first in range(0, 2000, SETS_AT_ONCE))], ids=str
 )
-def test_who_gets_in_and_where_requests_lead(front: ReverseProxy, tmp_path: Path, seeds: range) -> None:
+def test_access_and_routing_match_traefik(front: ReverseProxy, tmp_path: Path, seeds: range) -> None:
     counts = compare(front, tmp_path, seeds)
     assert not differences(counts), differences(counts)
     assert all(counts[status] > 5 for status in ("200", "302", "401", "403", "404")), counts
 
 
-def test_slashes_that_a_rewrite_has_doubled(front: ReverseProxy, tmp_path: Path) -> None:
-    """They reach the program, unless a prefix is stripped afterwards."""
+def test_slashes_doubled_by_a_rewrite_match_traefik(front: ReverseProxy, tmp_path: Path) -> None:
+    """Doubled slashes reach the backend, unless a prefix is stripped afterwards."""
     counts = compare(front, tmp_path, [1149, 1223, 1239])
     assert not differences(counts), differences(counts)
 
 
-def test_mistyped_labels_let_in_nobody_whom_traefik_keeps_out(
+def test_mistyped_labels_admit_no_client_that_traefik_refuses(
     front: ReverseProxy, program: int, tmp_path: Path
 ) -> None:
     mistakes = (
@@ -289,7 +290,7 @@ def test_allow_lists_with_a_strategy(front: ReverseProxy, program: int, tmp_path
     assert {status for _, status in theirs} == {200, 403}
 
 
-def test_tls_options_hold_for_their_whole_host(front: ReverseProxy, program: int, tmp_path: Path) -> None:
+def test_tls_options_apply_to_their_whole_host(front: ReverseProxy, program: int, tmp_path: Path) -> None:
     labels = {
         "traefik.http.services.app.loadbalancer.server.port": str(program),
         "traefik.http.routers.any.rule": "HostRegexp(`.+[.]s[.]test`)",

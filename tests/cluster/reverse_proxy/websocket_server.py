@@ -1,6 +1,6 @@
-"""Websockets behind the front door: websocket_server.py PORT. Says each message back, after its host's name.
+"""A WebSocket server behind the reverse proxy: websocket_server.py PORT. Echoes each message after its hostname.
 
-Told to stop it says good-bye to all that are open, as the protocol wants it.
+On SIGTERM it closes all open WebSockets with GOING_AWAY.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Real containers in a mount namespace of their own; whatever a test leaves behind fails it."""
+"""Real containers in a private mount namespace. A test fails if it leaves anything behind."""
 
 import os
 from collections.abc import AsyncIterator, Iterator
@@ -12,7 +12,7 @@ from tests.cluster.runtime.world import World, private_mounts
 
 @pytest.fixture(scope="module", autouse=True)
 def _mounts() -> Iterator[None]:
-    # For a whole module: the threads of every test's event loop have ended before it is left.
+    # Module scope, so that the threads of every test's event loop have exited before the namespace is left.
     with private_mounts():
         yield
 
@@ -31,7 +31,7 @@ async def runtime(world: World) -> AsyncIterator[Runtime]:
     """A started Runtime; at the end all containers are removed, and nothing of them may be left."""
     started = world.runtime()
     await started.start()
-    # It makes a container of its own, which is not to be found by tests.
+    # Compiling the seccomp filter creates a temporary container, which tests must not see.
     await started._compiling
     try:
         yield started

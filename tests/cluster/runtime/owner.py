@@ -1,7 +1,7 @@
-"""A process that owns a Runtime: makes the containers it is told to, says so, and waits to be killed.
+"""A process that owns a Runtime: it creates the given containers, prints their ids, and waits to be killed.
 
-Arguments: directory, cgroup parent, then one shell line per container (ids given by World); `create:` before a line
-leaves the container created.
+Arguments: directory, cgroup parent, then one shell line per container (World assigns the ids). A container whose line
+starts with `create:` is not started.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ async def main(directory: Path, cgroup_parent: str, lines: list[str]) -> None:
     world = World(directory, cgroup_parent, made=True)
     runtime = world.runtime()
     await runtime.start()
-    # Killed meanwhile, it would leave a container of its own until the next start.
+    # A kill during the compilation would leave its temporary container until the next start.
     await runtime._compiling
     for line in lines:
         container = world.container("/bin/sh", "-c", line.removeprefix("create:"))
@@ -27,6 +27,6 @@ async def main(directory: Path, cgroup_parent: str, lines: list[str]) -> None:
     await asyncio.Event().wait()
 
 
-# Standard output is for the test. The first runtime on a machine logs that it has tuned the control groups.
+# Log to stderr, because the test reads stdout. The first runtime on a machine logs that it has tuned the cgroups.
 logging.configure("owner")
 asyncio.run(main(Path(sys.argv[1]), sys.argv[2], sys.argv[3:]))

@@ -1,4 +1,4 @@
-"""What a container sees and may do: user, environment, capabilities, limits, commands. Needs root."""
+"""The inside of a container: user, environment, capabilities, limits and exec. Needs root."""
 
 import dataclasses
 import os
@@ -25,22 +25,22 @@ def parent(pid: int) -> Path:
 
 
 def descriptors(process: Path) -> set[str]:
-    """What a process has open."""
+    """Return the targets of a process's file descriptors."""
     found = set()
     for one in (process / "fd").iterdir():
-        # The directory that is being read here is gone already.
+        # The descriptor that was used to list this directory is already closed.
         with suppress(FileNotFoundError):
             found.add(os.readlink(one))
     return found
 
 
-async def test_the_files_of_its_network(world: World, runtime: Runtime) -> None:
+async def test_hostname_hosts_and_resolv_conf(world: World, runtime: Runtime) -> None:
     container = world.container("hostname; cat /etc/hostname /etc/hosts /etc/resolv.conf")
     hosts = ["127.0.0.1\tlocalhost", "10.0.0.2\tbox"]
     assert await said(world, runtime, container) == ["box", "box", *hosts, "nameserver 127.0.0.11"]
 
 
-async def test_it_is_in_its_sandbox(world: World, runtime: Runtime) -> None:
+async def test_a_container_has_its_own_network_and_pid_namespaces(world: World, runtime: Runtime) -> None:
     assert await said(world, runtime, world.container("ls /sys/class/net; echo $$")) == ["lo", "1"]
 
 
@@ -63,11 +63,11 @@ async def test_environment_directory_and_home(world: World, runtime: Runtime) ->
         ("1234:extra", ["77"], "uid=1234 gid=2000(extra) groups=77,2000(extra)"),
     ],
 )
-async def test_the_account(world: World, runtime: Runtime, user: str, groups: list[str], expected: str) -> None:
+async def test_user_and_groups(world: World, runtime: Runtime, user: str, groups: list[str], expected: str) -> None:
     assert await said(world, runtime, world.container("/bin/id", user=user, groups=groups)) == [expected]
 
 
-async def test_modes_do_not_depend_on_the_daemon(world: World, tmp_path: Path) -> None:
+async def test_file_modes_do_not_depend_on_the_daemons_umask(world: World, tmp_path: Path) -> None:
     (world.layers / "base").chmod(0o751)
     files = (PlacedFile("/conf/file", b"", 0, 0, 0o444),)
     mount = Mount(type=Mount.TYPE_VOLUME, source="data", target="/data")
@@ -85,7 +85,7 @@ async def test_modes_do_not_depend_on_the_daemon(world: World, tmp_path: Path) -
     assert lines[:-1] == ["751 0", "644 0", "755 1000", "755 1000", "755 0", "755 0"]
 
 
-async def test_an_image_without_anything(world: World, runtime: Runtime) -> None:
+async def test_an_empty_image_runs_only_a_mounted_program(world: World, runtime: Runtime) -> None:
     container = dataclasses.replace(world.container("/bin/busybox", "ls", "/", "/etc"), layers=())
     with pytest.raises(BadContainer, match="'/bin/busybox', is not in the image"):
         await runtime.create(container)
@@ -94,16 +94,16 @@ async def test_an_image_without_anything(world: World, runtime: Runtime) -> None
     assert await said(world, runtime, container) == ["bin", "dev", "etc", "proc", "sys"]
 
 
-async def test_what_programs_expect_of_dockers_containers(world: World, runtime: Runtime) -> None:
+async def test_dockerenv_mtab_and_cgroups_exist_as_in_docker(world: World, runtime: Runtime) -> None:
     line = "test -f /.dockerenv && echo inside; grep -c ' / ' /etc/mtab; test -d /sys/fs/cgroup && echo groups"
     assert await said(world, runtime, world.container(line)) == ["inside", "1", "groups"]
-    # What an image has of it hides ours.
+    # The image's own /etc/mtab takes precedence.
     (world.layers / "base/etc/mtab").write_text("mine\n")
     assert await said(world, runtime, world.container("cat", "/etc/mtab")) == ["mine"]
 
 
 async def test_limits_can_be_read_inside(world: World, runtime: Runtime) -> None:
-    """What a Java machine or a Go program sizes itself by."""
+    """The JVM and Go programs size themselves by these files."""
     resources = ResourceRequirements(limits=Resources(memory_bytes=64 << 20))
     line = (
         "cd /sys/fs/cgroup; cat memory.max memory/memory.limit_in_bytes 2>/dev/null;"
@@ -118,20 +118,20 @@ async def test_no_new_privileges_and_system_calls(world: World, runtime: Runtime
     assert await said(world, runtime, world.container(line)) == ["NoNewPrivs:\t0", "Seccomp:\t2"]
     container = world.container(line, no_new_privileges=True, seccomp_unconfined=True)
     assert await said(world, runtime, container) == ["NoNewPrivs:\t1", "Seccomp:\t0"]
-    # What is run in it later is bound by the same.
+    # The same restriction applies to exec.
     container = await running(runtime, world.container("sleep", "1000", no_new_privileges=True))
     done = await runtime.execute(container.id, ["/bin/grep", "NoNewPrivs", "/proc/self/status"], limit=30)
     assert done.output == "NoNewPrivs:\t1"
 
 
-async def test_labels_are_no_orders_to_the_runtime(world: World, runtime: Runtime) -> None:
-    """crun does what annotations named run.oci.… say; a label of an image is not to become one."""
+async def test_labels_do_not_become_runtime_annotations(world: World, runtime: Runtime) -> None:
+    """crun acts on annotations named run.oci.*, so labels must not be passed as annotations."""
     image = ImageConfig(labels={"run.oci.pidfd_receiver": "/a/socket/of/the/node"})
     container = world.container("echo said", image=image, labels={"run.oci.seccomp.receiver": "/another"})
     assert await said(world, runtime, container) == ["said"]
 
 
-async def test_an_unknown_account(world: World, runtime: Runtime) -> None:
+async def test_an_unknown_user_is_refused(world: World, runtime: Runtime) -> None:
     with pytest.raises(BadContainer, match="user 'nobody' is not in the image's /etc/passwd"):
         await runtime.create(world.container("true", user="nobody"))
 
@@ -156,7 +156,7 @@ async def test_capabilities(world: World, runtime: Runtime) -> None:
     assert await held(user="app") == 0
 
 
-async def test_a_capability_that_the_node_does_not_have(world: World, runtime: Runtime) -> None:
+async def test_a_capability_that_the_node_lacks_is_refused(world: World, runtime: Runtime) -> None:
     missing = sorted(set(machine.capabilities.KNOWN) - machine.inspect("/x", "").capabilities)
     if not missing:
         pytest.skip("this machine has every capability")
@@ -164,7 +164,7 @@ async def test_a_capability_that_the_node_does_not_have(world: World, runtime: R
         await runtime.create(world.container("true", capability_add=[missing[0]]))
 
 
-async def test_system_calls_that_are_refused(world: World, runtime: Runtime) -> None:
+async def test_seccomp_blocks_dangerous_system_calls(world: World, runtime: Runtime) -> None:
     # clone(CLONE_NEWUSER | SIGCHLD), unshare(CLONE_NEWNS), clone3, add_key, sockets (AF_VSOCK, AF_ALG, AF_INET).
     script = """
 import ctypes, os, platform
@@ -180,7 +180,7 @@ for call in [(clone, 0x10000011, 0, 0, 0, 0), (unshare, 0x20000), (clone3, 0, 0)
 """
     places = {"/usr": "/usr", "/usr/lib": "/lib", "/usr/lib64": "/lib64"}
     mounts = [Mount(source=source, target=target, read_only=True) for source, target in places.items()]
-    # The second one gets the filter that was made for the first.
+    # The second container uses the cached filter of the first.
     for _ in range(2):
         container = world.container("/usr/bin/python3", "-c", script, mounts=mounts)
         assert await said(world, runtime, container) == ["1 1 38 1 1 1 0 "]
@@ -218,7 +218,7 @@ async def test_limits_reach_the_control_group(world: World, runtime: Runtime) ->
     assert value("memory", "memory.limit_in_bytes") == 32 << 20
     reserved = value("memory", "memory.soft_limit_in_bytes")
     file("memory", "memory.soft_limit_in_bytes").write_text(str(4 << 20))
-    # Newer kernels take what is written there, and do nothing with it.
+    # Newer kernels accept writes to the soft limit but ignore them.
     assert reserved == 8 << 20 or value("memory", "memory.soft_limit_in_bytes") != 4 << 20
     assert value("memory", "memory.memsw.limit_in_bytes") == 64 << 20
     assert value("cpu", "cpu.cfs_quota_us") == 50_000
@@ -226,7 +226,7 @@ async def test_limits_reach_the_control_group(world: World, runtime: Runtime) ->
 
 
 def weight_file(world: World) -> Path:
-    """How much processor time all containers together get when there is not enough."""
+    """Return the file with the CPU weight of all containers together."""
     v2 = machine.inspect("/x", "").unified_cgroups
     return Path(f"/sys/fs/cgroup{'' if v2 else '/cpu'}{world.cgroup_parent}/{'cpu.weight' if v2 else 'cpu.shares'}")
 
@@ -235,7 +235,9 @@ def weight(world: World) -> str:
     return weight_file(world).read_text().strip()
 
 
-async def test_containers_and_their_monitors_give_way_to_the_daemon(world: World, runtime: Runtime) -> None:
+async def test_containers_and_monitors_have_a_lower_cpu_priority_than_the_daemon(
+    world: World, runtime: Runtime
+) -> None:
     await runtime.create(container := world.container("sleep", "1000"))
     first = (await runtime.launch(container.id)).pid
     ours = os.getpriority(os.PRIO_PROCESS, 0)
@@ -244,7 +246,7 @@ async def test_containers_and_their_monitors_give_way_to_the_daemon(world: World
     assert weight(world) == ("50" if machine.inspect("/x", "").unified_cgroups else "512")
 
 
-async def test_a_weight_that_somebody_set_stays(world: World) -> None:
+async def test_a_manually_set_cpu_weight_is_kept(world: World) -> None:
     if machine.inspect("/x", "").unified_cgroups:
         pytest.skip("as with cgroup v1")
     weight_file(world).parent.mkdir()
@@ -256,7 +258,7 @@ async def test_a_weight_that_somebody_set_stays(world: World) -> None:
     assert world.groups() == []
 
 
-async def test_the_monitor_is_in_a_group_and_a_session_of_its_own(world: World, runtime: Runtime) -> None:
+async def test_the_monitor_has_a_separate_cgroup_and_session(world: World, runtime: Runtime) -> None:
     await runtime.create(container := world.container("sleep", "1000"))
     monitor = parent((await runtime.launch(container.id)).pid)
     assert (monitor / "comm").read_text() == "conmon\n"
@@ -276,26 +278,26 @@ async def test_the_monitor_is_in_a_group_and_a_session_of_its_own(world: World, 
         (["/etc/hosts"], {}, "the file of the program to run has no permission to be executed"),
     ],
 )
-async def test_what_somebody_can_put_right_is_named(
+async def test_configuration_errors_name_their_cause(
     world: World, runtime: Runtime, words: list[str], options: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(BadContainer, match=message):
         await runtime.create(world.container(*words, **options))
 
 
-async def test_kernel_settings(world: World, runtime: Runtime) -> None:
+async def test_only_namespaced_sysctls_can_be_set(world: World, runtime: Runtime) -> None:
     container = world.container("cat /proc/sys/net/ipv4/ip_default_ttl", sysctls={"net.ipv4.ip_default_ttl": "33"})
     assert await said(world, runtime, container) == ["33"]
     with pytest.raises(BadContainer, match=r"sysctl .kernel\.panic. is not namespaced"):
         await runtime.create(world.container("true", sysctls={"kernel.panic": "1"}))
 
 
-async def test_a_small_init(world: World, runtime: Runtime) -> None:
+async def test_init_runs_as_pid_1(world: World, runtime: Runtime) -> None:
     lines = await said(world, runtime, world.container("ps -o pid,args; exit 0", init=True))
     assert lines[1].split()[:2] == ["1", "/dev/init"]
 
 
-async def test_a_terminal(world: World, runtime: Runtime) -> None:
+async def test_tty_allocates_a_terminal(world: World, runtime: Runtime) -> None:
     container = world.container("test -t 1 && test -t 0 && echo terminal; echo $TERM", tty=True, open_stdin=True)
     assert [line.rstrip("\r") for line in await said(world, runtime, container)] == ["terminal", "xterm"]
 
@@ -308,7 +310,7 @@ async def test_standard_input(world: World, runtime: Runtime) -> None:
     assert state
 
 
-async def test_commands_in_a_container(world: World, runtime: Runtime) -> None:
+async def test_exec_uses_the_containers_settings_and_limits_its_output(world: World, runtime: Runtime) -> None:
     container = await running(runtime, world.container("sleep", "1000", user="app", env=["A=1"], dir="/srv"))
     done = await runtime.execute(container.id, ["/bin/sh", "-c", "id -u; pwd; echo $A; echo err >&2; exit 3"], limit=60)
     assert (done.code, done.output.split()) == (3, ["1000", "/srv", "1", "err"])
@@ -330,7 +332,7 @@ async def test_a_command_that_takes_too_long_is_killed(world: World, runtime: Ru
     assert list((world.run / "tasks" / container.id).glob("exec-*")) == []
 
 
-async def test_no_command_in_what_has_ended(world: World, runtime: Runtime) -> None:
+async def test_exec_in_an_exited_container_is_refused(world: World, runtime: Runtime) -> None:
     container = await running(runtime, world.container("true"))
     await runtime.wait(container.id)
     with pytest.raises(ContainerError, match="does not run"):

@@ -21,7 +21,7 @@ _JOURNALD = Path("/lib/systemd/systemd-journald")
 
 @pytest.fixture
 def journal() -> Iterator[Path]:
-    """The socket of a journald that is this test's alone: in a /run of its own."""
+    """The socket of a journald that runs only for this test, in a private /run."""
     require("journald")
     mounts.mount("tmpfs", Path("/run"), "tmpfs")
     socket = Path("/run/systemd/journal/socket")
@@ -40,15 +40,13 @@ def journal() -> Iterator[Path]:
 
 
 def entries(container_id: str) -> list[dict[str, Any]]:
-    """What the journal has of a container."""
+    """Return a container's journal entries."""
     command = ["journalctl", "--no-pager", "--output=json", f"CONTAINER_ID_FULL={container_id}"]
     lines = subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
     return [json.loads(line) for line in lines]
 
 
-async def test_what_a_container_says_is_in_the_journal_and_in_its_log(
-    journal: Path, world: World, runtime: Runtime
-) -> None:
+async def test_output_goes_to_both_the_journal_and_the_log_file(journal: Path, world: World, runtime: Runtime) -> None:
     container = world.container("echo hello; echo oh >&2", log=Log(journal=True))
     container.task.service_id, container.task.slot = "svc", 3
     container.task.service_annotations.name = "web"

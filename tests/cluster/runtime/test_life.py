@@ -1,4 +1,4 @@
-"""A container's life: made, started, ended, removed; and found again by the next worker. Needs root."""
+"""The container lifecycle: create, start, exit, remove, and adoption by the next worker. Needs root."""
 
 import asyncio
 import os
@@ -19,12 +19,12 @@ from tests.cluster.runtime.world import World, eventually
 
 OWNER = Path(__file__).with_name("owner.py")
 ROOT = Path(__file__).resolve().parents[3]
-# A shell that tells when it is ready, so that no signal comes before its trap.
+# A shell that prints "ready" after setting its trap, so that the test does not signal it too early.
 TRAPS = "trap 'echo got; exit 5' TERM; echo ready; while true; do sleep 0.01; done"
 
 
 def process(pid: int) -> list[str]:
-    """What /proc says of a process: (name), state, parent, …"""
+    """Return the fields of /proc/PID/stat: (name), state, parent, …"""
     return Path(f"/proc/{pid}/stat").read_text().split()[1:]
 
 
@@ -34,7 +34,7 @@ async def run(runtime: Runtime, container: Container) -> Exit:
     return await runtime.wait(container.id)
 
 
-async def test_it_runs_says_something_and_ends_with_its_code(world: World, runtime: Runtime) -> None:
+async def test_output_and_exit_code_are_recorded(world: World, runtime: Runtime) -> None:
     container = world.container("echo out; echo err >&2; exit 3")
     assert await run(runtime, container) == Exit(3)
     lines = (runtime.log_file(container.id)).read_text().splitlines()
@@ -74,7 +74,7 @@ async def test_a_signal_reaches_the_first_process(world: World, runtime: Runtime
     await runtime.signal(container.id, signal.SIGTERM)
 
 
-async def test_a_killed_one_has_the_signal_in_its_code(world: World, runtime: Runtime) -> None:
+async def test_a_killed_containers_exit_code_names_the_signal(world: World, runtime: Runtime) -> None:
     container = world.container("sleep", "1000")
     await runtime.create(container)
     await runtime.launch(container.id)
@@ -84,7 +84,7 @@ async def test_a_killed_one_has_the_signal_in_its_code(world: World, runtime: Ru
     assert end.describe() == "task: non-zero exit (137): SIGKILL"
 
 
-async def test_out_of_memory_is_told(world: World, runtime: Runtime) -> None:
+async def test_an_oom_kill_is_reported(world: World, runtime: Runtime) -> None:
     limits = ResourceRequirements(limits=Resources(memory_bytes=16 << 20), memory_swap_bytes=16 << 20)
     greedy = world.container("dd", "if=/dev/zero", "of=/dev/null", "bs=64M", "count=1", resources=limits)
     modest = world.container("true", resources=limits)
@@ -92,7 +92,7 @@ async def test_out_of_memory_is_told(world: World, runtime: Runtime) -> None:
     assert await run(runtime, modest) == Exit(0)
 
 
-async def test_removal_kills_what_runs_and_may_be_repeated(world: World, runtime: Runtime) -> None:
+async def test_remove_kills_a_running_container_and_is_idempotent(world: World, runtime: Runtime) -> None:
     container = world.container("sleep 1000 & sleep 1000")
     await runtime.create(container)
     await runtime.launch(container.id)
@@ -106,7 +106,7 @@ async def test_removal_kills_what_runs_and_may_be_repeated(world: World, runtime
         await runtime.wait(container.id)
 
 
-async def test_the_log_may_outlive_the_rest(world: World, runtime: Runtime) -> None:
+async def test_remove_can_keep_the_log(world: World, runtime: Runtime) -> None:
     container = world.container("echo said")
     await run(runtime, container)
     await runtime.remove(container.id, keep_log=True)
@@ -118,14 +118,14 @@ async def test_the_log_may_outlive_the_rest(world: World, runtime: Runtime) -> N
     assert not any(world.left().values())
 
 
-async def test_one_that_was_never_launched_is_removed(world: World, runtime: Runtime) -> None:
+async def test_a_container_that_was_never_launched_can_be_removed(world: World, runtime: Runtime) -> None:
     container = world.container("sleep", "1000")
     await runtime.create(container)
     await runtime.remove(container.id)
     assert not any(world.left().values()), world.left()
 
 
-async def test_a_second_one_of_the_same_name_is_refused_and_the_first_unharmed(world: World, runtime: Runtime) -> None:
+async def test_a_duplicate_container_is_refused_without_harming_the_first(world: World, runtime: Runtime) -> None:
     container = world.container("sleep", "1000")
     await runtime.create(container)
     with pytest.raises(ContainerError, match="exists already"):
@@ -143,7 +143,7 @@ async def test_a_cancelled_creation_leaves_nothing(world: World, runtime: Runtim
         creating.cancel()
         try:
             await creating
-            # This process had to wait for a processor, and what it waited for had not.
+            # The creation finished before the cancellation, because this process was short of CPU time.
             await runtime.remove(container.id)
         except asyncio.CancelledError:
             cancelled += 1
@@ -151,14 +151,14 @@ async def test_a_cancelled_creation_leaves_nothing(world: World, runtime: Runtim
     assert cancelled
 
 
-async def test_directories_deeper_than_any_stack(world: World, runtime: Runtime) -> None:
+async def test_remove_handles_very_deep_directories(world: World, runtime: Runtime) -> None:
     container = world.container("i=0; while test $i -lt 3000; do mkdir d; cd d; i=$((i+1)); done; ln -s / root")
     assert await run(runtime, container) == Exit(0)
     await runtime.remove(container.id)
     assert not any(world.left().values()), world.left()
 
 
-async def test_a_hundred_come_and_go(world: World, runtime: Runtime) -> None:
+async def test_a_hundred_concurrent_containers_leak_nothing(world: World, runtime: Runtime) -> None:
     async def one(container: Container) -> Exit:
         end = await run(runtime, container)
         await runtime.remove(container.id)
@@ -168,7 +168,7 @@ async def test_a_hundred_come_and_go(world: World, runtime: Runtime) -> None:
     ends = await asyncio.gather(*(one(world.container(f"exit {number % 7}")) for number in range(100)))
     assert ends == [Exit(number % 7) for number in range(100)]
     assert not any(world.left().values()), world.left()
-    # The default executor's threads hold none.
+    # The default executor's threads keep no descriptors open.
     await eventually(lambda: len(os.listdir("/proc/self/fd")) <= descriptors)
 
 
@@ -183,7 +183,9 @@ async def test_a_hundred_come_and_go(world: World, runtime: Runtime) -> None:
         (["/bin/text"], "'/bin/text', is neither a program nor a script with a #! line"),
     ],
 )
-async def test_a_program_that_cannot_be_run(world: World, runtime: Runtime, command: list[str], message: str) -> None:
+async def test_a_program_that_cannot_run_is_refused_with_the_cause(
+    world: World, runtime: Runtime, command: list[str], message: str
+) -> None:
     for name, text in {"script": "#!/usr/bin/python3 -u\n", "text": "hello\n"}.items():
         (world.layers / "base/bin" / name).write_text(text)
         (world.layers / "base/bin" / name).chmod(0o755)
@@ -192,7 +194,7 @@ async def test_a_program_that_cannot_be_run(world: World, runtime: Runtime, comm
     assert not any(world.left().values()), world.left()
 
 
-async def test_an_image_without_a_command(world: World, runtime: Runtime) -> None:
+async def test_the_command_defaults_to_the_images_and_is_required(world: World, runtime: Runtime) -> None:
     with pytest.raises(BadContainer, match="no command"):
         await runtime.create(world.container())
     image = ImageConfig(entrypoint=("/bin/echo", "from"), cmd=("the image",))
@@ -201,7 +203,7 @@ async def test_an_image_without_a_command(world: World, runtime: Runtime) -> Non
     assert world.output(container) == ["from the image"]
 
 
-async def test_a_missing_layer_is_an_error_for_people(world: World, runtime: Runtime) -> None:
+async def test_a_missing_layer_gives_a_readable_error(world: World, runtime: Runtime) -> None:
     container = world.container("true")
     (world.layers / "base").rename(world.layers / "gone")
     with pytest.raises(ContainerError, match=r"root could not be made: .*No such file"):
@@ -237,7 +239,7 @@ class Owner:
         self.process.communicate()
 
 
-async def test_containers_outlive_their_owner_and_are_found_again(world: World, runtime: Runtime) -> None:
+async def test_containers_outlive_their_owner_and_are_adopted(world: World, runtime: Runtime) -> None:
     owner = Owner(world, "sleep 1000", "sleep 0.3; exit 4", "exit 6", "create:exit 7")
     first, ends, ended, waits = owner.pids
     owner.kill()
@@ -255,7 +257,7 @@ async def test_containers_outlive_their_owner_and_are_found_again(world: World, 
     assert await runtime.wait(first) == Exit(137)
 
 
-async def test_an_end_that_nobody_saw_is_not_missed(world: World) -> None:
+async def test_an_exit_while_no_worker_ran_is_reported(world: World) -> None:
     owner = Owner(world, "while ! test -e /tmp/go; do sleep 0.01; done; exit 9")
     (container_id,) = owner.pids
     owner.kill()
@@ -273,7 +275,7 @@ async def test_an_end_that_nobody_saw_is_not_missed(world: World) -> None:
     assert not any(world.left().values()), world.left()
 
 
-async def test_what_was_half_made_is_removed(world: World, runtime: Runtime) -> None:
+async def test_a_partly_created_container_is_removed_on_adoption(world: World, runtime: Runtime) -> None:
     owner = Owner(world, "create:sleep 1000")
     (container_id,) = owner.pids
     owner.kill()
@@ -293,7 +295,7 @@ async def test_a_lost_monitor_ends_the_container(world: World, runtime: Runtime)
     assert "monitor was lost" in end.describe()
 
 
-async def test_after_a_start_of_the_machine_the_log_is_left(world: World, runtime: Runtime) -> None:
+async def test_the_log_survives_a_reboot(world: World, runtime: Runtime) -> None:
     container = world.container("echo said")
     await run(runtime, container)
     await runtime.stop()
@@ -305,12 +307,14 @@ async def test_after_a_start_of_the_machine_the_log_is_left(world: World, runtim
     assert world.output(container) == ["said"]
 
 
-async def test_the_usual_system_call_filter_is_there_before_the_first_container(world: World, runtime: Runtime) -> None:
+async def test_the_default_seccomp_filter_is_compiled_before_the_first_container(
+    world: World, runtime: Runtime
+) -> None:
     await runtime._compiling
     known = runtime._maker.filters._known
     ahead = list(known.values())
     known.clear()
     await runtime.create(world.container("true"))
     assert len(ahead) == 1
-    # What crun compiled for a container itself.
+    # The precompiled filter equals the one that crun compiled for a real container.
     assert list(known.values()) == ahead

@@ -1,4 +1,4 @@
-"""What a machine must have, and what is said when it has not. Needs root."""
+"""The runtime's requirements on the machine, and the errors when they are not met. Needs root."""
 
 import asyncio
 import shutil
@@ -44,7 +44,7 @@ async def test_a_stop_at_any_moment_of_compiling_the_seccomp_profile_leaves_no_p
         await stop_after(whole * percent / 100)
 
 
-async def test_what_is_not_installed_is_named(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_missing_program_is_named_in_the_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     tools = world.directory / "tools"
     tools.mkdir()
     monkeypatch.setenv("PATH", str(tools))
@@ -58,18 +58,18 @@ async def test_what_is_not_installed_is_named(world: World, monkeypatch: pytest.
         await world.runtime().start()
 
 
-async def test_what_is_in_use_is_told(runtime: Runtime) -> None:
+async def test_the_runtime_reports_its_name_and_version(runtime: Runtime) -> None:
     assert runtime.name in ("crun", "runc")
     assert runtime.version[0].isdigit()
 
 
 @pytest.mark.skipif(not cgroup_tuning.can(), reason="Linux 6.18 and its first cgroup namespace are needed")
-async def test_forks_do_not_wait_for_moves_between_groups(world: World) -> None:
-    """Once a worker has started: an option of the control groups' tree, which a mount without it takes away."""
+async def test_the_runtime_enables_favordynmods(world: World) -> None:
+    """With this cgroup2 mount option, forks do not wait for cgroup migrations. A mount without it clears it."""
     tree = world.directory / "tree"
     tree.mkdir()
     found = set()
-    # Another test may mount it at this time, but not each time.
+    # Retry, because another test may mount cgroup2 at the same moment.
     for _ in range(5):
         mounts.mount("cgroup2", tree, "cgroup2", data=",".join(cgroup_tuning.options_of_tree() - {"favordynmods"}))
         try:
@@ -84,7 +84,7 @@ async def test_forks_do_not_wait_for_moves_between_groups(world: World) -> None:
     assert "favordynmods" in found
 
 
-async def test_runc_does_the_same(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_containers_work_with_runc(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     require("runc")
     tools = world.directory / "tools"
     tools.mkdir()

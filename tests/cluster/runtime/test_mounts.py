@@ -1,4 +1,4 @@
-"""What a container has at which place: secrets, configs, tmpfs, binds, volumes. Needs root."""
+"""A container's mounts: secrets, configs, tmpfs, binds and volumes. Needs root."""
 
 import asyncio
 import shutil
@@ -54,7 +54,7 @@ async def test_binds(world: World, runtime: Runtime, tmp_path: Path) -> None:
     assert (tmp_path / "made/now/file").read_text() == "hi\n"
 
 
-async def test_what_is_mounted_read_only_is(world: World, runtime: Runtime, tmp_path: Path) -> None:
+async def test_read_only_mounts_refuse_writes(world: World, runtime: Runtime, tmp_path: Path) -> None:
     mounts = [
         Mount(type=Mount.TYPE_TMPFS, target="/memory", read_only=True),
         Mount(type=Mount.TYPE_VOLUME, source="data", target="/srv/content", read_only=True),
@@ -67,9 +67,7 @@ async def test_what_is_mounted_read_only_is(world: World, runtime: Runtime, tmp_
     assert await said(world, runtime, world.container(line, mounts=mounts)) == expected
 
 
-async def test_what_is_mounted_below_a_bind_comes_along_unless_it_shall_not(
-    world: World, runtime: Runtime, tmp_path: Path
-) -> None:
+async def test_binds_are_recursive_unless_configured_otherwise(world: World, runtime: Runtime, tmp_path: Path) -> None:
     (tmp_path / "below").mkdir()
     mount("tmpfs", tmp_path / "below", "tmpfs")
     try:
@@ -101,18 +99,18 @@ async def test_what_is_mounted_below_a_bind_comes_along_unless_it_shall_not(
         (Mount(source="bad name", target="/x", type=Mount.TYPE_VOLUME), "invalid volume name 'bad name'"),
     ],
 )
-async def test_mounts_that_cannot_be(world: World, runtime: Runtime, mount: Mount, message: str) -> None:
+async def test_invalid_mounts_are_refused(world: World, runtime: Runtime, mount: Mount, message: str) -> None:
     with pytest.raises(BadContainer, match=message):
         await runtime.create(world.container("true", mounts=[mount]))
 
 
-async def test_one_place_is_mounted_once(world: World, runtime: Runtime) -> None:
+async def test_a_duplicate_mount_target_is_refused(world: World, runtime: Runtime) -> None:
     mounts = [Mount(type=Mount.TYPE_TMPFS, target=target) for target in ("/x", "/x/")]
     with pytest.raises(BadContainer, match="duplicate mount target '/x'"):
         await runtime.create(world.container("true", mounts=mounts))
 
 
-async def test_a_mount_goes_before_a_file_of_ours(world: World, runtime: Runtime, tmp_path: Path) -> None:
+async def test_a_mount_overrides_the_generated_hosts_file(world: World, runtime: Runtime, tmp_path: Path) -> None:
     (tmp_path / "hosts").write_text("mine\n")
     mount = Mount(source=str(tmp_path / "hosts"), target="/etc/hosts")
     assert await said(world, runtime, world.container("/bin/cat", "/etc/hosts", mounts=[mount])) == ["mine"]
@@ -134,7 +132,7 @@ async def test_propagation_out_of_a_container(world: World, runtime: Runtime, tm
         await eventually((place / "in/file").exists)
 
 
-async def test_a_named_volume_begins_with_the_images_content_and_stays(world: World, runtime: Runtime) -> None:
+async def test_a_named_volume_is_seeded_from_the_image_and_persists(world: World, runtime: Runtime) -> None:
     mount = Mount(type=Mount.TYPE_VOLUME, source="data", target="/srv/content", volume_labels={"a": "b"})
     line = "cat file; echo more > more; stat -c '%u %a' ."
     first = world.container(line, mounts=[mount], dir="/srv/content")
@@ -154,12 +152,12 @@ async def test_a_named_volume_begins_with_the_images_content_and_stays(world: Wo
         await runtime.volumes.remove("data")
 
 
-async def test_a_volume_without_the_images_content(world: World, runtime: Runtime) -> None:
+async def test_nocopy_leaves_a_volume_empty(world: World, runtime: Runtime) -> None:
     mount = Mount(type=Mount.TYPE_VOLUME, source="empty", target="/srv/content", volume_nocopy=True)
     assert await said(world, runtime, world.container("/bin/ls", "/srv/content", mounts=[mount])) == []
 
 
-async def test_two_that_begin_a_volume_at_once_share_it(world: World, runtime: Runtime) -> None:
+async def test_containers_that_create_a_volume_concurrently_share_it(world: World, runtime: Runtime) -> None:
     mount = Mount(type=Mount.TYPE_VOLUME, source="both", target="/srv/content")
     pair = [world.container("cat file; echo x >> all", mounts=[mount], dir="/srv/content") for _ in range(4)]
     answers = await asyncio.gather(*(said(world, runtime, one) for one in pair))
@@ -167,14 +165,14 @@ async def test_two_that_begin_a_volume_at_once_share_it(world: World, runtime: R
     assert (world.state / "volumes/both/_data/all").read_text() == "x\n" * 4
 
 
-async def test_an_interrupted_copy_is_begun_anew(world: World, runtime: Runtime) -> None:
+async def test_an_interrupted_copy_from_the_image_restarts(world: World, runtime: Runtime) -> None:
     (world.state / "volumes/half/_data/.flota-fill-1.partial/part").mkdir(parents=True)
     (world.state / "volumes/half/filling").write_text("1")
     mount = Mount(type=Mount.TYPE_VOLUME, source="half", target="/srv/content")
     assert await said(world, runtime, world.container("/bin/ls", "-A", "/srv/content", mounts=[mount])) == ["file"]
 
 
-async def test_a_part_of_a_volume(world: World, runtime: Runtime) -> None:
+async def test_volume_subpaths(world: World, runtime: Runtime) -> None:
     data = world.state / "volumes/parts/_data"
     (data / "deep/er").mkdir(parents=True)
     (data / "deep/er/file").write_text("deep\n")
@@ -201,7 +199,7 @@ async def test_anonymous_volumes_stay_as_long_as_the_log(world: World, runtime: 
     assert not runtime.anonymous_volumes(container.id).exists()
 
 
-async def test_a_volume_that_mounts_something(world: World, runtime: Runtime, tmp_path: Path) -> None:
+async def test_a_volume_with_driver_options_mounts_its_device(world: World, runtime: Runtime, tmp_path: Path) -> None:
     device = tmp_path / "device"
     device.mkdir()
     (device / "file").write_text("on the device\n")
@@ -234,7 +232,9 @@ async def test_a_volume_that_mounts_something(world: World, runtime: Runtime, tm
         (Driver(options={"type": "ext4", "device": "/no/device"}), "/no/device could not be mounted for volume v1: "),
     ],
 )
-async def test_volume_drivers_that_cannot_be(world: World, runtime: Runtime, driver: Driver, message: str) -> None:
+async def test_invalid_volume_drivers_and_options_are_refused(
+    world: World, runtime: Runtime, driver: Driver, message: str
+) -> None:
     mount = Mount(type=Mount.TYPE_VOLUME, source="v1", target="/x", volume_driver=driver)
     with pytest.raises(ContainerError, match=message):
         await runtime.create(world.container("true", mounts=[mount]))
@@ -250,8 +250,8 @@ async def test_a_file_system_that_the_kernel_does_not_know_is_named(world: World
         await runtime.create(world.container("true", mounts=[mount]))
 
 
-async def test_a_container_cannot_fill_the_nodes_memory_by_its_own_files(world: World, runtime: Runtime) -> None:
-    # 1 MiB beside what is in them, and what is more than that by a page.
+async def test_a_container_cannot_fill_the_nodes_memory_through_its_etc_files(world: World, runtime: Runtime) -> None:
+    # Each file has room for 1 MiB beyond its initial content. One more page does not fit.
     line = """
 for file in hosts hostname resolv.conf; do
     echo "# mine" >>/etc/$file && tail -n1 /etc/$file

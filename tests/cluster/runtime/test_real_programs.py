@@ -1,4 +1,4 @@
-"""What databases and their entry points need of a container. Needs root."""
+"""Container behaviour that databases and their entry points depend on. Needs root."""
 
 import signal
 from contextlib import aclosing
@@ -13,8 +13,8 @@ from tests.cluster.runtime.world import World, running, said
 @pytest.mark.parametrize(
     "check", ["sleep 100 || exit 1", "while :; do sleep 100; done", "(sleep 100 | cat; true); sleep 100; true"]
 )
-async def test_a_check_that_is_cut_short_leaves_nothing_to_process_1(world: World, runtime: Runtime, check: str):
-    # It never collects a child, so that every one that it gets stays visible.
+async def test_a_timed_out_check_leaves_no_orphans_to_pid_1(world: World, runtime: Runtime, check: str):
+    # `sleep` never reaps children, so every orphan that it inherits stays visible.
     container = world.container("/bin/sleep", "1000")
     await running(runtime, container)
     with pytest.raises(TimeoutError):
@@ -42,7 +42,7 @@ async def test_standard_output_can_be_opened_after_a_change_of_user(world: World
 
 
 @pytest.mark.parametrize("how", ["disconnect", "hang up", signal.SIGINT, signal.SIGTERM])
-async def test_a_command_that_is_interrupted_leaves_nothing_to_process_1(world: World, runtime: Runtime, how) -> None:
+async def test_an_interrupted_command_leaves_no_orphans_to_pid_1(world: World, runtime: Runtime, how) -> None:
     container = world.container("/bin/sleep", "1000")
     await running(runtime, container)
     line = "(sh -c 'echo started; exec sleep 100' | cat; true); sleep 100; true"

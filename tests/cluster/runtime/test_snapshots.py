@@ -1,4 +1,4 @@
-"""States of volumes that real containers write to, and the watchdogs of those containers.
+"""Snapshots of volumes that real containers write to, and the watchdogs of those containers.
 
 See docs/reference/volume-copies.md.
 """
@@ -44,7 +44,7 @@ async def writes_on(data):
     await eventually(lambda: (data / "z").stat().st_size > size)
 
 
-async def test_a_state_is_of_one_moment_and_a_pause_that_is_too_short_gives_none(world, runtime):
+async def test_a_snapshot_is_point_in_time_and_fails_if_the_pause_is_too_short(world, runtime):
     id, data = await writer(world, runtime, files=2500)
     snapshots = Snapshots(runtime, lambda container, volume: False)
     async with snapshots.kept(["data"]) as snapshot:
@@ -67,7 +67,7 @@ async def test_a_watchdog_thaws_and_kills_without_the_worker(world, runtime):
     id, data = await writer(world, runtime)
     watchdogs = runtime.watchdogs
     one = await watchdogs.freezable(id)
-    # As a helper leaves it that dies in a freeze.
+    # The state that a helper leaves if it dies during a freeze.
     watchdog_program.write_deadline(one.deadline_file, watchdogs.now() + 0.2)
     watchdog_program.set_frozen(one.group, True)
     await eventually(lambda: not runtime._cgroups.is_frozen(id))
@@ -83,7 +83,7 @@ async def test_a_watchdog_thaws_and_kills_without_the_worker(world, runtime):
     [first] = processes()
     os.kill(first, signal.SIGKILL)
     await eventually(lambda: not list(processes()))
-    # Its file is closed a moment after its command line has gone.
+    # The watchdog's file is closed shortly after its command line disappears, so retry.
     while not list(processes()):
         await watchdogs.lease(id, watchdogs.now() + 600)
     await runtime.pause(id)
@@ -103,7 +103,7 @@ async def test_a_step_is_killed_with_the_lease_of_its_task_without_the_worker(wo
     await eventually(lambda: runtime.runs(step.id))
     with closing(os.fdopen(runtime.watchdogs._pidfd_of(step.id))) as process:
         await runtime.watchdogs.lease(task.id, runtime.watchdogs.now())
-        # Blocking the loop stands for a worker that has died.
+        # Blocking the event loop simulates a dead worker.
         assert select.select([process], [], [], 30)[0]
     with pytest.raises(HookFailed):
         await running
@@ -114,7 +114,7 @@ async def test_a_step_is_killed_with_the_lease_of_its_task_without_the_worker(wo
 )
 @pytest.mark.skipif(not Path("/dev/loop-control").exists(), reason="this machine has no loop devices")
 def test_with_reflinks_a_snapshot_shares_the_volumes_blocks(kind, tmp_path, monkeypatch):
-    # A file that was written a moment ago would be read again in any case.
+    # A recently written file would be read again regardless.
     monkeypatch.setattr(differ, "_MARGIN_NS", 0)
     image, disk = tmp_path / "image", tmp_path / "disk"
     disk.mkdir()
@@ -132,7 +132,7 @@ def test_with_reflinks_a_snapshot_shares_the_volumes_blocks(kind, tmp_path, monk
         (volume / "small").write_bytes(b"longer than afterwards")
         os.link(volume / "small", volume / "twin")
         if kind == "btrfs":
-            # As is advised for databases. Such a file cannot be cloned into an ordinary one.
+            # No copy-on-write, as recommended for databases. Such a file cannot be cloned into an ordinary one.
             (volume / "log").touch()
             subprocess.run(["chattr", "+C", volume / "log"], check=True)
         (volume / "log").write_bytes(b"begin")
@@ -155,7 +155,7 @@ def test_with_reflinks_a_snapshot_shares_the_volumes_blocks(kind, tmp_path, monk
         subprocess.run(["umount", disk], check=True)
 
 
-async def test_a_lost_volume_is_not_made_anew(world, runtime):
+async def test_a_lost_volume_is_not_recreated(world, runtime):
     container = world.container("true", mounts=[Mount(type=Mount.TYPE_VOLUME, source="data", target="/data")])
     container.task.existing_volumes.append("data")
     with pytest.raises(BadContainer, match="has lost volume data"):

@@ -1,4 +1,4 @@
-"""flota's own work on a small disk."""
+"""Snapshots, restores and copies on a small disk."""
 
 import asyncio
 import errno

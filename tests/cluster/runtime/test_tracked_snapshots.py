@@ -1,4 +1,4 @@
-"""Passes that visit only what the kernel has reported miss no change, on each supported file system."""
+"""Incremental passes, which visit only paths that the kernel has reported, miss no change on any file system."""
 
 import os
 import re
@@ -69,7 +69,7 @@ class Scene:
         assert self.writer.stdout.readline()
 
     def last_pass(self):
-        """Check that a pass gives the volume's state. Returns the number of paths that it visited."""
+        """Run a pass, check that the snapshot equals the volume, and return the number of paths visited."""
         self.mirror.revisit(open_files.writable_inodes([str(self.group)], 1000))
         self.mirror.run(settle=False)
         self.mirror.finish()
@@ -109,7 +109,7 @@ def test_each_kind_of_change_is_found_without_visiting_idle_files(scene):
 
 
 def test_a_mapping_without_a_descriptor_is_found(scene):
-    """Python's mmap keeps a descriptor of its own, so close all of them."""
+    """Python's mmap duplicates the descriptor, so close all descriptors."""
     scene.do("file = open('idle/1', 'r+b'); page = mmap.mmap(file.fileno(), 0); os.closerange(3, 100)")
     scene.last_pass()
     scene.do("page[0] = 1")

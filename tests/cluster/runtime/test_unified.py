@@ -1,8 +1,7 @@
-"""cgroup v2 on a machine that has v1: the same runtime where a cgroup2 is what is mounted at /sys/fs/cgroup.
+"""cgroup v2 on a machine that uses v1: the runtime with a cgroup2 mounted at /sys/fs/cgroup.
 
-Such a cgroup2 has no controllers, for the v1 hierarchies have them. So this is about groups: who is in them, that they
-outlive a worker, that their processes are killed and that they go. What controllers are told is in
-tests/unit/worker/runtime.
+That cgroup2 has no controllers, because the v1 hierarchies own them. So these tests cover membership, adoption by a new
+worker, killing and removal. tests/unit/worker/runtime covers the controller settings.
 """
 
 import asyncio
@@ -22,7 +21,7 @@ from tests.needs import TOOLS, require
 
 @pytest.fixture(scope="module", autouse=True)
 def _unified(_mounts: None) -> None:
-    """In the module's own mount namespace."""
+    """Mount cgroup2 in the module's private mount namespace."""
     if machine.inspect("/x", "").unified_cgroups:
         pytest.skip("this machine has cgroup v2 alone: every test here is about it")
     mounts.mount("cgroup2", CGROUPS, "cgroup2")
@@ -30,7 +29,7 @@ def _unified(_mounts: None) -> None:
 
 @pytest.fixture(autouse=True)
 def _a_runtime_that_can(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """crun raises a limit for the device rules of v2, and not every root may do that; runc does without."""
+    """Use runc without CAP_SYS_RESOURCE: crun needs it to raise a limit for cgroup v2 device rules."""
     if "CAP_SYS_RESOURCE" in _held():
         return
     require("runc")
@@ -48,14 +47,14 @@ def _held() -> frozenset[str]:
 
 
 def name_of(pid: int | str) -> str:
-    """A process' name; empty when it is gone."""
+    """Return a process's name, or an empty string if it has exited."""
     try:
         return Path(f"/proc/{pid}/comm").read_text().strip()
     except OSError:
         return ""
 
 
-async def test_a_life(world: World, runtime: Runtime) -> None:
+async def test_the_container_lifecycle_on_cgroup_v2(world: World, runtime: Runtime) -> None:
     container = world.container("sleep 1000 & trap 'exit 7' TERM; echo ready; wait")
     await runtime.create(container)
     group = CGROUPS / world.cgroup_parent[1:] / container.id
@@ -78,7 +77,9 @@ async def test_a_life(world: World, runtime: Runtime) -> None:
     assert not group.exists()
 
 
-async def test_it_outlives_a_worker_and_all_its_processes_are_killed(world: World, runtime: Runtime) -> None:
+async def test_a_container_survives_a_worker_restart_and_remove_kills_all_its_processes(
+    world: World, runtime: Runtime
+) -> None:
     container = world.container("(trap '' TERM; sleep 1000) & (sleep 1000) & echo ready; sleep 1000")
     await runtime.create(container)
     pid = (await runtime.launch(container.id)).pid
@@ -96,8 +97,8 @@ async def test_it_outlives_a_worker_and_all_its_processes_are_killed(world: Worl
     await runtime.start()
 
 
-async def test_what_a_container_s_end_leaves_running_is_killed_with_its_group(world: World, runtime: Runtime) -> None:
-    """Processes of an inner group too, by the one word that v2 has for it where the kernel knows it."""
+async def test_remove_kills_processes_in_nested_cgroups(world: World, runtime: Runtime) -> None:
+    """Uses cgroup.kill where the kernel has it."""
     container = world.container("sleep", "1000")
     await runtime.create(container)
     await runtime.launch(container.id)

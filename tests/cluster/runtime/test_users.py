@@ -1,4 +1,4 @@
-"""Containers whose root is nobody on the node, and what they leave on its disk."""
+"""Containers with remapped users, and the owners of their files on the node's disk."""
 
 import io
 import os
@@ -26,7 +26,7 @@ IDS = SubordinateIds(first_user=FIRST, first_group=FIRST + 7, count=65536)
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """Where others may pass, as in /run and /var/lib: pytest's own directories are for root alone."""
+    """A world in a directory that other users can traverse, like /run. Only root can enter pytest's directories."""
     with tempfile.TemporaryDirectory(prefix="flota-users-") as directory:
         Path(directory).chmod(0o711)
         built = World(Path(directory), f"/rt-test-{os.getpid()}")
@@ -38,7 +38,7 @@ def world() -> Iterator[World]:
 
 @pytest.fixture
 async def runtime(world: World) -> AsyncIterator[Runtime]:
-    """As the one of all other tests, on a node with --userns-remap."""
+    """The usual `runtime` fixture, with --userns-remap."""
     world.layers = world.state / "layers"
     make_layer(world.layers / "base")
     made = Runtime(
@@ -75,7 +75,7 @@ def owner(path: Path) -> tuple[int, int]:
     return status.st_uid, status.st_gid
 
 
-async def test_root_of_a_container_is_nobody_on_the_node(world: World, runtime: Runtime) -> None:
+async def test_a_containers_root_is_unprivileged_on_the_node(world: World, runtime: Runtime) -> None:
     secret = PlacedFile("/run/secrets/one", b"told", uid=1000, gid=1000, mode=0o400)
     line = (
         "id -u; cat /proc/self/uid_map; touch /srv/mine; stat -c %u:%g /srv/mine /srv/content /run/secrets/one; "
@@ -94,7 +94,7 @@ async def test_root_of_a_container_is_nobody_on_the_node(world: World, runtime: 
         assert owner(root.parent) == (FIRST, FIRST + 7), "its first process is that user's"
     assert (await runtime.execute(one.id, ["id", "-u"], limit=60)).output.strip() == "0"
 
-    # `docker cp` sees and makes what the container does.
+    # `docker cp` reads and writes owners as the container sees them.
     made = io.BytesIO()
     with tarfile.open(fileobj=made, mode="w") as archive:
         entry = tarfile.TarInfo("given")
@@ -116,7 +116,7 @@ async def test_root_of_a_container_is_nobody_on_the_node(world: World, runtime: 
         assert archive.getmember("srv/given").uid == 1000
 
 
-async def test_the_namespace_stays_as_long_as_the_ids_do(world: World, runtime: Runtime) -> None:
+async def test_the_user_namespace_is_reused_until_the_id_range_changes(world: World, runtime: Runtime) -> None:
     def made(ids: SubordinateIds) -> int:
         one = user_namespace.UserNamespace(world.run, world.state, ids)
         one.prepare()
@@ -126,7 +126,7 @@ async def test_the_namespace_stays_as_long_as_the_ids_do(world: World, runtime: 
     before = made(IDS)
     assert made(IDS) == before
     assert made(SubordinateIds(first_user=FIRST, first_group=FIRST, count=65536)) != before
-    # Who runs goes on with those that it has.
+    # A running container keeps its old ids.
     assert (await runtime.execute(one.id, ["id", "-g"], limit=60)).output.strip() == "0"
 
 
@@ -136,13 +136,13 @@ async def test_volumes_have_the_owners_that_containers_see(world: World, runtime
     assert await said(world, runtime, world.container(line, mounts=[mount], user="app")) == ["1000", "0", "1000"]
     data = world.state / "volumes/data/_data"
     assert [owner(data / name)[0] for name in (".", "file", "new")] == [1000, 0, 1000]
-    # One that has the node's users sees the same.
+    # A container with userns=host sees the same owners.
     line = "cat /proc/self/uid_map; stat -c %u /srv/content/new; touch /srv/x"
     told = await said(world, runtime, world.container(line, mounts=[mount], userns="host"))
     assert [text.split() for text in told] == [["0", "0", "4294967295"], ["1000"]]
 
 
-async def test_mounted_images_secrets_and_configs_are_the_containers_own(world: World, runtime: Runtime) -> None:
+async def test_mounted_images_secrets_and_configs_have_the_right_owners(world: World, runtime: Runtime) -> None:
     tools = world.layers / "tools"
     (tools / "share/data").mkdir(parents=True)
     for name, user in (("share/data/private", 1000), ("tool", 0)):

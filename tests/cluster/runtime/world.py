@@ -1,6 +1,6 @@
-"""A place for containers: a root file system of busybox, a namespace without a network, a Runtime over them.
+"""A test environment for containers: a busybox root file system, an empty network namespace and a Runtime.
 
-Everything is made in a mount namespace of its own (see conftest), below one directory and one control group.
+Everything is created in a private mount namespace (see conftest), below one directory and one cgroup.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 @contextmanager
 def private_mounts() -> Iterator[None]:
-    """Be in a mount namespace of one's own, without a cgroup2 beside v1, then in the former again."""
+    """Run the block in a private mount namespace, without a hybrid cgroup2 mount beside v1."""
     here = os.getcwd()
     home = os.open("/proc/thread-self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -50,7 +50,7 @@ def private_mounts() -> Iterator[None]:
             _libc.umount2(os.fsencode(CGROUPS / "unified"), 2)
             yield
         finally:
-            # Refused as long as a thread that shares our working directory has not quite ended.
+            # setns fails until all threads that share this thread's working directory have exited.
             deadline = time.monotonic() + 60
             while _libc.setns(home, _CLONE_NEWNS) != 0:
                 assert time.monotonic() < deadline, os.strerror(ctypes.get_errno())
@@ -61,7 +61,7 @@ def private_mounts() -> Iterator[None]:
 
 
 def make_layer(directory: Path) -> None:
-    """A root file system: busybox, its usual names, a few files to look at."""
+    """Create a root file system with busybox, its applets and a few test files."""
     for name in ("bin", "dev", "etc", "proc", "root", "run", "sys", "tmp", "srv/content"):
         (directory / name).mkdir(parents=True)
     (directory / "tmp").chmod(0o1777)
@@ -76,7 +76,7 @@ def make_layer(directory: Path) -> None:
 
 
 def make_netns(path: Path) -> None:
-    """A network namespace with nothing in it. In a thread: the namespace is the thread's."""
+    """Create an empty network namespace. Uses a separate thread, because namespaces are per thread."""
 
     def make() -> None:
         home = namespaces.current()
@@ -90,7 +90,7 @@ def make_netns(path: Path) -> None:
 
 
 async def eventually(condition: Callable[[], object], seconds: float = 60) -> None:
-    """Ask until yes: for what other processes do in their own time."""
+    """Poll until `condition` is true, for effects of other processes."""
     async with asyncio.timeout(seconds):
         while True:
             if condition():
@@ -99,7 +99,7 @@ async def eventually(condition: Callable[[], object], seconds: float = 60) -> No
 
 
 class World:
-    """One node's directories; `container` describes a task, `runtime` makes a Runtime (again)."""
+    """One node's directories. `container` describes a task, and `runtime` creates a Runtime."""
 
     def __init__(self, directory: Path, cgroup_parent: str, *, made: bool = False) -> None:
         self.directory = directory
@@ -111,7 +111,7 @@ class World:
         self._number = 0
         if not made:
             self.run.mkdir(parents=True)
-            # As /run is on a real machine.
+            # /run is a tmpfs on a real machine too.
             mounts.mount("tmpfs", self.run, "tmpfs")
             make_layer(self.layers / "base")
             make_netns(self.netns)
@@ -152,7 +152,7 @@ class World:
         )
 
     def output(self, container: Container) -> list[str]:
-        """What the container said, without times and streams."""
+        """Return the container's log lines, without timestamps and stream names."""
         text = ""
         for line in (self.state / "tasks" / container.id / "log").read_text().splitlines():
             _, _, mark, part = line.split(" ", 3)
@@ -190,7 +190,7 @@ class World:
         return sorted(group for group in (*below, *(Path(f"{one}-monitors") for one in places)) if group.is_dir())
 
     def left(self) -> Mapping[str, list[str]]:
-        """What is there of containers: mounts, groups, processes, files."""
+        """Return the containers' remaining mounts, cgroups, processes and files."""
         return {
             "mounts": [str(one) for one in mounts.below(self.directory) if one not in (self.run, self.netns)],
             "groups": [str(one) for one in self.groups() if not one.name.endswith("monitors")],
@@ -204,7 +204,7 @@ class World:
         }
 
     def processes(self) -> list[str]:
-        """Command lines of conmon, crun and whatever names our directory."""
+        """Return the command lines that mention this world's directory, such as conmon's and crun's."""
         found = []
         for entry in Path("/proc").iterdir():
             if entry.name.isdigit():
@@ -218,7 +218,7 @@ class World:
 
 
 async def said(world: World, runtime: Runtime, container: Container) -> list[str]:
-    """Run it to its end; what it said."""
+    """Run a container until it exits successfully, and return its output."""
     await runtime.create(container)
     await runtime.launch(container.id)
     assert await runtime.wait(container.id) == Exit(0), world.output(container)
@@ -226,7 +226,7 @@ async def said(world: World, runtime: Runtime, container: Container) -> list[str
 
 
 async def running(runtime: Runtime, container: Container) -> Container:
-    """Let it run."""
+    """Create and start a container."""
     await runtime.create(container)
     await runtime.launch(container.id)
     return container

@@ -24,7 +24,7 @@ from flota.rpc.contract import methods
 from flota.v1.objects_pb2 import Task
 from tests.cluster.dashboard.scene import dashboard
 
-# With the last word, `ps` appends each process's environment to its command.
+# `e` makes `ps` append each process's environment to its command.
 PS_ARGUMENTS = ("ax", "ww", "e")
 _STREAMS = ("Watch", "Events", "SubscribeLogs")
 
@@ -34,7 +34,7 @@ def _stacks(tasks: Sequence[Task]) -> set[str]:
 
 
 def _requests(name: str, fields: Sequence[str], tasks: Sequence[Task]) -> list[dict]:
-    """A call's request for each object that it can name."""
+    """Return one request for each object that the call can refer to."""
     ids = {"task_id": [task.id for task in tasks], "service_id": [task.service_id for task in tasks]}
     ids["secret_id"] = sorted({one.secret_id for task in tasks for one in task.spec.container.secrets})
     kinds = [{"kind": kind} for kind in ("service", "task", "secret", "config")]
@@ -66,7 +66,7 @@ def _leaves(message: Message) -> Iterator[bytes]:
 
 
 def api_answers(manager: LabNode, certificates: Path, tasks: Sequence[Task]) -> dict[str, bytes]:
-    """What a user gets from each call that reads."""
+    """Return the responses that a user gets from each read call."""
     files = ((certificates / name).read_bytes() for name in ("ca.pem", "key.pem", "cert.pem"))
     options = [("grpc.ssl_target_name_override", "swarm-manager"), ("grpc.enable_http_proxy", 0)]
     others = (*_STREAMS, "GetStack", "PlanStack", "ExplainService", "Top")
@@ -95,7 +95,7 @@ def api_answers(manager: LabNode, certificates: Path, tasks: Sequence[Task]) -> 
 
 
 def command_outputs(manager: LabNode, certificates: Path, commands: Sequence[str]) -> dict[str, bytes]:
-    """What each `flota` command prints for a user, whether or not it succeeds."""
+    """Return the output of each `flota` command for a user, whether or not it succeeds."""
     flota = [sys.executable, "-m", "flota.cli", "-H", f"tcp://{manager.address}"]
     variables = os.environ | {"FLOTA_CERT_PATH": str(certificates)}
     return {
@@ -125,7 +125,7 @@ def dashboard_pages(manager: LabNode, certificates: Path, tasks: Sequence[Task])
 
 
 def docker_answers(manager: LabNode, worker: LabNode, tasks: Sequence[Task]) -> dict[str, bytes]:
-    """What Docker's API tells root, who may read more than any role. The tasks run on `worker`."""
+    """Return the Docker API's responses to root, who may read more than any role. The tasks run on `worker`."""
 
     def ask(node: LabNode, path: str, *options: str) -> bytes:
         command = ["curl", "-fsS", "--unix-socket", "/run/flota/docker.sock", *options, f"http://d/{path}"]

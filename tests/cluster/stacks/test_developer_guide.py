@@ -35,7 +35,7 @@ services:
 secrets:
   key: {x-generate: {length: 24}}
 """
-# The source of its revision is kept without this content.
+# The stack's revision stores the source file without this secret's content.
 EXTRA = f"""
 services: {{web: {{secrets: [mail]}}}}
 secrets: {{mail: {{content: {WRITTEN}}}}}
@@ -61,7 +61,7 @@ def build_versions(node: LabNode, program: str, folder: Path) -> None:
 
 
 def install_psql(folder: Path) -> None:
-    """The program of the database's image becomes `folder`/psql."""
+    """Create `folder`/psql, which runs psql from the database's image."""
     with tarfile.open(image.archive("guide")) as images:
         [layer] = json.load(images.extractfile("manifest.json"))[0]["Layers"]
         (folder / "postgres").mkdir()
@@ -132,7 +132,7 @@ def everything_readable(swarm: Swarm, folder: Path) -> dict[str, bytes]:
         m1.flota("user", "create", role, str(folder / role), "--role", role)
         seen = secret_search.api_answers(m1, folder / role, tasks)
         seen |= secret_search.dashboard_pages(m1, folder / role, tasks)
-        # The command line has no source but these calls, so the role that may make all of them is enough.
+        # The CLI only prints what these calls return, so testing it as admin is enough.
         if role == "admin":
             seen |= secret_search.command_outputs(m1, folder / role, [one.format(folder=folder) for one in COMMANDS])
         found |= {f"{name} by {role}": data for name, data in seen.items()}

@@ -1,4 +1,4 @@
-"""Files as people have them, to running tasks: their images cannot be had here, so busybox stands in for each."""
+"""Real-world Compose files are deployed until their tasks run. busybox replaces their images, which are unavailable."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +15,7 @@ from tests.cluster.swarm import Swarm
 from tests.unit.stacks.projects import CASES, FILES, Case
 
 JOBS = ("replicated-job", "global-job")
-# What names machines, images or programs that are not here.
+# Keys that refer to machines, images or programs that a lab does not have.
 _ELSEWHERE = (
     *("entrypoint", "healthcheck", "user", "group_add", "volumes", "dns", "platform", "logging", "devices"),
     *("memswap_limit", "mem_swappiness", "ulimits", "oom_score_adj", "sysctls", "gpus"),
@@ -37,7 +37,7 @@ def portable(service: Any) -> Any:
 
 
 def override(case: Case) -> str:
-    """A file that goes over a case's: the tags are not data, so they are written in by hand."""
+    """Return an override file for a case. The YAML tags are not data, so they are unquoted by hand."""
     services = {name: portable(service) for name, service in case.load().tree["services"].items()}
     text = any_to_yaml({"services": services})
     for tag in ("!reset null", "!override"):
@@ -50,7 +50,7 @@ def override(case: Case) -> str:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_every_file_gets_its_tasks(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_every_compose_file_deploys_and_runs_its_tasks(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     with Swarm(make_lab(1, 2)) as swarm:
         m1 = swarm.lab.nodes["m1"]
         failed = {}
@@ -71,7 +71,7 @@ def stack_name(case: Case) -> str:
 
 
 def run(m1: LabNode, case: Case, folder: Path) -> None:
-    """Deploy it, look, remove it."""
+    """Deploy a case, check its replicas, and remove it."""
     name = stack_name(case)
     made = []
     for kind, thing in translate(case.load(), name).external:

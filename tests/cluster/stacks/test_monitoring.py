@@ -1,6 +1,6 @@
 """The stack of `flota monitoring export` on real machines: Prometheus finds the nodes, and no panel stays empty.
 
-Its images cannot be had here. Prometheus is Debian's, in an image made of its program; Grafana's place is held.
+The stack's images are unavailable. Prometheus is Debian's, packed into an image, and busybox replaces Grafana.
 """
 
 import json
@@ -30,13 +30,13 @@ services:
   prometheus: {ports: ["9090:9090"]}
   grafana: {image: busybox:latest, command: "sleep 100000"}
 """
-# Reads, writes and speaks, under a limit.
+# Generates disk and network activity.
 BUSY = (
     "while true; do dd if=/dev/zero of=/file bs=64k count=4 conv=fsync; wget -qO /dev/null http://page/; sleep 1; done"
 )
-# On cgroup v1 the kernel counts what containers read and write only where that is limited.
+# On cgroup v1 the kernel counts a container's disk I/O only if that is limited.
 COUNTS_DISKS = Path("/sys/fs/cgroup/cgroup.controllers").exists()
-# Series that are there only when something is wrong, and those of which a lab has none.
+# Series that exist only during a fault, or that a lab never has.
 SELDOM = {"prometheus_sd_refresh_failures_total", "flota_worker_log_collectors_away"}
 SELDOM |= {"flota_certificate_expiry_timestamp_seconds", "flota_certificate_start_timestamp_seconds"}
 SELDOM |= {"flota_backup_failed", "flota_backup_overdue", "flota_schedule_last_run_failed"}
@@ -67,7 +67,7 @@ def test_no_panel_stays_empty(make_lab: Callable[..., Lab], tmp_path: Path) -> N
 
     up = {("flota-managers", "m1"), ("flota-workers", "m1"), ("flota-workers", "w1"), ("prometheus", "localhost:9090")}
     wait_until(lambda: {(one["job"], one["instance"]) for one in found(m1, "up == 1")} == up, "all nodes scraped")
-    # Rates are of what happens from now on.
+    # Generate events after the first scrape, so that rates have data.
     m1.flota("service", "update", "--force", "--update-monitor=0s", "page")
     assert set(found_rules(m1)) == set(re.findall(r"alert: (\w+)", RULES))
     empty = {expression for panel in (*CLUSTER, *SERVICES) for expression, _ in panel.targets}
@@ -88,7 +88,7 @@ def test_no_panel_stays_empty(make_lab: Callable[..., Lab], tmp_path: Path) -> N
         wait_until(none_empty, "something in every panel", 60, 1)
     except AssertionError:
         pytest.fail(f"always empty: {json.dumps(sorted(empty), indent=1)}")
-    # What alerts look at is there; that they fire when they should is promtool's business (tests/unit/cli).
+    # The series that alerts use must exist. promtool tests that the alerts fire (tests/unit/cli).
     series = set(re.findall(r"\b((?:flota|swarm|container|prometheus)_\w+)(?=[{\s)\[]|$)", expressions(RULES)))
     assert {name for name in series - SELDOM if not found(m1, f"last_over_time({name}[5m])")} == set()
 
@@ -103,7 +103,7 @@ def pack(target: Path) -> None:
 
 
 def expressions(rules: str) -> str:
-    """What stands behind expr:, also when it goes on in the next lines."""
+    """Return the text of all `expr:` values, including multi-line ones."""
     return "\n".join(re.findall(r"expr: (?:>-)?(.*?)\n        (?:for|labels):", rules, re.DOTALL))
 
 
@@ -119,7 +119,7 @@ def ask(node: LabNode, path: str, **query: str) -> Any:
 
 
 def found(node: LabNode, expression: str) -> list[dict[str, str]]:
-    """The labels of what an expression gives now, where that is a number."""
+    """Return the labels of an expression's current results whose values are finite."""
     data = ask(node, "query", query=expression)
     return [one["metric"] for one in data["result"] if math.isfinite(float(one["value"][1]))] if data else []
 

@@ -1,4 +1,4 @@
-"""The example's registry: built and deployed by one command, with TLS, a password, and images that stay."""
+"""The example registry: built and deployed by one command, with TLS, a password and persistent images."""
 
 import re
 import shutil
@@ -31,7 +31,7 @@ pytestmark = [
 
 
 def debian(target: Path) -> None:
-    """What the Dockerfile begins with, where nothing is left to install: the programs of this machine."""
+    """Pack this machine's programs as the Dockerfile's base image, so that nothing needs to be installed."""
     said = "".join(
         subprocess.run(["ldd", shutil.which(name)], capture_output=True, text=True, check=True).stdout
         for name in PROGRAMS
@@ -44,7 +44,7 @@ def debian(target: Path) -> None:
         archive.add(Path("/etc/ssl/openssl.cnf").resolve(), "usr/lib/ssl/openssl.cnf")
 
 
-def test_one_command_brings_a_registry(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_one_command_deploys_a_working_registry(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(managers=1, workers=1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     debian(tmp_path / "programs.tar")
@@ -80,7 +80,7 @@ def test_one_command_brings_a_registry(make_lab: Callable[..., Lab], tmp_path: P
     with Swarm(lab) as swarm:
         wait_until(lambda: len(swarm.running("box")) == 2, "both nodes have it from there")
 
-    # Another registry, without a word of TLS, and a mirror of it.
+    # A second registry without TLS, and a mirror of it.
     quick = ("--update-monitor", "100ms", "--stop-grace-period", "1s")
     m1.flota(
         "service", "create", "--name", "origin", "-p", "5002:5000", *quick, "flota-registry:2.8", "sh", "-c", ORIGIN

@@ -49,7 +49,7 @@ volumes: {shared: }
 secrets: {token: {content: "geheim\\n"}}
 configs: {page: {content: unused}}
 """
-# Its second service cannot be: the port is taken.
+# The second service cannot be created, because its port is taken.
 OTHER = """
 services:
   first: {image: busybox:latest, command: sleep 100000, secrets: [key]}
@@ -65,7 +65,7 @@ def swarm(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
 
 
 def page(swarm: Swarm, node: str) -> list[str]:
-    """What the published port of a node answers; nothing while nobody does."""
+    """Return the lines of the response at a node's published port, or none on failure."""
     address = swarm.lab.nodes[node].address
     try:
         with urllib.request.urlopen(f"http://{address}:8090/", timeout=30) as answer:
@@ -86,7 +86,7 @@ def left(swarm: Swarm) -> tuple[int, ...]:
     )
 
 
-def test_a_stack_from_its_first_deploy_to_its_end(swarm: Swarm, tmp_path: Path) -> None:
+def test_a_stack_is_deployed_updated_rolled_back_exported_and_removed(swarm: Swarm, tmp_path: Path) -> None:
     m1 = swarm.lab.nodes["m1"]
     before = left(swarm)
     file = tmp_path / "compose.yml"

@@ -1,4 +1,4 @@
-"""A manager's side and a machine with a worker; whatever the machine has is taken away at the end."""
+"""A dispatcher and a machine with a worker. The machine is cleaned up after the test."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path

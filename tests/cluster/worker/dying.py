@@ -1,6 +1,6 @@
-"""A worker that is killed at one place of its own code, as kill -9 would: `python -m tests.cluster.worker.dying`.
+"""A worker that kills itself with SIGKILL at a chosen point: `python -m tests.cluster.worker.dying`.
 
-DIE_AT is `module:name:before` or `:after`, and `:N` if it is not the first call that counts.
+DIE_AT is `module:name:before` or `:after`, optionally followed by `:N` to die at the Nth call.
 """
 
 import functools
@@ -15,7 +15,7 @@ from flota.worker.__main__ import main
 
 
 def die() -> None:
-    """What comes after this is never done."""
+    """Kill this process. Never returns."""
     os.kill(os.getpid(), signal.SIGKILL)
     signal.pause()
 

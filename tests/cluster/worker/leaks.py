@@ -1,4 +1,4 @@
-"""What a node has that tasks could leave behind."""
+"""A node's resources that tasks could leak."""
 
 import os
 import re
@@ -10,7 +10,7 @@ from tests.cluster.worker.machine import Cluster, eventually, run
 
 
 async def cluster_is_empty(cluster: Cluster) -> None:
-    """Until nothing of any task is there."""
+    """Remove all tasks, and wait until their files are gone."""
     for task in list(cluster.swarm.store.tasks):
         await cluster.swarm.remove(task.id)
     run = Path(f"/proc/{cluster.machine.pid}/root{cluster.machine.run_directory}")
@@ -18,7 +18,7 @@ async def cluster_is_empty(cluster: Cluster) -> None:
 
 
 def left(cluster: Cluster) -> dict[str, object]:
-    """What could leak."""
+    """Return a snapshot of the resources that could leak."""
     machine = cluster.machine
     inside = Path(f"/proc/{machine.pid}/root")
     place = inside / str(machine.run_directory).lstrip("/")
@@ -41,16 +41,16 @@ def left(cluster: Cluster) -> dict[str, object]:
             if not {"images", "log-archive"} & set(Path(where).parts)
             for name in {*directories, *files} - {"log-archive"}
         ),
-        # The archive keeps the logs of removed tasks on purpose, but only whole ones.
+        # The archive keeps the logs of removed tasks on purpose, but must have no partial files.
         "unfinished archives": [path.name for path in machine.state.glob("log-archive/*.partial")],
-        # A connection or a thread more is no leak; one for each task is.
+        # A few extra descriptors or threads are normal. One for each task would be a leak.
         "descriptors": len(os.listdir(f"/proc/{machine.worker}/fd")) > 100,
         "threads": len(os.listdir(f"/proc/{machine.worker}/task")) > 60,
     }
 
 
 def interfaces(cluster: Cluster, namespace: str = "/proc/self/ns/net") -> list[str]:
-    """The names of a network namespace's interfaces; by itself the machine's."""
+    """Return the interface names of a network namespace, by default the machine's."""
     shown = run(*cluster.machine.entering("nsenter", f"--net={namespace}", "ip", "-o", "link"))
     return [line.split()[1] for line in shown.splitlines()]
 

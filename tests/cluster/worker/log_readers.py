@@ -26,9 +26,9 @@ class Person:
         tail: int | None = None,
         heard: Callable[[int], None] = lambda _: None,
     ) -> list[tuple[int, str]]:
-        """Streams and texts; those of the service without tasks, and no more than `until` of them if that is set.
+        """Return the stream and text of each log line, of `tasks` or else of the whole service.
 
-        `heard` is told how many there are so far.
+        A non-zero `until` stops after that many lines. `heard` is called with the number of lines so far.
         """
         request = SubscribeLogsRequest()
         request.selector.task_ids.extend(task.id for task in tasks)
@@ -49,5 +49,5 @@ class Person:
 
 
 def touch(path: str) -> None:
-    """Let a container go on."""
+    """Create a file that a container is waiting for."""
     Path(path).touch()

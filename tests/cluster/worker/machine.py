@@ -1,7 +1,7 @@
-"""One machine with a real worker process on it, and the manager's side that it talks to.
+"""One machine with a real worker process, and the dispatcher that the worker connects to.
 
-The machine is a network and mount namespace kept by a sleeping process, so that the worker in it may be killed and
-started again while its containers go on. It is joined to this machine by a cable of two addresses.
+The machine is a network and mount namespace kept alive by a sleeping process, so the worker can be killed and restarted
+while its containers keep running. A veth pair connects it to this machine.
 """
 
 import asyncio
@@ -50,12 +50,12 @@ def run(*command: str, check: bool = True) -> str:
 
 @cache
 def _block() -> int:
-    """Where this process's four addresses of 203.0.113.0/24 begin; its machines have them one after the other."""
+    """Reserve a /30 of 203.0.113.0/24 for this process, and return its first host number. Its machines reuse it."""
     return next(first for first in range(0, 256, 4) if reserve(f"203.0.113.{first}/30"))
 
 
 class Machine:
-    """`address` is the machine's, `gateway` this side's."""
+    """A machine in namespaces. `address` is its end of the veth pair, and `gateway` is the test's end."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -70,9 +70,9 @@ class Machine:
         self.power_on()
 
     def power_on(self, *, run_on_disk: bool = False) -> None:
-        """A kernel that was just started: namespaces with nothing in them, another boot id.
+        """Simulate a boot: empty namespaces and a new boot id.
 
-        `run_on_disk`: the run directory is not in memory, as it should be, and has kept what was in it.
+        With `run_on_disk`, the run directory is not a tmpfs and keeps its content from before.
         """
         self._boots += 1
         boot_id = self.directory / f"boot{self._boots}"
@@ -100,7 +100,7 @@ class Machine:
             raise
 
     def entering(self, *command: str) -> list[str]:
-        """The command on this machine."""
+        """Return a command line that runs `command` on this machine."""
         return ["nsenter", f"--target={self._watchdog.pid}", "--mount", "--net", "--uts", "--", *command]
 
     @property
@@ -122,7 +122,7 @@ class Machine:
         )
 
     async def start(self, config: WorkerConfig, die_at: str = "") -> str:
-        """Start a worker; gives back what it says: "ready", or why not. `die_at`: see dying.py."""
+        """Start a worker and return its first line: "ready", or the error. See dying.py for `die_at`."""
         module = "tests.cluster.worker.dying" if die_at else "flota.worker"
         env = ENVIRONMENT | os.environ | {"FLOTA_LOG": "info", "DIE_AT": die_at, "PYTHONPATH": str(ROOT)}
         with (self.directory / "log").open("ab") as log:
@@ -134,7 +134,7 @@ class Machine:
         return await start(module, stderr=stderr, inside=self._watchdog.pid, piped=True, env=env)
 
     async def tell(self, config: WorkerConfig) -> str:
-        """Write one more line to it; what it says to that."""
+        """Send the worker a new configuration, and return its response line."""
         assert self._process is not None
         assert self._process.stdin is not None
         assert self._process.stdout is not None
@@ -149,7 +149,7 @@ class Machine:
         await self._process.wait()
 
     async def stop(self) -> int:
-        """As the daemon does: its end of the pipe is closed."""
+        """Stop the worker by closing its stdin, as the daemon does. Return the exit status."""
         assert self._process is not None
         assert self._process.stdin is not None
         self._process.stdin.close()
@@ -166,7 +166,7 @@ class Machine:
 
     @property
     def pid(self) -> int:
-        """A process on this machine."""
+        """The PID of the process that keeps the machine's namespaces alive."""
         return self._watchdog.pid
 
     @property
@@ -177,11 +177,11 @@ class Machine:
 
     @property
     def runs(self) -> bool:
-        """Whether its worker does."""
+        """Whether the worker process is running."""
         return self._process is not None and self._process.returncode is None
 
     def power_off(self) -> None:
-        """Everything that is not on the disk is gone: processes, mounts, interfaces, control groups."""
+        """Simulate a power loss: remove all processes, mounts, interfaces and cgroups."""
         self.close()
 
     async def end(self) -> None:
@@ -200,7 +200,7 @@ class Machine:
         return {pid for group in self.groups() if not group.name.endswith("monitors") for pid in _processes(group)}
 
     def close(self) -> None:
-        """Take everything away, also what a dead worker left."""
+        """Remove the machine, including the leftovers of a dead worker."""
         self._end_processes()
         self._watchdog.kill()
         self._watchdog.wait()
@@ -210,7 +210,7 @@ class Machine:
 
     def _end_processes(self) -> None:
         deadline = time.monotonic() + TIMEOUT
-        # Monitors first: whoever has no power sees no other's end.
+        # Kill the monitors first: in a real power loss they would not record the containers' exits.
         groups = sorted(self.groups(), key=lambda group: not group.name.endswith("monitors"))
         while any(pids := [pid for group in groups for pid in _processes(group)]):
             assert time.monotonic() < deadline, "processes do not end"
@@ -240,7 +240,7 @@ class Cluster:
         return self.machine.config(self.machine.directory / "w1", [self.swarm.address], **values)
 
     async def boot(self, *, die_at: str = "", **values: Any) -> None:
-        """Start the worker as a member; it has an image `busybox`. `die_at`: see dying.py."""
+        """Start the worker as a cluster member, with the image `busybox`. See dying.py for `die_at`."""
         assert await self.machine.start(self.config(**values), die_at) == "ready", self.machine.log()
         async with self.machine.agent() as agent:
             if not (await agent.Status(AgentStatusRequest())).images:
@@ -249,7 +249,7 @@ class Cluster:
                 await agent.LoadImage(iter([LoadImageRequest(data=archive.read_bytes())]))
 
     def task(self, id: str, *command: str, **spec: Any) -> Task:
-        """A task on the node, as the scheduler leaves it; a single word with spaces is a line for the shell."""
+        """Return a task that is assigned to the node. A single argument with spaces is run by the shell."""
         words = ["/bin/sh", "-c", command[0]] if len(command) == 1 and " " in command[0] else list(command)
         made = Task(id=id.ljust(25, "0"), service_id="svc", node_id="w1", slot=1, desired_state=RUNNING)
         made.service_annotations.name = "web"
@@ -258,29 +258,29 @@ class Cluster:
         return made
 
     def log_file(self, task: Task) -> Path:
-        """Where the node keeps what a task said."""
+        """Return the path of a task's log."""
         return self.machine.state / "tasks" / task.id / "log"
 
     def output(self, task: Task) -> list[str]:
-        """What a task said, without times and streams."""
+        """Return a task's log lines, without timestamps and stream names."""
         with suppress(FileNotFoundError):
             return [line.split(" ", 3)[3] for line in self.log_file(task).read_text().splitlines()]
         return []
 
     def has_container(self, task: Task) -> bool:
-        """Whether anything of the task's container is there."""
+        """Whether any file or cgroup of the task's container exists."""
         places = (self.machine.run_directory / "tasks", self.machine.run_directory / "runtime")
         inside = [f"/proc/{self.machine.pid}/root{place}/{task.id}" for place in places]
         return any(map(os.path.exists, inside)) or any(CGROUPS.glob(f"*{self.machine.cgroup}/{task.id}"))
 
     def node(self) -> Node:
-        """The machine's node, as the managers have it."""
+        """Return the machine's Node from the store."""
         stored = self.swarm.store.nodes.get("w1")
         assert stored is not None
         return stored
 
     async def want(self, task: Task, state: "TaskState.ValueType") -> None:
-        """Change what is wanted of a task."""
+        """Set a task's desired state."""
         await self.swarm.change(task.id, lambda one: setattr(one, "desired_state", state))
 
     def status(self, task: Task) -> TaskStatus:
@@ -307,7 +307,7 @@ def seconds(value: float) -> Duration:
 
 
 async def eventually(condition: Callable[[], T], seconds: float = TIMEOUT) -> T:
-    """Ask until yes: for what other processes do in their own time."""
+    """Poll until `condition` is truthy, for effects of other processes. Return its value."""
     async with asyncio.timeout(seconds):
         while True:
             if value := condition():

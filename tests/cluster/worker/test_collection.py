@@ -1,4 +1,4 @@
-"""Images of a real worker that go by themselves, and those that do not: they came from a real registry."""
+"""Image garbage collection on a real worker, with images from a real registry."""
 
 import asyncio
 import json
@@ -50,7 +50,7 @@ def pulling(cluster: Cluster, registry: Registry, id: str, image: str, *command:
     return task
 
 
-async def test_images_go_by_age_but_none_that_a_task_needs(cluster: Cluster, registry: Registry) -> None:
+async def test_old_images_are_collected_unless_a_task_needs_them(cluster: Cluster, registry: Registry) -> None:
     await cluster.boot(insecure_registries=[registry.address], image_max_age_seconds=2)
     runs = pulling(cluster, registry, "runs", "shop/web:1", "sh", "-c", "while :; do :; done")
     ends = pulling(cluster, registry, "ends", "shop/other:1", "sh", "-c", "exit 0")
@@ -60,13 +60,13 @@ async def test_images_go_by_age_but_none_that_a_task_needs(cluster: Cluster, reg
     await cluster.swarm.create(runs, waits)
     pid = (await cluster.until(runs, RUNNING)).container.pid
     await cluster.until(waits, READY)
-    # The former is older by now, and needed.
+    # By now the first image is old enough to collect, but tasks use it.
     await cluster.swarm.create(ends)
     await cluster.until(ends, COMPLETE)
-    # By now it may be gone, or not yet.
+    # other:1 may or may not have been collected yet.
     assert await names_of(cluster) - {"other:1"} == {"busybox:latest", "web:1"}
     await until_images_are(cluster, "busybox:latest", "web:1")
-    # Also for the next worker it is needed.
+    # A restarted worker also keeps the image that is in use.
     await cluster.machine.kill()
     await cluster.boot(insecure_registries=[registry.address], image_max_age_seconds=2)
     again = pulling(cluster, registry, "again", "shop/other:1", "sh", "-c", "exit 0")
@@ -74,30 +74,30 @@ async def test_images_go_by_age_but_none_that_a_task_needs(cluster: Cluster, reg
     await cluster.until(again, COMPLETE)
     await until_images_are(cluster, "busybox:latest", "web:1")
     assert alive(pid)
-    # One task still needs it, and then none does.
+    # Remove the two tasks that use the image, one after the other.
     await cluster.swarm.remove(runs.id)
     await eventually(lambda: not alive(pid))
     await cluster.want(waits, RUNNING)
     await cluster.until(waits, COMPLETE)
     await cluster.swarm.remove(waits.id)
-    # Whoever loaded the other one could not load it again.
+    # busybox was loaded from a file and could not be pulled again, so it is kept.
     await until_images_are(cluster, "busybox:latest")
 
 
-async def test_a_task_s_image_takes_the_place_of_what_no_task_needs(cluster: Cluster, registry: Registry) -> None:
+async def test_a_pull_on_a_full_disk_evicts_only_unused_images(cluster: Cluster, registry: Registry) -> None:
     for name in ("first", "second"):
         registry.push(MadeImage([SHELL, tar([("data", os.urandom(5 << 20))])]), f"shop/{name}:1")
     images = cluster.machine.state / "images"
     images.mkdir(parents=True)
     run(*cluster.machine.entering("mount", "-t", "tmpfs", "-o", "size=18m", "tmpfs", str(images)))
-    # Marks that are never reached: only a pull that fails makes room.
+    # The watermarks are never reached, so only a failed pull frees space.
     settings = {"insecure_registries": [registry.address], "image_disk_high": 99, "image_disk_low": 98}
     await cluster.boot(**settings)
     first = pulling(cluster, registry, "first", "shop/first:1", "sh", "-c", "while :; do :; done")
     first.spec.resources.limits.nano_cpus = 20_000_000
     await cluster.swarm.create(first)
     pid = (await cluster.until(first, RUNNING)).container.pid
-    # An hour later.
+    # Simulate the passing of an hour.
     assert await cluster.machine.stop() == 0
     index = Path(f"/proc/{cluster.machine.pid}/root{images}/index.json")
     make_older(index, 3600)
@@ -112,7 +112,7 @@ async def test_a_task_s_image_takes_the_place_of_what_no_task_needs(cluster: Clu
     files = cluster.machine.state / "tasks" / first.id
     assert files.exists()
     await cluster.swarm.remove(first.id)
-    # Not only ended: a container that is still there needs its image.
+    # Wait for the container's removal: an exited container still uses its image.
     await eventually(lambda: not files.exists())
     assert await cluster.machine.stop() == 0
     make_older(index, 3600)
@@ -124,7 +124,7 @@ async def test_a_task_s_image_takes_the_place_of_what_no_task_needs(cluster: Clu
 
 
 def make_older(index: Path, seconds: float) -> None:
-    """As if images had last been needed that much earlier."""
+    """Move every image's last use `seconds` into the past."""
     document = json.loads(index.read_text())
     for one in document["images"].values():
         one["used"] -= seconds

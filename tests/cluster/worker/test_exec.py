@@ -1,4 +1,4 @@
-"""What people do with the running tasks of a real worker, asked for through a real leader: exec, attach, top, stats."""
+"""exec, attach, top and stats on a real worker's running tasks, through a real leader."""
 
 import asyncio
 import os
@@ -36,7 +36,7 @@ RUNNING, FAILED = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_FAILED
 
 
 class Said:
-    """What a command said."""
+    """A command's accumulated output and exit status."""
 
     def __init__(self) -> None:
         self.pid = 0
@@ -59,7 +59,7 @@ class Said:
 
 
 class Talk:
-    """A conversation with a command, or with a task's own program."""
+    """An exec or attach stream."""
 
     def __init__(self, call: Any) -> None:
         self.call = call
@@ -69,7 +69,7 @@ class Talk:
         await self.call.write(request)
 
     async def until(self, condition: Callable[[Said], object]) -> Said:
-        """Listen until it has said so much."""
+        """Read responses until `condition` is true of the output."""
         async with asyncio.timeout(TIMEOUT):
             while not condition(self.said):
                 answer = await self.call.read()
@@ -81,7 +81,7 @@ class Talk:
 
 
 class Person:
-    """Somebody on a manager, or on the node itself."""
+    """A client on a manager, or on the node itself."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -89,7 +89,7 @@ class Person:
 
     @asynccontextmanager
     async def tasks(self, *, here: bool = False) -> AsyncIterator[Any]:
-        """The service, on a manager or on the node's own socket."""
+        """Yield a Tasks stub for a manager, or with `here` for the node's own socket."""
         swarm = self._cluster.swarm
         where = f"unix://{self._cluster.machine.socket}"
         channel = local_channel(where) if here else node_channel(swarm.identity(self.node_id, self.role), swarm.address)
@@ -142,7 +142,7 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clus
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def one(shared: Cluster) -> AsyncIterator[tuple[Cluster, Task]]:
-    """A running task, web.1, of a service of its own."""
+    """A running task, web.1, of a new service."""
     service = Service(id="svc")
     service.spec.annotations.name = "web"
     await shared.swarm.create(service)
@@ -177,11 +177,11 @@ async def test_output_input_exit_code_and_environment(one: tuple[Cluster, Task])
     assert said.out.decode().splitlines() == ["uid=1000 gid=2000 groups=2000", "/etc", "of the task b /"]
     assert (await person.run("web", "pwd")).out == b"/tmp\n"
     assert (await person.run("web", "sh", "-c", "kill -9 $$")).exit == ExecExit(code=137)
-    # Without input it reads the end at once.
+    # Without stdin, the command reads EOF at once.
     assert (await person.run("web", "cat")).exit == ExecExit(code=0)
 
 
-async def test_a_terminal(one: tuple[Cluster, Task]) -> None:
+async def test_exec_with_a_tty_handles_resizes_and_ctrl_c(one: tuple[Cluster, Task]) -> None:
     cluster, _ = one
     start = ExecStart(task="web", command=["sh"], tty=True, stdin=True, size=TerminalSize(rows=33, columns=101))
     async with Person(cluster).exec(start) as talk:
@@ -192,8 +192,8 @@ async def test_a_terminal(one: tuple[Cluster, Task]) -> None:
             ExecRequest(stdin=b"while [ \"$(stty size)\" != '44 120' ]; do sleep 0.01; done; echo resi''zed\n")
         )
         await talk.until(lambda said: b"resized" in said.out)
-        # ^C ends what runs in it, not the shell.
-        # What runs says so itself: until then the shell may not have made way for it.
+        # ^C ends the foreground command, not the shell. Wait for the command's output first: before that, it may not be
+        # in the foreground yet.
         await talk.say(ExecRequest(stdin=b"sh -c \"echo go''es; exec sleep 1000\"\n"))
         await talk.until(lambda said: b"goes" in said.out)
         await talk.say(ExecRequest(stdin=b"\x03"))
@@ -214,7 +214,7 @@ async def test_a_signal_reaches_the_command(one: tuple[Cluster, Task]) -> None:
 
 
 @pytest.mark.parametrize("tty", [False, True])
-async def test_who_goes_ends_the_command_and_who_detaches_does_not(one: tuple[Cluster, Task], tty: bool) -> None:
+async def test_a_disconnect_ends_the_command_and_a_detach_does_not(one: tuple[Cluster, Task], tty: bool) -> None:
     cluster, task = one
     person = Person(cluster)
     start = ExecStart(task="web", command=["sh", "-c", "while true; do echo x; sleep 0.01; done"], tty=tty, stdin=True)
@@ -234,14 +234,14 @@ async def test_who_goes_ends_the_command_and_who_detaches_does_not(one: tuple[Cl
     async with person.exec(detached) as talk:
         alone = (await talk.until(lambda said: said.pid)).pid
     assert alive(alone)
-    # They end with their container, and nothing of them stays.
+    # Detached commands end with their container and leave nothing behind.
     await cluster.want(task, TaskState.TASK_STATE_REMOVE)
     await eventually(lambda: not alive(left) and not alive(alone))
     await eventually(lambda: not cluster.machine.processes() - before)
     await eventually(lambda: not cluster.has_container(task))
 
 
-async def test_what_cannot_be_run(one: tuple[Cluster, Task]) -> None:
+async def test_invalid_commands_and_exec_requests_are_reported(one: tuple[Cluster, Task]) -> None:
     cluster, task = one
     person = Person(cluster)
     said = await person.run("web", "nosuch")
@@ -282,8 +282,8 @@ async def test_a_task_that_has_ended_is_refused_with_its_state(one: tuple[Cluste
     assert (code, details) == (grpc.StatusCode.FAILED_PRECONDITION, "task web is not running: it is failed")
 
 
-async def test_workers_may_not(one: tuple[Cluster, Task]) -> None:
-    """Who took over a worker has that worker's tasks, and no others."""
+async def test_workers_may_not_exec(one: tuple[Cluster, Task]) -> None:
+    """A compromised worker must not gain access to other nodes' tasks."""
     cluster, _ = one
     person = Person(cluster)
     person.node_id, person.role = "w7", WORKER
@@ -357,7 +357,7 @@ async def test_stats(one: tuple[Cluster, Task]) -> None:
         assert {figures.task_id for answer in both for figures in answer.tasks} == {task.id, other.id}
 
 
-async def test_a_reader_who_does_not_read_makes_the_command_wait(one: tuple[Cluster, Task]) -> None:
+async def test_a_client_that_does_not_read_blocks_the_command(one: tuple[Cluster, Task]) -> None:
     cluster, _ = one
     start = ExecStart(task="web", command=["sh", "-c", "head -c 40000000 /dev/zero; echo done >/tmp/done"])
     async with Person(cluster).exec(start) as talk:
@@ -367,7 +367,7 @@ async def test_a_reader_who_does_not_read_makes_the_command_wait(one: tuple[Clus
         await talk.until(lambda said: said.length == 40_000_000)
 
 
-async def test_a_node_that_is_gone_is_named(one: tuple[Cluster, Task]) -> None:
+async def test_a_broken_connection_error_names_the_node(one: tuple[Cluster, Task]) -> None:
     cluster, _ = one
     person = Person(cluster)
     async with person.exec(ExecStart(task="web", command=["sleep", "1000"])) as talk:

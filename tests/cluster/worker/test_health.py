@@ -1,4 +1,4 @@
-"""Health checks of a real image, in containers of a real worker, and what the node shows of them."""
+"""Health checks of a real image on a real worker, and the health status that the node reports."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ STARTING, RUNNING, FAILED = TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_
 
 
 async def make_image(cluster: Cluster, *changes: str) -> None:
-    """An image `checked`: busybox, and what Dockerfile instructions add to it."""
+    """Import the image `checked`: busybox with the given Dockerfile instructions."""
     with tarfile.open(cluster.machine.directory / "busybox.tar") as archive:
         manifest = archive.extractfile("manifest.json")
         assert manifest is not None
@@ -29,14 +29,12 @@ async def make_image(cluster: Cluster, *changes: str) -> None:
 
 
 async def shown(cluster: Cluster, task: Task) -> LocalContainer:
-    """What the node knows of the task's container."""
+    """Return the node's record of the task's container."""
     async with cluster.machine.agent() as agent:
         return (await agent.ListTasks(ListLocalTasksRequest())).containers[task.id]
 
 
-async def test_the_images_check_alone_decides_when_a_task_runs_and_that_it_fails(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+async def test_the_images_health_check_decides_when_a_task_runs_and_fails(cluster: Cluster, tmp_path: Path) -> None:
     await cluster.boot()
     await make_image(
         cluster,
@@ -70,7 +68,7 @@ async def test_the_images_check_alone_decides_when_a_task_runs_and_that_it_fails
     assert (health.state, health.log[-1].exit_code, health.log[-1].output) == (ContainerHealth.STATE_HEALTHY, 0, "fine")
     assert len(health.log) == 5
 
-    # The next worker knows that it was healthy, and goes on.
+    # A restarted worker restores the healthy state and resumes the checks.
     await cluster.machine.kill()
     await cluster.boot()
     await eventually(lambda: cluster.node().status.state)
@@ -79,7 +77,7 @@ async def test_the_images_check_alone_decides_when_a_task_runs_and_that_it_fails
     status = await cluster.until(task, FAILED)
     assert status.error == "unhealthy: the health check failed 2 times in a row, at last: exit code 3: not well"
     assert not alive(pid)
-    # What it failed of can still be looked at.
+    # The failed checks can still be inspected.
     health = (await shown(cluster, task)).health
     assert (health.state, health.failing_streak) == (ContainerHealth.STATE_UNHEALTHY, 2)
     assert [probe.exit_code for probe in health.log][-2:] == [3, 3]

@@ -1,6 +1,6 @@
-"""A worker that is killed at each point of a task's life: the next one takes the task up where it is.
+"""A worker is killed at each point of a task's lifecycle, and the next worker resumes the task.
 
-The task's program is never started twice, its exit code is the one it ended with, and nothing is left of it.
+The task's program never starts twice, its exit code is preserved, and nothing leaks.
 """
 
 import asyncio
@@ -52,15 +52,15 @@ _POINTS = [
     f"{_MAKER}._place:after",
     "flota.worker.runtime.monitor:launch:after",
     "flota.worker.runtime.monitor:Record.write:after",
-    # What is remembered of it: READY, STARTING, STARTING (health), RUNNING, SHUTDOWN.
+    # The journal records READY, STARTING, STARTING (health), RUNNING and SHUTDOWN.
     *(f"{_JOURNAL}.observed:{when}:{number}" for number in range(1, 6) for when in ("before", "after")),
     "flota.worker.logs.chain:_prepare:before",
     "flota.worker.logs.chain:arrange:after",
-    # It runs.
+    # While the container starts and runs.
     "flota.worker.runtime.oci:Program.start:before",
     "flota.worker.runtime.oci:Program.execute:before",
     "flota.worker.runtime.oci:Program.execute:after",
-    # It ends.
+    # While the container stops and is removed.
     f"{_RUNTIME}.signal:before",
     "flota.worker.standalone.bridges:Bridges.detach:before",
     "flota.overlay.network:Network.detach:after",
@@ -69,7 +69,7 @@ _POINTS = [
     "flota.worker.logs.chain:finish:after",
     "flota.worker.volumes.store:Volumes.release:before",
     "flota.worker.volumes.store:Volumes.release:after",
-    # Three are of the worker's start.
+    # The first three calls happen when the worker starts.
     *(f"flota.worker.runtime.mounts:delete:after:{number}" for number in range(4, 8)),
     f"{_DIRECTORIES}.delete:before",
     f"{_DIRECTORIES}.delete:after",
@@ -81,7 +81,7 @@ _POINTS = [
 
 @pytest_asyncio.fixture(loop_scope="module", scope="module")
 async def scene(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[Cluster, dict[str, object]]]:
-    """One machine for all points, and what is on it without tasks."""
+    """One machine for all kill points, and a snapshot of its resources as the baseline."""
     directory = tmp_path_factory.mktemp("points")
     machine = Machine(directory)
     try:
@@ -95,7 +95,7 @@ async def scene(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple
             await swarm.create(Network(id="n1".ljust(25, "0"), vni=4096, ipam=[ipam]), secret)
             (directory / "door").mkdir()
             try:
-                # The network is to stay, and once through it all is for whatever else stays for the next ones.
+                # One task keeps the network alive. A warm-up task creates the other resources that later tasks reuse.
                 await made.boot()
                 watchdog = made.task("keeper", "sleep", "100000")
                 watchdog.networks.append(NetworkAttachment(network_id="n1".ljust(25, "0"), addresses=["10.77.0.9/24"]))
@@ -128,7 +128,7 @@ def task_with_everything(cluster: Cluster) -> Task:
 
 
 async def through(cluster: Cluster, task: Task, dying: int = 0) -> None:
-    """A task's whole life. The worker `dying`, which dies on the way, is followed by one that does not."""
+    """Run a task's whole lifecycle. When the worker with the PID `dying` dies, start a normal one."""
     machine = cluster.machine
     await cluster.swarm.create(task)
     await eventually(lambda: cluster.status(task).state >= RUNNING or not machine.runs)
@@ -156,7 +156,7 @@ async def through(cluster: Cluster, task: Task, dying: int = 0) -> None:
     assert door.read_text() == "start\n", "its program was started more than once"
     volume = f"v{task.id}"
     await eventually(lambda: not os.listdir(machine.state / "volumes" / volume / "users"))
-    # The image's content came into the volume once, and wholly.
+    # The image's content was copied into the volume once, and completely.
     data = machine.state / "volumes" / volume / "_data"
     assert sorted(os.listdir(data))[:1] == ["group"]
     await remove_volume(machine, volume)
@@ -180,7 +180,7 @@ def is_gone(machine: Machine, task: Task) -> bool:
 
 
 @pytest.mark.parametrize("point", [*_ALWAYS, *(pytest.param(one, marks=pytest.mark.slow) for one in _POINTS)])
-async def test_killed(scene: tuple[Cluster, dict[str, object]], point: str) -> None:
+async def test_a_task_survives_a_worker_kill_at_any_point(scene: tuple[Cluster, dict[str, object]], point: str) -> None:
     cluster, before = scene
     machine = cluster.machine
     await cluster.boot(die_at=point)
@@ -194,14 +194,14 @@ async def test_killed(scene: tuple[Cluster, dict[str, object]], point: str) -> N
         await machine.end()
 
 
-async def test_a_worker_that_is_killed_while_it_compiles_a_filter_leaves_no_process_for_good(
+async def test_a_worker_killed_while_compiling_a_seccomp_filter_leaks_no_process(
     scene: tuple[Cluster, dict[str, object]],
 ) -> None:
     cluster, _ = scene
     machine = cluster.machine
 
     def waiting() -> list[Path]:
-        """Processes of the container that is made for that, and never started."""
+        """Return the processes of the temporary container that is created, but never started, for the filter."""
         found = []
         for process in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Containers of a real worker, told by a real dispatcher: start, stop, fail, and what the managers learn of it."""
+"""Tasks on a real worker with a real dispatcher: start, stop, failure, and the reported status."""
 
 import asyncio
 
@@ -23,7 +23,7 @@ READY, FAILED, REJECTED = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_FAILE
 SHUTDOWN, REMOVE = TaskState.TASK_STATE_SHUTDOWN, TaskState.TASK_STATE_REMOVE
 
 
-async def test_a_task_runs_and_ends_when_it_is_told_to(cluster: Cluster) -> None:
+async def test_a_task_runs_and_stops_on_shutdown(cluster: Cluster) -> None:
     await cluster.boot()
     task = cluster.task("one", "trap 'echo bye; exit 0' TERM; echo ready; while true; do sleep 0.05; done")
     await cluster.swarm.create(task)
@@ -34,13 +34,13 @@ async def test_a_task_runs_and_ends_when_it_is_told_to(cluster: Cluster) -> None
     assert (status.container.exit_code, status.error) == (0, "")
     assert not alive(pid)
     await eventually(lambda: not cluster.has_container(task))
-    # What it said can be asked for as long as the managers know it.
+    # The log is kept until the managers remove the task.
     assert cluster.output(task) == ["ready", "bye"]
     await cluster.swarm.remove(task.id)
     await eventually(lambda: not cluster.log_file(task).exists())
 
 
-async def test_one_that_does_not_listen_is_killed_after_its_grace(cluster: Cluster) -> None:
+async def test_a_task_that_ignores_sigterm_is_killed_after_its_grace_period(cluster: Cluster) -> None:
     await cluster.boot()
     task = cluster.task(
         "deaf", "trap '' TERM; echo ready; while true; do sleep 0.05; done", stop_grace_period=seconds(0.3)
@@ -55,7 +55,7 @@ async def test_one_that_does_not_listen_is_killed_after_its_grace(cluster: Clust
         assert (await cluster.until(one, SHUTDOWN)).container.exit_code == 137
 
 
-async def test_the_stop_signal_is_the_specs(cluster: Cluster) -> None:
+async def test_the_specs_stop_signal_is_used(cluster: Cluster) -> None:
     await cluster.boot()
     task = cluster.task("usr1", "trap 'exit 7' USR1; echo ready; while true; do sleep 0.05; done", stop_signal="USR1")
     await cluster.swarm.create(task)
@@ -65,7 +65,7 @@ async def test_the_stop_signal_is_the_specs(cluster: Cluster) -> None:
     assert (await cluster.until(task, SHUTDOWN)).container.exit_code == 7
 
 
-async def test_an_end_by_itself_is_told_with_its_code(cluster: Cluster) -> None:
+async def test_an_exit_is_reported_with_its_code(cluster: Cluster) -> None:
     await cluster.boot()
     good, bad = cluster.task("good", "true"), cluster.task("bad", "echo oh; exit 3")
     await cluster.swarm.create(good, bad)
@@ -76,7 +76,7 @@ async def test_an_end_by_itself_is_told_with_its_code(cluster: Cluster) -> None:
     assert len({done.container.container_id, failed.container.container_id}) == 2
 
 
-async def test_what_cannot_be_prepared_is_rejected_and_says_why(cluster: Cluster) -> None:
+async def test_a_task_that_cannot_be_prepared_is_rejected_with_the_cause(cluster: Cluster) -> None:
     await cluster.boot()
     missing = cluster.task("missing", "true")
     missing.spec.container.image = "nothing:1"
@@ -91,7 +91,7 @@ async def test_what_cannot_be_prepared_is_rejected_and_says_why(cluster: Cluster
     assert not any(map(cluster.has_container, (missing, nowhere, bind, template)))
 
 
-async def test_one_that_is_wanted_ready_waits_for_its_turn(cluster: Cluster) -> None:
+async def test_a_task_with_desired_state_ready_is_prepared_but_not_started(cluster: Cluster) -> None:
     await cluster.boot()
     task = cluster.task("next", "sleep", "1000")
     task.desired_state = READY
@@ -107,7 +107,7 @@ async def test_one_that_is_wanted_ready_waits_for_its_turn(cluster: Cluster) -> 
     await eventually(lambda: not cluster.has_container(other))
 
 
-async def test_health_decides_when_it_runs_and_that_it_fails(cluster: Cluster) -> None:
+async def test_the_health_check_decides_when_a_task_runs_and_fails(cluster: Cluster) -> None:
     await cluster.boot()
     check = HealthConfig(
         test=["CMD-SHELL", "test -e /tmp/well || { echo not well; exit 1; }"],
@@ -166,10 +166,10 @@ async def test_tasks_find_each_other_on_their_network(cluster: Cluster) -> None:
     assert cluster.output(client) == ["hello"]
 
 
-async def test_a_port_of_the_node_leads_to_the_task(cluster: Cluster) -> None:
+async def test_a_host_mode_port_reaches_the_task(cluster: Cluster) -> None:
     await cluster.boot()
     network = Network(id="n1".ljust(25, "0"), vni=4096, ipam=[IpamConfig(subnet="10.77.0.0/24", gateway="10.77.0.1")])
-    # A shell as process 1 does not end by SIGTERM.
+    # A shell as PID 1 ignores SIGTERM.
     task = cluster.task(
         "server", "echo hello > /tmp/hello; nc -ll -p 80 -e cat /tmp/hello", stop_grace_period=seconds(0)
     )
@@ -191,7 +191,7 @@ async def test_a_port_of_the_node_leads_to_the_task(cluster: Cluster) -> None:
 
 
 async def _ask(address: str, port: int) -> bytes:
-    """What is said there; nothing when nobody is."""
+    """Return the data that the port sends, or nothing if the connection fails."""
     try:
         reader, writer = await asyncio.open_connection(address, port)
         answer = await reader.read()
@@ -201,7 +201,7 @@ async def _ask(address: str, port: int) -> bytes:
         return b""
 
 
-async def test_fifty_at_once(cluster: Cluster) -> None:
+async def test_fifty_tasks_start_and_stop_concurrently(cluster: Cluster) -> None:
     await cluster.boot()
     tasks = [cluster.task(f"many{number:02d}", "sleep", "1000", stop_grace_period=seconds(0)) for number in range(50)]
     await cluster.swarm.create(*tasks)

@@ -1,4 +1,4 @@
-"""What containers of a real worker say, asked for through the real broker."""
+"""The logs of a real worker's containers, read through the real log broker."""
 
 import asyncio
 from contextlib import suppress
@@ -50,8 +50,8 @@ async def test_a_service_is_followed_through_its_tasks(booted: Cluster) -> None:
     assert {text for _, text in await following} == {"first\n", "second\n", "third\n"}
 
 
-async def test_a_follower_misses_nothing_when_logs_are_replaced(booted: Cluster) -> None:
-    # 3,500 bytes a round: nearly each brings a new file, and none begins before the last one was heard.
+async def test_a_follower_misses_nothing_when_logs_rotate(booted: Cluster) -> None:
+    # Each batch has 3,500 bytes, so nearly each rotates the log. A batch waits until the previous one was received.
     rounds = "r=0; while [ $r -lt 6 ]; do n=0; while [ $n -lt 60 ]; do echo line $r $n; n=$((n+1)); done; r=$((r+1))"
     task = booted.task("one", f"{rounds}; while [ ! -e /go$r ]; do sleep 0.01; done; done")
     task.log_driver.CopyFrom(Driver(name="json-file", options={"max-size": "4k"}))
@@ -67,7 +67,7 @@ async def test_a_follower_misses_nothing_when_logs_are_replaced(booted: Cluster)
     assert booted.log_file(task).stat().st_size < 5000
 
 
-async def test_following_goes_on_when_the_worker_is_started_again(booted: Cluster) -> None:
+async def test_logs_can_be_followed_after_a_worker_restart(booted: Cluster) -> None:
     task = booted.task("one", "echo before; while [ ! -e /go ]; do sleep 0.05; done; echo after")
     await booted.swarm.create(task)
     await booted.until(task, RUNNING)
@@ -82,8 +82,8 @@ async def test_following_goes_on_when_the_worker_is_started_again(booted: Cluste
     assert [text for _, text in await following] == ["before\n", "after\n"]
 
 
-async def test_full_files_are_kept_and_a_kill_of_the_worker_loses_nothing(booted: Cluster) -> None:
-    # 60 KB of lines in files of 8 KB; the worker is killed in the middle, and back while one more file fills.
+async def test_rotated_files_are_kept_and_a_worker_kill_loses_no_line(booted: Cluster) -> None:
+    # 60 KB of lines in files of 8 KB. The worker is killed halfway, and restarted while another file fills.
     task = booted.task(
         "one",
         "n=0; while [ $n -lt 800 ]; do echo line $n; n=$((n+1));"
@@ -106,7 +106,7 @@ async def test_full_files_are_kept_and_a_kill_of_the_worker_loses_nothing(booted
         await eventually(partial(_says, booted.log_file(task), f"line {100 * part - 1}"))
         touch(f"{root}/go{part}")
         if not 4 <= part < 6:
-            # The worker has seen to the one before.
+            # Wait until the worker has rotated the previous file.
             await eventually((directory / "log.tmp").exists)
     expected = [f"line {n}\n" for n in range(800)]
     assert [text for _, text in await following] == expected[:400]
@@ -123,7 +123,7 @@ async def test_full_files_are_kept_and_a_kill_of_the_worker_loses_nothing(booted
     assert [text for _, text in await Person(booted).logs(task)] == expected
 
 
-async def test_a_flooded_log_has_its_last_lines_and_its_bound(booted: Cluster) -> None:
+async def test_a_flooded_log_keeps_its_last_lines_and_its_size_limit(booted: Cluster) -> None:
     task = booted.task("one", "yes $(printf %01000d 0) | head -c 16000000; echo; echo last; sleep 1000")
     task.log_driver.CopyFrom(Driver(name="json-file", options={"max-size": "2m", "max-file": "3"}))
     await booted.swarm.create(task)
@@ -136,16 +136,16 @@ async def test_a_flooded_log_has_its_last_lines_and_its_bound(booted: Cluster) -
         return _says(log, "last")
 
     await eventually(is_over)
-    # Three files, and those that come while the worker does not look.
+    # Three files, plus those that fill between two checks by the worker.
     assert largest < 6 * (2 << 20)
-    # Two full ones at least, and what is in the third.
+    # At least two full files, plus the third.
     lines = await Person(booted).logs(task)
     assert len(lines) > 2 * (2 << 20) / 1100
     assert lines[-1][1] == "last\n"
 
 
 def _says(log: Path, last: str) -> bool:
-    """Whether this is the last line on the disk, whoever looks after the log."""
+    """Whether `last` is the last line of the log on disk. Works without a worker."""
     file = LogFile(log, tail=1)
     entries = file.read() or []
     file.close()
@@ -153,7 +153,7 @@ def _says(log: Path, last: str) -> bool:
 
 
 def _on_disk(directory: Path) -> int:
-    """Bytes of the files in it, each counted once."""
+    """Return the total size of the log files in the directory, counting hard links once."""
     found = {}
     for one in directory.glob("log*"):
         with suppress(FileNotFoundError):

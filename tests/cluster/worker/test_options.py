@@ -1,6 +1,6 @@
-"""Options of `service create` that touch a container, one by one, on containers of a real worker.
+"""The container options of `service create`, one by one, on a real worker.
 
-What concerns files, mounts, capabilities and control groups alone is in tests/cluster/runtime/test_inside.py.
+tests/cluster/runtime/test_inside.py covers files, mounts, capabilities and cgroups without a worker.
 """
 
 import os
@@ -55,7 +55,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
 
 
 async def said(cluster: Cluster, task: Task) -> list[str]:
-    """Run it to its end; what it said."""
+    """Run a task to completion and return its output."""
     await cluster.swarm.create(task)
     status = await cluster.until(task, COMPLETE, FAILED, REJECTED)
     assert status.state == COMPLETE, status
@@ -89,7 +89,9 @@ SPECS: list[tuple[str, dict[str, Any], list[str]]] = [
 
 
 @pytest.mark.parametrize(("line", "spec", "expected"), SPECS, ids=[",".join(spec) for _, spec, _ in SPECS])
-async def test_it_reaches_the_container(cluster: Cluster, line: str, spec: dict[str, Any], expected: list[str]) -> None:
+async def test_an_option_takes_effect_in_the_container(
+    cluster: Cluster, line: str, spec: dict[str, Any], expected: list[str]
+) -> None:
     task = cluster.task(new_id(), "sh", "-c", line)
     task.spec.container.MergeFrom(ContainerSpec(**{key: value for key, value in spec.items() if key != "command"}))
     if "command" in spec:
@@ -103,7 +105,7 @@ async def test_an_oom_score_applies_within_the_reservation(cluster: Cluster) -> 
     assert await said(cluster, task) == ["321"]
 
 
-async def test_a_container_that_reaches_the_processes_of_its_node_leaves_none_behind(cluster: Cluster) -> None:
+async def test_a_container_with_the_hosts_pid_namespace_leaves_no_process(cluster: Cluster) -> None:
     task = cluster.task(new_id(), "sh", "-c", "readlink /proc/self/ns/pid; sleep 1000 & echo $!")
     task.spec.container.pid = "host"
     namespace, other = await said(cluster, task)
@@ -112,7 +114,7 @@ async def test_a_container_that_reaches_the_processes_of_its_node_leaves_none_be
 
 
 async def test_devices(cluster: Cluster, tmp_path: Path) -> None:
-    """They are there, with the node's owner and mode, and may be used as far as was asked for."""
+    """Devices appear with the node's owner and mode, and with the requested permissions."""
     os.mknod(tmp_path / "zero", 0o20640, os.makedev(1, 5))
     os.mknod(tmp_path / "null", 0o20666, os.makedev(1, 3))
     os.chown(tmp_path / "zero", 0, 20)
@@ -128,7 +130,7 @@ async def test_devices(cluster: Cluster, tmp_path: Path) -> None:
     assert lines[:2] == ["3", "640:20"]
     assert {"zero", "null"} <= set(lines)
     assert "file" not in lines
-    # The directory's rule lets zero be written to as well: rules add up, as Docker's do.
+    # The directory's rule also makes `zero` writable: rules add up, as in Docker.
     for source, words in (
         (str(tmp_path / "nope"), "nope is not on this node"),
         (str(tmp_path / "file"), "file is no device on this node: for files and directories use a bind mount"),
@@ -140,7 +142,7 @@ async def test_devices(cluster: Cluster, tmp_path: Path) -> None:
         assert words in status.error
 
 
-async def test_generic_resources_are_named(cluster: Cluster) -> None:
+async def test_generic_resources_are_passed_in_the_environment(cluster: Cluster) -> None:
     task = cluster.task(new_id(), "echo $DOCKER_RESOURCE_GPU $DOCKER_RESOURCE_SLOT")
     task.assigned_generic.extend(
         [
@@ -187,7 +189,7 @@ async def test_limits(cluster: Cluster) -> None:
     ],
     ids=["code", "signal", "kill", "memory"],
 )
-async def test_ends_are_told_with_dockers_code_and_their_cause(
+async def test_exits_are_reported_with_dockers_code_and_their_cause(
     cluster: Cluster, line: str, code: int, error: str, oom_killed: bool
 ) -> None:
     task = cluster.task(new_id(), "sh", "-c", line, init=code != 3 and not oom_killed)
@@ -206,7 +208,7 @@ async def test_a_memory_limit_that_is_too_low_is_refused(cluster: Cluster) -> No
     assert "invalid memory limit 1048576: at least 4194304 bytes (4 MiB)" in status.error
 
 
-async def test_without_a_log(cluster: Cluster) -> None:
+async def test_the_log_driver_none_writes_no_log(cluster: Cluster) -> None:
     task = cluster.task(new_id(), "echo hello")
     task.log_driver.CopyFrom(Driver(name="none"))
     assert await said(cluster, task) == []
@@ -214,7 +216,7 @@ async def test_without_a_log(cluster: Cluster) -> None:
 
 
 async def test_faults_of_a_program_stay_within_its_container(cluster: Cluster, tmp_path: Path) -> None:
-    """A fork bomb within its limit, and a log that is flooded, beside a task that goes on."""
+    """A fork bomb with a PID limit and a log flood run beside a task that must keep working."""
     calm = cluster.task(new_id(), "while true; do echo tick; sleep 0.05; done")
     bomb = cluster.task(new_id(), "b() { b | b & }; b; sleep 1000")
     bomb.spec.resources.pids_limit = 30
@@ -251,15 +253,15 @@ async def test_faults_of_a_program_stay_within_its_container(cluster: Cluster, t
 @pytest.mark.parametrize(
     "cycles", [30, pytest.param(500, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])], ids=["30", "500"]
 )
-async def test_nothing_is_left_of_tasks_that_come_and_go(cluster: Cluster, cycles: int) -> None:
-    """Mounts, namespaces, interfaces, rules, control groups, processes, files, what the worker has open: as before."""
+async def test_repeated_task_creation_and_removal_leaks_nothing(cluster: Cluster, cycles: int) -> None:
+    """Checks mounts, namespaces, interfaces, rules, cgroups, processes, files and the worker's descriptors."""
     await cluster_is_empty(cluster)
     network = Network(id="n1".ljust(25, "0"), vni=4096, ipam=[IpamConfig(subnet="10.77.0.0/24", gateway="10.77.0.1")])
     secret = Secret(id="s1")
     secret.spec.annotations.name, secret.spec.data = "password", b"hidden"
     await cluster.swarm.create(network, secret)
     before: dict[str, object] = {}
-    # The first ten make the worker's threads, and whatever else stays for the next ones.
+    # The first ten tasks are a warm-up: they create the worker's threads and other reusable resources.
     for begin in range(0, cycles + 10, 10):
         tasks = [cluster.task(new_id(), "echo hello > /file; exec sleep 1000", init=True) for _ in range(10)]
         for number, task in enumerate(tasks, 5):

@@ -1,4 +1,4 @@
-"""A real worker that needs an image from a real registry, on the other end of its machine's cable."""
+"""A real worker pulls images from a real registry, which runs outside its machine."""
 
 import asyncio
 import json
@@ -38,7 +38,7 @@ def registry(cluster: Cluster, tmp_path: Path) -> Iterator[Registry]:
     made.stop()
 
 
-async def test_tasks_pull_what_is_not_here(cluster: Cluster, registry: Registry) -> None:
+async def test_tasks_pull_missing_images(cluster: Cluster, registry: Registry) -> None:
     await cluster.boot(insecure_registries=[registry.address])
     name = f"{registry.address}/shop/web:1"
     tasks = [cluster.task(id) for id in ("one", "two")]
@@ -57,7 +57,7 @@ async def test_tasks_pull_what_is_not_here(cluster: Cluster, registry: Registry)
     assert f"no such image: {registry.address}/shop/none:1" in (await cluster.until(wrong, REJECTED)).error
 
 
-async def test_people_pull_and_see_how_it_goes(cluster: Cluster, registry: Registry) -> None:
+async def test_a_manual_pull_reports_its_progress(cluster: Cluster, registry: Registry) -> None:
     await cluster.boot(insecure_registries=[registry.address])
     name = f"{registry.address}/shop/web:1"
     async with cluster.machine.agent() as agent:
@@ -72,7 +72,7 @@ async def test_people_pull_and_see_how_it_goes(cluster: Cluster, registry: Regis
         assert f"refuses {name}9" in str(error)
 
 
-async def test_a_worker_that_is_killed_in_the_middle_goes_on_there(cluster: Cluster, tmp_path: Path) -> None:
+async def test_a_pull_resumes_after_the_worker_was_killed(cluster: Cluster, tmp_path: Path) -> None:
     far = 2_000_000
     layer = tar([("large", os.urandom(2 * far))])
     image = MadeImage([layer])
@@ -113,7 +113,7 @@ async def _pulled(agent: "AgentAsyncStub", name: str) -> str:
     return [message async for message in agent.PullImage(PullImageRequest(reference=name))][-1].image.id
 
 
-async def test_credentials_that_have_run_out_are_made_anew_by_a_helper_of_the_managers(
+async def test_expired_credentials_are_refreshed_by_a_credential_helper_on_the_managers(
     cluster: Cluster, registry: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     helper = tmp_path / "docker-credential-cloud"
@@ -128,12 +128,12 @@ async def test_credentials_that_have_run_out_are_made_anew_by_a_helper_of_the_ma
     for pulls in (1, 2, 3):
         task = cluster.task(f"fresh{pulls}")
         task.spec.container.image = f"{registry.address}/shop/web:1"
-        # What a person gave when the service was made.
+        # The expired credentials from the service's creation.
         task.spec.container.registry_auth = registry_auth(password="of yesterday")
         await cluster.swarm.create(task)
         await cluster.until(task, COMPLETE)
         assert (tmp_path / "asked").read_text() == registry.address * pulls
-    # A helper that fails is no worse than none.
+    # A failing helper has the same effect as no helper.
     helper.write_text("#!/bin/sh\nexit 1\n")
     cluster.swarm.dispatcher._helpers = Helpers({registry.address: "cloud"})
     other = cluster.task("other")

@@ -1,4 +1,4 @@
-"""A worker that dies, or loses its managers: containers go on, nothing that happened is lost."""
+"""A worker dies or loses its managers: containers keep running, and no status change is lost."""
 
 import asyncio
 import os
@@ -71,8 +71,8 @@ async def test_health_is_monitored_by_the_next_worker(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("run_on_disk", [False, True], ids=["run in memory", "run on disk"])
-async def test_a_reboot(cluster: Cluster, run_on_disk: bool) -> None:
-    """All that lived is gone, and that is what is told; what is on the disk is cleaned of it, and can be used again."""
+async def test_a_reboot_fails_running_tasks_and_cleans_up_their_state(cluster: Cluster, run_on_disk: bool) -> None:
+    """Tasks that were running are reported as failed. Their volumes and addresses can be used again."""
     machine = cluster.machine
     if run_on_disk:
         machine.power_off()
@@ -108,19 +108,19 @@ async def test_a_reboot(cluster: Cluster, run_on_disk: bool) -> None:
         "the machine went down, and the container with it",
         "the container is gone: the node lost it, or was started anew",
     )
-    # An end that was told before stays what it was.
+    # An exit that was reported before the reboot is unchanged.
     assert cluster.status(ended).error == "task: non-zero exit (5)"
-    # What had not begun is made anew.
+    # A task that had not started is prepared again.
     await cluster.want(waits, RUNNING)
     assert alive((await cluster.until(waits, RUNNING)).container.pid)
     assert await image_ids(cluster) == images
-    # Of what ended its words are left, as long as managers know it.
+    # Only the log of a failed task remains, until the managers remove the task.
     state = machine.state / "tasks"
     await eventually(lambda: not cluster.has_container(lives) and os.listdir(state / lives.id) == ["log"])
     assert cluster.output(lives) == ["here"]
     assert not os.listdir(machine.state / "volumes/data/users")
 
-    # Another one in its place has the volume, and the address.
+    # A replacement task gets the volume and the address.
     again = cluster.task("again", line, mounts=[data, memory], stop_grace_period=seconds(0))
     again.networks.extend(lives.networks)
     for task in (lives, mute, ended):
@@ -133,7 +133,7 @@ async def test_a_reboot(cluster: Cluster, run_on_disk: bool) -> None:
     assert sorted(os.listdir(f"{run}/tasks")) == sorted((again.id, waits.id))
     assert sorted(os.listdir(f"{run}/netns")) == sorted((again.id, f"net-{network.id}", waits.id))
     await eventually(lambda: cluster.output(again) == ["here"])
-    # What is mounted for a volume is mounted anew: nothing was written below.
+    # The volume's tmpfs was mounted again: nothing was written to the directory beneath it.
     assert read(f"/proc/{machine.pid}/root{machine.state}/volumes/memory/_data/file") == "here\n"
     await cluster.swarm.remove(again.id)
     await cluster.swarm.remove(waits.id)
@@ -149,7 +149,7 @@ async def image_ids(cluster: Cluster) -> list[str]:
         return [image.id for image in (await agent.ListImages(ListImagesRequest())).images]
 
 
-async def test_without_managers_everything_goes_on_and_is_told_later(cluster: Cluster) -> None:
+async def test_tasks_keep_running_without_managers_and_exits_are_reported_later(cluster: Cluster) -> None:
     await cluster.boot()
     stays, ends = cluster.task("stays", "sleep", "1000"), cluster.task("ends", "sleep", "1000")
     ends.spec.restart.condition = ends.spec.restart.CONDITION_NONE
@@ -170,7 +170,7 @@ async def test_without_managers_everything_goes_on_and_is_told_later(cluster: Cl
     assert alive(kept)
 
 
-async def test_a_leaving_node_says_goodbye_and_keeps_nothing(cluster: Cluster) -> None:
+async def test_a_leaving_node_ends_its_session_and_removes_all_tasks(cluster: Cluster) -> None:
     await cluster.boot()
     tasks = [cluster.task(f"t{number}", "sleep", "1000") for number in range(3)]
     await cluster.swarm.create(*tasks)
@@ -184,7 +184,7 @@ async def test_a_leaving_node_says_goodbye_and_keeps_nothing(cluster: Cluster) -
     assert cluster.swarm.state("w1") == NodeState.NODE_STATE_DOWN
 
 
-async def test_a_worker_of_no_cluster_removes_what_is_left_and_joins_in_place(cluster: Cluster) -> None:
+async def test_a_worker_without_a_cluster_removes_leftover_tasks_and_joins_without_a_restart(cluster: Cluster) -> None:
     await cluster.boot()
     task = cluster.task("left", "sleep", "1000", stop_grace_period=seconds(1))
     await cluster.swarm.create(task)
@@ -209,7 +209,7 @@ async def test_a_worker_of_no_cluster_removes_what_is_left_and_joins_in_place(cl
     assert await cluster.machine.stop() == 0
 
 
-async def test_it_tells_about_its_machine(cluster: Cluster) -> None:
+async def test_the_worker_reports_its_node_description(cluster: Cluster) -> None:
     await cluster.boot(engine_labels={"disk": "ssd"}, generic_resources=["gpu=2", "fpga=one"])
     await cluster.swarm.until(lambda: cluster.node().description.hostname == "machine-one")
     described = cluster.node().description
@@ -223,7 +223,7 @@ async def test_it_tells_about_its_machine(cluster: Cluster) -> None:
     assert described.tls_info.trust_root == cluster.swarm.root_pem
 
 
-async def test_its_metrics(cluster: Cluster) -> None:
+async def test_the_worker_exports_task_and_container_metrics(cluster: Cluster) -> None:
     address = f"{cluster.machine.address}:9324"
     await cluster.boot(metrics_address=address)
     task, ended = cluster.task("runs", "sleep", "1000"), cluster.task("ends", "true")
@@ -241,7 +241,7 @@ async def test_its_metrics(cluster: Cluster) -> None:
         'engine_daemon_container_states_containers{state="running"} 1.0',
         'engine_daemon_container_states_containers{state="stopped"} 1.0',
     } <= set(shown)
-    # cAdvisor's series, of what runs.
+    # cAdvisor's series exist only for running containers.
     used = {line.partition("{")[0]: line for line in shown if line.startswith("container_")}
     assert {"container_cpu_usage_seconds_total", "container_start_time_seconds", "container_last_seen"} <= set(used)
     memory = used["container_memory_usage_bytes"]
@@ -252,7 +252,7 @@ async def test_its_metrics(cluster: Cluster) -> None:
 
 
 @pytest.mark.needs("promtool")
-async def test_promtool_takes_its_metrics(cluster: Cluster) -> None:
+async def test_promtool_accepts_the_workers_metrics(cluster: Cluster) -> None:
     address = f"{cluster.machine.address}:9324"
     await cluster.boot(metrics_address=address)
     task = cluster.task("runs", "sleep", "1000")
@@ -263,25 +263,25 @@ async def test_promtool_takes_its_metrics(cluster: Cluster) -> None:
         subprocess.run, [PROMTOOL, "check", "metrics"], input=page, capture_output=True, check=False
     )
     complaints = (said.stdout + said.stderr).decode().splitlines()
-    # What others have named is as they have it.
+    # Series that copy cAdvisor's and Docker's names are exempt from the naming checks.
     assert [line for line in complaints if not line.startswith(("container_", "engine_daemon_", "swarm_"))] == []
 
 
-async def test_a_worker_that_cannot_work_says_why(cluster: Cluster) -> None:
+async def test_a_worker_that_cannot_start_reports_the_cause(cluster: Cluster) -> None:
     answer = await cluster.machine.start(cluster.config(generic_resources=["gpu"]))
     assert answer == "failed invalid generic resource 'gpu': KIND=NUMBER or KIND=NAME is needed"
-    # As the daemon does: two workers never share a directory.
+    # Stop the worker first, as the daemon does: two workers never share a directory.
     await cluster.machine.stop()
     answer = await cluster.machine.start(cluster.machine.config(cluster.machine.directory / "nobody"))
     assert answer.startswith("failed ")
     assert "nobody/cert.pem" in answer
     await cluster.machine.stop()
-    # Also not of the container with which a worker prepares its first ones.
+    # No process remains, not even of the temporary container that compiles the seccomp filter.
     assert not programs_below(cluster.machine.directory)
 
 
 @pytest.mark.parametrize("seed", [7, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(100, 130))])
-async def test_killed_again_and_again_in_the_middle_of_everything(cluster: Cluster, seed: int) -> None:
+async def test_tasks_converge_despite_repeated_worker_kills(cluster: Cluster, seed: int) -> None:
     rng = Random(seed)
     await cluster.boot()
     wanted: dict[str, Task] = {}
@@ -303,11 +303,11 @@ async def test_killed_again_and_again_in_the_middle_of_everything(cluster: Clust
     assert len(set(pids)) == len(wanted)
     assert all(map(alive, pids))
     for one in ended:
-        # FAILED: what a killed worker had begun to remove was gone before the next one started it.
+        # FAILED occurs when a killed worker had begun to remove a container that the next worker then tried to start.
         await cluster.until(one, SHUTDOWN, FAILED)
         await cluster.swarm.remove(one.id)
     await eventually(lambda: not any(map(cluster.has_container, ended)))
-    # One process each, and no other: none was started twice.
+    # Exactly one process for each task: no task was started twice.
     assert sorted(cluster.machine.processes()) == sorted(pids)
 
 
@@ -315,7 +315,7 @@ async def test_killed_again_and_again_in_the_middle_of_everything(cluster: Clust
     ("line", "why"),
     [("printf '{}{}\\n' |", "this is no configuration of a worker: "), ("</dev/null", "standard input is no pipe: ")],
 )
-def test_what_is_no_configuration_is_said_in_one_line(line: str, why: str) -> None:
+def test_an_invalid_configuration_gives_a_one_line_error(line: str, why: str) -> None:
     done = subprocess.run(["sh", "-c", f"{line} {sys.executable} -m flota.worker"], capture_output=True, check=False)
     assert done.stdout.decode().startswith(f"failed {why}")
     assert (done.returncode, done.stderr) == (1, b"")

@@ -1,4 +1,4 @@
-"""Lines of real containers on their way to a collector that goes away, past a worker that is killed."""
+"""Log shipping from real containers, across a collector outage and a worker kill."""
 
 import asyncio
 import json
@@ -12,7 +12,7 @@ from tests.unit.worker.logs.collectors import Fluentd
 RUNNING, COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 
 
-async def test_nobody_waits_for_a_collector_and_it_gets_every_line_once(cluster: Cluster) -> None:
+async def test_a_collector_outage_blocks_no_task_and_every_line_arrives_once(cluster: Cluster) -> None:
     await cluster.boot()
     collector = Fluentd()
     collector.host = cluster.machine.gateway
@@ -30,14 +30,14 @@ async def test_nobody_waits_for_a_collector_and_it_gets_every_line_once(cluster:
     await asyncio.to_thread(collector.until, 1000)
     log = cluster.log_file(task)
     order = log.parents[2] / "shipping" / task.id
-    # A worker that is killed before it has heard that they arrived would send them again.
+    # Wait for the saved position: a worker killed before the acknowledgement would send the lines again.
     await eventually(lambda: _sent(order / "position.json") == log.stat().st_size)
 
     await asyncio.to_thread(collector.close)
     await cluster.machine.kill()
     touch(f"{root}/go")
     await cluster.boot()
-    # It has said everything and ended, with nobody there to take it.
+    # The task completes while the collector is down.
     await cluster.until(task, COMPLETE)
     expected = [f"line {number}" for number in range(3000)]
     assert "".join(text for _, text in await Person(cluster).logs(task)).splitlines() == expected

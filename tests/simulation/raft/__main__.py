@@ -1,4 +1,4 @@
-"""Replay one seed with its whole story: python -m tests.simulation.raft SEED [SIZE] [BUG]"""
+"""Replay one seed with its full trace: python -m tests.simulation.raft SEED [SIZE] [BUG]"""
 
 import sys
 import tempfile

@@ -1,4 +1,4 @@
-"""Seeded bugs: each is a mistake somebody has made in Raft. The checks must find every one of them."""
+"""Seeded bugs, each a known mistake in Raft implementations. The checks must find all of them."""
 
 from typing import Any, ClassVar
 
@@ -31,7 +31,7 @@ class CommitsOldTerms(Raft):
 
 
 class AcknowledgesBeforeItWrites(Raft):
-    """Sends promises before they are on disk."""
+    """Sends votes and acknowledgements before the state is on disk."""
 
     def ready(self) -> Ready:
         ready = super().ready()
@@ -41,7 +41,7 @@ class AcknowledgesBeforeItWrites(Raft):
 
 
 class ForgetsToWrite(Raft):
-    """Skips the write of new entries now and then, and acknowledges them all the same."""
+    """Sometimes skips writing new entries, but still acknowledges them."""
 
     def ready(self) -> Ready:
         ready = super().ready()
@@ -52,20 +52,20 @@ class ForgetsToWrite(Raft):
 
 
 class SkipsTheSync(Raft):
-    """Says that it is on disk when it was only written: the kernel has it, and power goes (see Machine._write)."""
+    """Treats a write as durable without a sync, so a power loss drops it (see Machine._write)."""
 
     skips_the_sync = True
 
 
 class ForgetsItsPromise(Raft):
-    """Votes right after a restart, although a leader's lease may rest on it (6.4.1)."""
+    """Votes right after a restart, although a leader's lease may depend on its not voting (6.4.1)."""
 
     def _withhold_votes(self) -> None:
         self._no_vote_ticks = 0
 
 
 class TrustsClocksTooFar(Raft):
-    """Serves reads by a lease that is longer than what others promise."""
+    """Serves reads under a lease that is longer than the followers withhold their votes."""
 
     @property
     def has_lease(self) -> bool:
@@ -74,7 +74,7 @@ class TrustsClocksTooFar(Raft):
 
 
 class CountsItselfEarly(Raft):
-    """A leader counts its own disk before the disk has it (10.2.1)."""
+    """A leader counts its own entry towards the quorum before that is on its disk (10.2.1)."""
 
     def _append_entry(self, entry: Entry) -> None:
         super()._append_entry(entry)
@@ -83,7 +83,7 @@ class CountsItselfEarly(Raft):
 
 
 class NeverGivesUp(Raft):
-    """A leader takes everybody for present (6.2)."""
+    """A leader treats all followers as active, so it never steps down (6.2)."""
 
     def _tick_leader(self) -> None:
         for progress in self.progress.values():
@@ -121,7 +121,7 @@ class ReadsWithoutAsking(Raft):
 
 
 class ChangesTwoAtOnce(Raft):
-    """Takes a change of the membership while another one is on its way."""
+    """Accepts a membership change while another one is in progress."""
 
     def propose_conf_change(self, change: ConfChange, proposal_id: int = 0) -> None:
         if self.role is not core.Role.LEADER or membership.is_joint(self.conf):

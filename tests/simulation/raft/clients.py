@@ -1,4 +1,4 @@
-"""Clients of a driven group: they write, compare and swap, and read registers, and note what they saw."""
+"""Clients of a simulated group: they write, compare-and-swap and read registers, and record the history."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ KEYS = ("x", "y")
 
 
 class Clients:
-    """`run` is one of them; `history` is what all of them saw."""
+    """A group of clients. Each call of `run` is one client, and `history` has the operations of all."""
 
     def __init__(self, world: "DrivenWorld") -> None:
         self._world = world
@@ -41,11 +41,11 @@ class Clients:
                 operation.value = next(self._numbers)
                 operation.expected = self._world.random.choice([0, *(one.value for one in self.history[-4:])])
             if not await self._call(operation, node) and not operation.failed:
-                # What may have happened or not makes the search for an order long: few of them.
+                # Operations with an unknown outcome slow down the linearizability search, so limit them.
                 await asyncio.sleep(0.3)
 
     async def _call(self, operation: Operation, node: RaftNode) -> bool:
-        """Whether it was answered; what was refused for certain is marked as failed."""
+        """Run an operation and return whether it was answered. A definite refusal marks it as failed."""
         self.history.append(operation)
         state = self._world.states[node.member.node_id]
         try:
@@ -60,7 +60,7 @@ class Clients:
             operation.failed = True
             return False
         except FlotaError as error:
-            # Refused: then it must not happen, however late.
+            # A refused operation must never take effect, however late.
             operation.failed = not isinstance(error, Undecided)
             return False
         operation.returned = asyncio.get_running_loop().time()

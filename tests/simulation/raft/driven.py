@@ -1,10 +1,10 @@
-"""The real driver (raft/node.py and its parts) under faults, on virtual time: only network and clock are made up.
+"""The real driver (raft/node.py and its parts) under faults, on virtual time. Only network and clock are simulated.
 
-world.py drives the core as the driver does; here the driver does it itself, with everything that asyncio can do to it:
-what comes in while the disk is at work, calls that are cancelled, tasks that end in the middle. A call into a thread
-takes a while of virtual time, and then happens at once; power may go in the middle of it (power.py). Three or five
-members begin, others come, go and are replaced. The invariants (invariants.py) are looked at after each step, what
-clients saw must be linearizable, and in the end all must agree. The same seed gives the same story.
+world.py imitates the driver, whereas here the real driver runs with all asyncio interleavings: messages that arrive
+during a disk write, cancelled calls and interrupted tasks. A call into a thread takes some virtual time and then
+executes at once. Power may fail in the middle of it (power.py). The group starts with three or five members, and
+members join, leave and are replaced. The invariants (invariants.py) are checked after each step, the client history
+must be linearizable, and all members must agree in the end. A seed determines the whole run.
 """
 
 import asyncio
@@ -42,25 +42,25 @@ LEASING = RaftConfig(snapshot_entries=25, keep_entries=5, lease=0.4)
 
 
 class DrivenWorld:
-    """See the module's docstring."""
+    """A simulated Raft group of real drivers, with its network, disks and clients."""
 
     def __init__(self, seed: int, directory: Path) -> None:
         self.random = Random(seed)
         self.directory = directory
         self._config = LEASING if seed % 3 == 2 else CONFIG
         self.disks = Disks(self.random)
-        # What never may happen and did.
+        # The invariant violations found so far.
         self.broken: list[BaseException] = []
         self.nodes: dict[str, Watched] = {}
-        # By raft id, also those that are down; and how often each was started.
+        # All members by Raft id, including those that are down.
         self._members: dict[int, Watched] = {}
         self.invariants = Invariants(self._members, self._on_election)
         self.states: dict[str, State] = {}
         self.wires: dict[str, Wire] = {}
         self.cut: set[tuple[str, str]] = set()
-        # Who has sent a message to whom since both began.
+        # The (sender, receiver) pairs that have exchanged a message since both started.
         self.streams: set[tuple[Receiver, Receiver]] = set()
-        # Whose servers answer.
+        # The names of the members whose servers respond.
         self._up: set[str] = set()
         self.loss, self.delay = 0.0, (0.001, 0.005)
         # Members that begin to install a snapshot.
@@ -68,8 +68,8 @@ class DrivenWorld:
         self.clients = Clients(self)
         self.log: list[str] = []
         self.names = [f"m{number}" for number in range(1, (5 if seed % 2 else 3) + 1)]
-        # A machine whose disk is empty, and that the others have not taken in anew yet. One at a time: the others must
-        # keep a quorum.
+        # A machine that has lost its disk and has not rejoined yet. Only one at a time, so that the others keep a
+        # quorum.
         self.lost = ""
 
     def trace(self, line: str) -> None:
@@ -105,7 +105,7 @@ class DrivenWorld:
                 return
             assert target is not None
             target.heard[sender.raft.id] = asyncio.get_running_loop().time()
-            # As a stream begins, and not with each message: a leader asks who has just come.
+            # Register the sender once for each stream, not for each message: a leader probes a newly connected member.
             if (sender, receiver) not in self.streams:
                 self.streams.add((sender, receiver))
                 receiver.add_sender(sender.member)
@@ -114,7 +114,7 @@ class DrivenWorld:
         asyncio.get_running_loop().call_later(self.random.uniform(*self.delay), arrive)
 
     async def on_the_way(self, wire: Wire, sender: Receiver, name: str, receiver: Receiver | None) -> None:
-        """A piece of a snapshot takes its time, and arrives, or the call is broken. Raises Unavailable."""
+        """Delay a snapshot chunk in transit. Raises Unavailable if the chunk is lost."""
         lost = self.random.random() < self.loss / 4
         await asyncio.sleep(self.random.uniform(*self.delay) / 4)
         target = self.wires[name]
@@ -124,10 +124,10 @@ class DrivenWorld:
             raise Unavailable("no way there")
         target.heard[sender.raft.id] = asyncio.get_running_loop().time()
 
-    # Life.
+    # Lifecycle.
 
     def born(self, node: Watched) -> int:
-        """A member begins a life: what it kept of the one before must be there. Gives back how many it had."""
+        """Check that a starting member has kept its durable state, and return its number of starts."""
         before = self._members.get(node.id)
         self._members[node.id] = node
         if before is None:
@@ -160,7 +160,7 @@ class DrivenWorld:
         self.trace(f"{name} starts in term {node.raft.term}")
 
     async def crash(self, name: str) -> None:
-        """Lose power: what is being written may be there, in part, or not at all."""
+        """Simulate a power loss. A write in progress may be complete, partial or absent."""
         self.trace(f"{name} crashes")
         self._up.discard(name)
         node, loop = self.nodes.pop(name), asyncio.get_running_loop()
@@ -173,19 +173,19 @@ class DrivenWorld:
         self.disks.tear(self.directory / name)
 
     async def stop(self, name: str) -> None:
-        """End in an orderly way, whatever it is at."""
+        """Stop a member gracefully, whatever it is doing."""
         self.trace(f"{name} stops")
         node = self.nodes.pop(name)
         await node.stop()
         self._up.discard(name)
 
     def leader(self) -> Watched | None:
-        """Whoever leads in the newest term."""
+        """Return the leader with the highest term, if any."""
         leading = [node for node in self.nodes.values() if node.is_leader]
         return max(leading, key=lambda node: node.raft.term, default=None)
 
     async def found(self) -> None:
-        """A group of voters."""
+        """Start the initial group, and wait until all members are voters."""
         first, *others = self.names
         await self.start(first)
         await self.nodes[first].wait_for_leader()
@@ -195,7 +195,7 @@ class DrivenWorld:
         self.trace(f"{len(self.names)} voters")
 
     async def run(self) -> None:
-        """Raises AssertionError when something happened that never may."""
+        """Run the simulation. Raises AssertionError on a violation."""
         await self.found()
         began = asyncio.get_running_loop().time()
         async with asyncio.TaskGroup() as group:
@@ -224,7 +224,7 @@ class DrivenWorld:
         leader = self.leader()
         if leader is None:
             return False
-        # Others asked to join and were not told that they did, or are lost.
+        # Ignore members whose join was never confirmed, and the member that has lost its disk.
         members = {member.node_id for member in leader.members} & set(self.names) - {self.lost}
         return members <= set(self.nodes) and len({self.states[name].dump() for name in members}) == 1
 
@@ -232,21 +232,21 @@ class DrivenWorld:
         return [name for name in self.names if name not in self.nodes and name != self.lost]
 
     def asked(self) -> list[Watched]:
-        """Whom clients may ask: one that was removed has stopped."""
+        """Return the members that clients may call. A removed member has stopped."""
         return [node for node in self.nodes.values() if not node.removed.is_set()]
 
     def cut_everybody_off(self) -> None:
-        """Nobody hears anybody."""
+        """Partition every member from all others."""
         self.cut = {(one, other) for one in self.names for other in self.names if one != other}
 
 
 def live(world: DrivenWorld, story: Callable[[], Coroutine[Any, Any, None]], patch: pytest.MonkeyPatch) -> None:
-    """Run a story on virtual time, with disks and randomness that are the world's."""
+    """Run a scenario on virtual time, with the world's disks and random generator."""
     with asyncio.Runner(loop_factory=Loop) as runner:
         loop = runner.get_loop()
         clock = SimpleNamespace(monotonic=loop.time, clock_gettime=lambda _: loop.time(), CLOCK_BOOTTIME=0)
         patch.setattr("flota.manager.raft.snapshots.CHUNK", PIECE)
-        # An entry at a time: anything may come between what is decided and what is applied.
+        # Apply one entry at a time, so that anything can happen between commit and apply.
         patch.setattr("flota.manager.raft.node.Config", partial(Config, max_apply_bytes=1))
         for module in ("log_writer", "node", "proposals", "quorum_watch", "snapshotter"):
             patch.setattr(f"flota.manager.raft.{module}.time", clock)
@@ -259,7 +259,7 @@ def live(world: DrivenWorld, story: Callable[[], Coroutine[Any, Any, None]], pat
 
 
 def run_driven(seed: int, directory: Path, patch: pytest.MonkeyPatch, mistake: str = "") -> DrivenWorld:
-    """Live through one seed, with a seeded bug if one is named. Raises AssertionError with the story."""
+    """Run one seed, with a seeded bug if one is named. Raises AssertionError with the trace."""
     world = DrivenWorld(seed, directory)
     if mistake:
         MISTAKES[mistake](patch)
@@ -277,7 +277,7 @@ def run_driven(seed: int, directory: Path, patch: pytest.MonkeyPatch, mistake: s
 
 
 def _words(error: BaseException) -> str:
-    """What failed first, out of the groups that it came in."""
+    """Describe the first exception inside nested exception groups."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return f"{type(error).__name__} {error}"

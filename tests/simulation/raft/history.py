@@ -1,8 +1,8 @@
-"""What clients saw, and whether one register per key could have behaved so (linearizability).
+"""The clients' history, and a check that it is linearizable with one register per key.
 
-The search is Wing and Gong's with Lowe's memory of (operations done, value): an operation may come next if it was
-called before the earliest answer among those that are left. One without an answer may have happened at any time after
-its call, or never. ("Testing and verifying concurrent objects", 1993; "Testing for linearizability", 2017.)
+The search is Wing and Gong's with Lowe's cache of (operations done, value): an operation may come next if it was called
+before the earliest response among the remaining operations. An operation without a response may have happened at any
+time after its call, or never. ("Testing and verifying concurrent objects", 1993; "Testing for linearizability", 2017.)
 """
 
 from collections.abc import Iterable
@@ -13,7 +13,7 @@ INFINITY = float("inf")
 
 @dataclass
 class Operation:
-    """One call of a client. `returned` stays infinite when it never learned how it ended."""
+    """One call of a client. `returned` stays infinite if the client never learned the outcome."""
 
     kind: str
     key: str
@@ -21,13 +21,13 @@ class Operation:
     value: int = 0
     expected: int = 0
     returned: float = INFINITY
-    # What a read gave, or whether a compare-and-swap did swap.
+    # The value read, or whether a compare-and-swap succeeded.
     result: int | bool | None = None
-    # It certainly did not happen.
+    # Whether the operation certainly had no effect.
     failed: bool = False
 
     def __str__(self) -> str:
-        """One line for whoever looks for what is wrong."""
+        """Format the operation as one line of a failure report."""
         what = {"write": f"write {self.value}", "cas": f"swap {self.expected} for {self.value}"}.get(self.kind, "read")
         if self.returned == INFINITY:
             return f"{self.called:8.3f} …   ?     {what}"
@@ -35,7 +35,7 @@ class Operation:
         return f"{self.called:8.3f} … {self.returned:8.3f}  {what}{gave}"
 
     def after(self, register: int) -> tuple[bool, int]:
-        """Whether it may happen when the register holds this, and what it holds then."""
+        """Return whether the operation is possible with this register value, and the value afterwards."""
         known = self.returned < INFINITY
         if self.kind == "write":
             return True, self.value
@@ -48,7 +48,7 @@ class Operation:
 
 
 def is_linearizable(operations: Iterable[Operation], initial: int = 0) -> bool:
-    """Whether some order of one key's operations explains all that was seen."""
+    """Whether some order of one key's operations explains all their results."""
     todo = [one for one in operations if not one.failed and not (one.kind == "read" and one.returned == INFINITY)]
     todo.sort(key=lambda one: one.called)
     certain = sum(1 << number for number, one in enumerate(todo) if one.returned < INFINITY)
@@ -73,7 +73,7 @@ def is_linearizable(operations: Iterable[Operation], initial: int = 0) -> bool:
 
 
 def check(history: Iterable[Operation]) -> None:
-    """Raises AssertionError with the operations of a key that no order explains."""
+    """Raise AssertionError with the operations of the first key that is not linearizable."""
     by_key: dict[str, list[Operation]] = {}
     for one in history:
         by_key.setdefault(one.key, []).append(one)

@@ -1,13 +1,13 @@
-"""What must never happen among members of a group, checked at every step (Ongaro's dissertation, figure 3.2).
+"""Raft's safety invariants, checked at every step (Ongaro's dissertation, figure 3.2).
 
-* election safety: at most one leader a term, and one vote of each member, over all its lives;
-* log matching: an index and a term name one entry, with one predecessor, everywhere;
+* election safety: each term has at most one leader, and one vote of each member, across restarts;
+* log matching: an index and a term identify one entry, with one predecessor, on all members;
 * leader completeness: a new leader has every entry that was committed in an earlier term than its own;
 * state machine safety: all members apply the same entry at an index, once, in order;
 * a leader counts entries of its own term only, and a majority of each half of its configuration has them on disk;
-* every promise that leaves is on the disk of whoever makes it, and who has a change of the group on its disk knows
-  there that the one before it was decided;
-* term and commit index of a member only grow; at most one change of the membership is on its way.
+* a vote or acknowledgement is on disk before it is sent, and a member that has a membership change on disk also has on
+  disk that the previous change was committed;
+* a member's term and commit index only grow, and at most one membership change is in progress.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -18,13 +18,13 @@ from flota.v1.raft_pb2 import Entry, RaftMessage, SnapshotMeta
 
 
 class Member(Protocol):
-    """What is looked at. Attributes of one that is down are those of its last life."""
+    """The state that the invariants inspect. A member that is down keeps the values of its last run."""
 
     @property
     def id(self) -> int: ...
     @property
     def core(self) -> Raft: ...
-    # Counts starts.
+    # The number of times that the member has started.
     @property
     def life(self) -> int: ...
     # Newest entry and term that are on its disk.
@@ -32,7 +32,7 @@ class Member(Protocol):
     def durable_index(self) -> int: ...
     @property
     def durable_term(self) -> int: ...
-    # Commit index that it knows after a crash.
+    # The commit index that survives a crash.
     @property
     def durable_commit(self) -> int: ...
 
@@ -41,7 +41,7 @@ M = TypeVar("M", bound=Member)
 
 
 class Invariants(Generic[M]):
-    """See the module's docstring. `on_election` is told of every new leader."""
+    """Checks the invariants of the module's docstring. `on_election` is called for every new leader."""
 
     def __init__(self, members: Mapping[int, M], on_election: Callable[[M], None]) -> None:
         self._members = members
@@ -49,17 +49,17 @@ class Invariants(Generic[M]):
         self._leaders: dict[int, int] = {}
         self._entries: dict[tuple[int, int], tuple[int | None, bytes]] = {}
         self._applied: dict[int, tuple[int, bytes]] = {}
-        # In which term an entry was first seen to be committed; its own may be an earlier one.
+        # The term in which an entry was first seen committed, which may be later than the entry's own term.
         self._committed_in: dict[int, int] = {}
         self._applied_by: dict[int, int] = {}
         self._highest: dict[int, tuple[int, int, int]] = {}
         self._votes: dict[tuple[int, int], int] = {}
-        # Of whoever leads: term and life, and how far it had committed.
+        # For each current leader: (term, life) and its last commit index.
         self._reigns: dict[int, tuple[tuple[int, int], int]] = {}
         self._elected: set[tuple[int, int, int]] = set()
 
     def check(self, member: M) -> None:
-        """Of one member, after each step."""
+        """Check one member after a step."""
         raft = member.core
         term, commit, life = self._highest.get(member.id, (0, 0, 0))
         if life == member.life:
@@ -99,7 +99,7 @@ class Invariants(Generic[M]):
                 assert found == term, f"leader {member.id} of term {raft.term} lacks entry {index} of term {term}"
 
     def note_entries(self, member: M, entries: Sequence[Entry]) -> None:
-        """Entries that a member is about to write."""
+        """Check the entries that a member is about to write."""
         for entry in entries:
             before = member.core.log.term(entry.index - 1)
             seen = (before, entry.data)
@@ -114,7 +114,9 @@ class Invariants(Generic[M]):
             assert changes <= 1, f"leader {member.id} has {changes} changes of the membership on their way"
 
     def note_promise(self, member: M, message: RaftMessage) -> None:
-        """A promise leaves: it is on the disk (3.8), and a vote goes to one member a term, in all the voter's lives."""
+        """Check that a vote or acknowledgement is on disk (3.8), and that a member votes once a term across
+        restarts.
+        """
         if message.type == RaftMessage.TYPE_APPEND_RESPONSE and not message.reject:
             assert message.index <= member.durable_index, f"{member.id} promises entry {message.index} too early"
             self._check_changes(member, message.index)
@@ -128,14 +130,14 @@ class Invariants(Generic[M]):
             assert known == member.id, f"{member.id} stands in term {message.term}, and voted for {known}"
 
     def _check_changes(self, member: M, last: int) -> None:
-        """Of the changes of the group that it has on disk, all but one are known to be decided after a crash (4.1)."""
+        """Check that all but one membership change on the member's disk are durably known as committed (4.1)."""
         log = member.core.log
         undecided = log.slice(max(member.durable_commit + 1, log.first_index), last)
         changes = [entry.index for entry in undecided if entry.type == Entry.TYPE_CONF_CHANGE]
         assert len(changes) <= 1, f"{member.id} may forget that the change of the group at {changes[0]} was decided"
 
     def note_applied(self, member: M, entry: Entry) -> None:
-        """A member applies an entry."""
+        """Check an entry that a member applies."""
         follows = entry.index == self._applied_by.get(member.id, 1) + 1
         assert follows or member.life > 1, f"{member.id} skips an entry"
         self._applied_by[member.id] = entry.index
@@ -145,13 +147,13 @@ class Invariants(Generic[M]):
         assert known == seen, f"{member.id} applies another entry {entry.index} than others did"
 
     def note_restored(self, member: M, meta: SnapshotMeta) -> None:
-        """A member takes over a snapshot."""
+        """Check a snapshot that a member installs."""
         self._applied_by[member.id] = meta.index
         known = self._applied.get(meta.index)
         assert known is None or known[0] == meta.term, f"{member.id} takes a snapshot of another history"
 
 
 def has_on_disk(member: Member, index: int, term: int) -> bool:
-    """Whether an entry outlives a crash of this member at this moment; after a crash, too."""
+    """Whether the entry would survive a crash of this member now. Also valid for a crashed member."""
     log = member.core.log
     return member.durable_index >= index and (log.matches(index, term) or index <= log.snapshot.index)

@@ -1,7 +1,7 @@
 """One simulated manager: the real core and the real storage, driven as raft/driver.py drives them, on virtual time.
 
-Everything that takes time in reality (a sync of the disk) is an event of the world here, and a crash may come before
-it is over: then what was being written is torn at a random byte, or there, or not there at all.
+Every operation that takes time in reality, such as a disk sync, is a simulation event, and a crash may interrupt it.
+The interrupted write is then complete, absent, or torn at a random byte.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 ELECTION_TICKS, HEARTBEAT_TICKS, LEASE_TICKS = 12, 3, 9
 SNAPSHOT_EVERY, KEEP_ENTRIES = 25, 5
-# The one before the newest stays, so that a crash can undo the newest.
+# The previous snapshot is kept, so that a crash can undo the newest.
 KEEP_SNAPSHOTS = 2
 
 
@@ -52,25 +52,25 @@ class Registers:
 
 
 class Machine:
-    """Up or down; what is on its disk outlives it."""
+    """A simulated manager, which is up or down. Its disk survives crashes."""
 
     def __init__(self, id: int, directory: Path, world: World) -> None:
         self.id, self.directory, self.world = id, directory, world
         self.up = False
         self.removed = False
-        # How fast its clock runs, and until when it does not get to run at all.
+        # The speed of the machine's clock, and the time until which the machine is stalled.
         self.pace = 1.0
         self.stalled_until = 0.0
-        # Counts starts: events of an earlier life are void.
+        # The number of starts and crashes. Events scheduled before the last one are dropped.
         self.life = 0
         self.durable_term = self.durable_index = self.durable_commit = 0
         # How far its clock has jumped, in ticks; it never goes back (CLOCK_BOOTTIME).
         self._clock_ahead = 0
 
-    # Life.
+    # Lifecycle.
 
     def bootstrap(self, voters: list[int]) -> None:
-        """Make the disk of a founding member."""
+        """Create the disk of a founding member."""
         conf = ConfState(voters=voters, members=[Member(raft_id=id) for id in voters])
         storage, _ = Storage.open(self.directory)
         storage.save_snapshot(SnapshotMeta(index=1, term=1, conf_state=conf), [Registers().dump()])
@@ -109,7 +109,7 @@ class Machine:
         self.durable_term = max(self.durable_term, loaded.hard_state.term)
         self.busy = self.snapshotting = False
         self.writing: Callable[[], None] | None = None
-        # Sizes of the files when they were last synced; `unsynced` for cores that only say that they sync.
+        # The file sizes at the last sync. `unsynced` is for seeded bugs that skip the sync.
         self.synced: dict[Path, int] = {}
         self.unsynced: dict[Path, int] | None = None
         self.up = True
@@ -118,7 +118,7 @@ class Machine:
         self._tick_later()
 
     def crash(self) -> None:
-        """Lose power: what is being written may be there, in part, or not at all."""
+        """Simulate a power loss. A write in progress may be complete, partial or absent."""
         self.up = False
         self.life += 1
         self.storage.close()
@@ -142,12 +142,12 @@ class Machine:
             raft = self.core
             quiet, before = raft.quiet_ticks > 1, (raft.role, raft.term, len(raft._messages))
             raft.tick()
-            # The driver sleeps through such ticks.
+            # The driver sleeps through quiet ticks, so they must change nothing.
             assert not quiet or before == (raft.role, raft.term, len(raft._messages))
             self.pump()
         self._tick_later()
 
-    # What others bring.
+    # Inputs.
 
     def receive(self, message: RaftMessage, snapshot: bytes | None) -> None:
         if snapshot is not None:
@@ -157,9 +157,9 @@ class Machine:
         self.pump()
 
     def jump(self, ticks: int) -> None:
-        """Its clock jumps ahead. Without leases so many ticks pass at once, too.
+        """Jump the clock ahead. Without leases, that many ticks also pass at once.
 
-        With them ticks do not jump, as the driver's do not: a promise would be forgotten before its time.
+        With leases, ticks do not jump, as in the driver: a member would otherwise stop withholding its vote too early.
         """
         self._clock_ahead += ticks
         self._set_clock()
@@ -171,7 +171,7 @@ class Machine:
         self.core.clock = self.world.now / self.world.tick + self._clock_ahead
 
     def propose(self, proposal_id: int, data: bytes, done: Callable[[Any], None]) -> bool:
-        """False when it was not taken."""
+        """Propose an entry. Return False if the core refuses it."""
         try:
             self.core.propose([Entry(data=data, proposal_id=proposal_id)])
         except core.ProposalRefused:
@@ -201,7 +201,7 @@ class Machine:
     # The driver's loop, as in raft/driver.py.
 
     def pump(self) -> None:
-        """Take what there is to do, unless the disk is at work: then send what need not wait for it."""
+        """Process the core's pending work. While the disk is busy, only send messages that need no write."""
         if self.up and self.busy:
             self.world.invariants.check(self)
             self._send(self.core.urgent())
@@ -241,7 +241,7 @@ class Machine:
             self._finish(ready)
             return
         if ready.entries:
-            # What they replace may be gone from now on.
+            # The entries that these replace may be lost from now on.
             self.durable_index = min(self.durable_index, ready.entries[0].index - 1)
         restored = ready.snapshot.index if ready.snapshot is not None else 0
         self._write(lambda: self.storage.persist(state, ready.entries, restored), lambda: self._persisted(ready, state))
