@@ -19,19 +19,20 @@ EVERYWHERE = {"m1", "m2", "m3", "w1"}
 # A script that fetches a host name's page from the reverse proxy at an address. It uses HTTPS if given a root
 # certificate.
 FETCH = """
-import http.client, socket, ssl, sys
-address, host, *root = sys.argv[1:]
+import base64, http.client, socket, ssl, sys
+address, host, login, *root = sys.argv[1:]
 connection = http.client.HTTPConnection(host, timeout=30)
 connection.sock = socket.create_connection((address, 443 if root else 80), 30)
 if root:
     connection.sock = ssl.create_default_context(cafile=root[0]).wrap_socket(connection.sock, server_hostname=host)
-connection.request("GET", "/")
+connection.request("GET", "/", headers={"Authorization": b"Basic " + base64.b64encode(login.encode())} if login else {})
 print(connection.getresponse().read().decode(), end="")
 """
 
 
-def routed(address: str, host: str, *root: str) -> str:
-    return subprocess.run([sys.executable, "-c", FETCH, address, host, *root], capture_output=True, text=True).stdout
+def routed(address: str, host: str, *root: str, login: str = "") -> str:
+    command = [sys.executable, "-c", FETCH, address, host, login, *root]
+    return subprocess.run(command, capture_output=True, text=True).stdout
 
 
 def rows(node: LabNode, *command: str) -> list[str]:
