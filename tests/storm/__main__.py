@@ -13,7 +13,6 @@ from pathlib import Path
 
 from tests.cluster.swarm import Swarm
 from tests.needs import TOOLS
-from tests.released import disks
 from tests.storm import bugs, checks, faults, growth, machines, recovery, upgrade, volumes, week, year
 from tests.storm.storm import Storm
 
@@ -80,7 +79,7 @@ def _storm(part, chosen, seed, minutes, evidence, seeded=None):
     with ExitStack() as stack:
         # The lab's nodes see /var/tmp.
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="storm-", dir="/var/tmp")))
-        python = disks.release(folder / "release", disks.THIRD) / "bin/python" if part == "upgrade" else None
+        python = upgrade.previous_python(folder / "release") if part == "upgrade" else None
         replacements = (year.SHORT_HISTORY if part == "year" else {}) | (seeded.replacements() if seeded else {})
         lab, hardware = stack.enter_context(machines.booted(replacements, python, tls_clocks=part == "year"))
         storm = kind(stack.enter_context(Swarm(lab)), folder, seed, hardware)

@@ -263,8 +263,7 @@ class Features:
             raise Failed(f"the search does not find {line}")
         expect(sorted(lines), sorted(set(lines)), "the list of lines found")
 
-    # These work on the previous release too.
-    RELEASED_USES = (
+    USES = (
         https,
         encrypted_network,
         built_image,
@@ -273,8 +272,10 @@ class Features:
         roles,
         docker_api,
         exec_and_logs,
+        one_off_task,
+        forwarded_port,
+        archived_log,
     )
-    USES = (*RELEASED_USES, one_off_task, forwarded_port, archived_log)
 
 
 @contextmanager

@@ -39,9 +39,8 @@ def read(node, now):
     if done.returncode:
         return Reading(now(), (Listed("", "swarm", "", f"flota status fails: {done.stderr.strip()}"),))
     attention = json.loads(done.stdout)["Attention"]
-    # The previous release has no codes.
     fields = ("Code", "Kind", "Name", "What")
-    return Reading(now(), tuple(Listed(*(one.get(field, "") for field in fields)) for one in attention))
+    return Reading(now(), tuple(Listed(*(one[field] for field in fields)) for one in attention))
 
 
 def failures_unreported(record):

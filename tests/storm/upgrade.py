@@ -5,23 +5,22 @@ from pathlib import Path
 
 from flota.lab import Lab
 from tests.cluster.swarm import Swarm
+from tests.released import disks
 from tests.storm import faults
-from tests.storm.features import Features
 from tests.storm.storm import Storm
 
-# The previous release is not expected to survive the newer faults.
+# One fault for each node, so that even the shortest storm has them all while the releases are mixed.
 FAULTS = (faults.cut, faults.cut_leader, faults.stall, faults.crash, faults.drain, faults.reboot)
 
 
-class ReleasedFeatures(Features):
-    """The feature level rises only ten minutes after the upgrade, which a short storm does not reach."""
-
-    USES = Features.RELEASED_USES
+def previous_python(directory):
+    """Install the previous release in `directory`, and return its interpreter."""
+    environment = disks.release(directory, disks.PREVIOUS)
+    disks.give_own_version(directory)
+    return environment / "bin/python"
 
 
 class UpgradeStorm(Storm):
-    features_kind = ReleasedFeatures
-
     def _take_inventory(self):
         """Releases differ in their firewall rules: an upgraded node may have as many as a new one of this release."""
         super()._take_inventory()
