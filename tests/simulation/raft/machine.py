@@ -298,14 +298,14 @@ class Machine:
         meta = SnapshotMeta(index=log.applied, term=term, conf_state=self.core.conf)
         data = self.registers.dump()
         self.snapshotting = True
-        # Written beside everything else; a crash before that leaves nothing of it.
+        # Written in the background; a crash before the write leaves no trace of it.
         self._later(self.world.disk_delay(self.id) * 3, lambda: self._save_snapshot(meta, data))
 
     def _save_snapshot(self, meta: SnapshotMeta, data: bytes) -> None:
         log = self.core.log
         self.snapshotting = False
         self.storage.save_snapshot(meta, [data], KEEP_SNAPSHOTS)
-        # It is synced by itself, whatever else is being written.
+        # A snapshot is synced separately from other writes.
         newest = self.storage.snapshots.paths()[-1]
         self.synced[newest] = newest.stat().st_size
         if meta.index <= log.snapshot.index:
@@ -316,14 +316,14 @@ class Machine:
             log.compact(behind)
             self.storage.release(behind)
 
-    # The edges.
+    # Disk and network.
 
     def _write(self, write: Callable[[], None], done: Callable[[], None]) -> None:
-        """Write now; it is on the disk, and `done` is called, some time later."""
+        """Write now; after a delay the write is durable and `done` is called."""
         before = self.synced = self._sizes()
         write()
         if getattr(self.core, "skips_the_sync", False):
-            # The kernel writes it some time, and the disk is never waited for.
+            # The kernel flushes it eventually, and nothing waits for the disk.
             self.unsynced = before if self.unsynced is None or self.world.random.random() < 0.1 else self.unsynced
             self.world.after(0, lambda: None)
             done()

@@ -1,4 +1,4 @@
-"""A member of a driven group: the real node, looked at after each of its steps, over a transport without a network."""
+"""A member of a DrivenWorld: the real RaftNode, checked after each step, with an in-memory transport."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 PULSE = 0.2
-# Bytes of a state that are written, sent and read in one go.
+# Snapshots are written, sent and read in pieces of this many bytes.
 PIECE = 8
 
 
 class State(Registers):
     """The registers as a state machine of the driver."""
 
-    # Seconds that an entry takes.
+    # Seconds that applying an entry takes.
     takes = 0.0
 
     def apply(self, index: int, data: bytes) -> Any:  # type: ignore[override]
@@ -48,7 +48,7 @@ class State(Registers):
 
 
 class Watched(RaftNode):
-    """The real node, looked at after each of its steps."""
+    """The real node, with the invariants checked after each step."""
 
     def __init__(self, storage: Storage, member: Member, raft: Raft, *others: Any) -> None:
         super().__init__(storage, member, raft, *others)
@@ -87,10 +87,10 @@ class Watched(RaftNode):
         self, state: HardState, entries: list[Entry], restored: int, meanwhile: Callable[[], None]
     ) -> None:
         if entries:
-            # What they replace may be gone from now on.
+            # The entries that they replace may be lost from now on.
             self.durable_index = min(self.durable_index, entries[0].index - 1)
         await self._persist(state, entries, restored, meanwhile)
-        # What was written, whatever was to be.
+        # Use what was really written, which may differ from what was requested.
         written = self._storage._hard_state
         self.durable_term, self.durable_commit = max(self.durable_term, written.term), written.commit
         if restored:
@@ -102,7 +102,7 @@ class Watched(RaftNode):
         try:
             await super()._run()
         except* AssertionError as broken:
-            # Told by the world: nobody waits for this task before the node ends.
+            # The world reports it, because nothing awaits this task until the node stops.
             self._world.broken.append(broken)
 
     async def _note_installed(self, meta: SnapshotMeta) -> None:
@@ -117,7 +117,7 @@ class Watched(RaftNode):
         self._send(messages)
 
     def _apply(self, entries: list[Entry]) -> None:
-        # Before another configuration is in force: what is committed was so by this one.
+        # Check before the configuration changes: the current one committed these entries.
         self._world.invariants.check(self)
         for entry in entries:
             self._world.invariants.note_applied(self, entry)
@@ -125,7 +125,7 @@ class Watched(RaftNode):
 
 
 class Wire:
-    """One member's transport: what RaftTransport promises, without a network."""
+    """An in-memory RaftTransport for one member."""
 
     def __init__(self, world: "DrivenWorld", name: str) -> None:
         self.world, self.name = world, name
@@ -172,7 +172,7 @@ class Wire:
         return ""
 
     async def deliver_snapshot(self, message: RaftMessage, pieces: AsyncIterator[bytes]) -> None:
-        """Between any two pieces everything can happen that happens to messages, or to either machine."""
+        """Between any two pieces, the network or either machine may fail."""
         name, sender = self._peers.get(message.to), self.receiver
         if name is None or sender is None:
             raise Unavailable("it is no member")
@@ -199,7 +199,7 @@ class Wire:
 
     def send(self, message: RaftMessage) -> None:
         name, sender = self._peers.get(message.to), self.receiver
-        # One that is about to end says nothing any more.
+        # A member that is stopping sends nothing.
         if name is not None and sender is not None:
             self.world.carry(self, sender, name, message.SerializeToString())
 

@@ -1,4 +1,4 @@
-"""Seeded bugs of the driver and of the storage, as bugs.py has them of the core: the storms must find every one."""
+"""Seeded bugs of the driver and the storage (bugs.py has those of the core). The simulation must find each."""
 
 import os
 from collections.abc import Callable
@@ -50,7 +50,7 @@ def early_reads(patch: pytest.MonkeyPatch) -> None:
 
 
 def replaced_in_memory(patch: pytest.MonkeyPatch) -> None:
-    """What a start found to be replaced by a snapshot stays on the disk as if it held."""
+    """Log entries that a start finds replaced by a snapshot stay on disk as if they were valid."""
     join = Storage._join
 
     def forgets(one: Storage, loaded: Loaded) -> None:

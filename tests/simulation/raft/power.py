@@ -1,7 +1,7 @@
-"""Losing power: of what was written only what was synced is certain.
+"""Simulated power loss: only synced data is sure to survive.
 
-`Disks` stands in for the kernel's syncs and remembers what each of them made durable. `run_into` lets a call end at any
-of its syncs; `tear` then takes away what no sync had covered: the end of a file at a random byte, or a name.
+`Disks` replaces the kernel's syncs and records what each made durable. `run_into` interrupts a call at one of its
+syncs; `tear` then removes unsynced data: the end of a file from a random byte, or a directory entry.
 """
 
 import os
@@ -16,7 +16,7 @@ import pytest
 
 
 class PowerCut(BaseException):
-    """Nothing after this happens; no handler may go on as if it were an error."""
+    """A BaseException, so that no error handler catches it and carries on."""
 
 
 class Disks:
@@ -29,7 +29,7 @@ class Disks:
         self._syncs_left: int | None = None
 
     def take_over(self, patch: pytest.MonkeyPatch) -> None:
-        """From now on syncs are ours; nothing waits for a real disk."""
+        """Replace fsync and fdatasync, so that nothing waits for a real disk."""
         patch.setattr(os, "fsync", self._sync)
         patch.setattr(os, "fdatasync", self._sync)
 
@@ -45,7 +45,7 @@ class Disks:
             self._sizes[found.st_dev, found.st_ino] = found.st_size
 
     def run_into(self, call: Callable[[], Any]) -> None:
-        """Run a call that power may end at any of its syncs."""
+        """Run a call that a power cut may interrupt at any of its syncs."""
         self._syncs_left = self._random.randint(0, 3)
         try:
             with suppress(PowerCut, Exception):
@@ -54,7 +54,7 @@ class Disks:
             self._syncs_left = None
 
     def tear(self, directory: Path) -> None:
-        """Take away what no sync had covered, or some of it."""
+        """Remove some or all of the unsynced data."""
         for folder in [directory, *sorted(path for path in directory.rglob("*") if path.is_dir())]:
             names = self._names.get(_key(folder))
             for path in sorted(path for path in folder.iterdir() if path.is_file()):

@@ -1,4 +1,4 @@
-"""Running seeds, and what is said when one fails."""
+"""Runs seeds and reports their failures."""
 
 import os
 import shutil
@@ -10,12 +10,12 @@ from flota.manager.raft.core import Raft
 from tests.simulation.raft.bugs import BUGS
 from tests.simulation.raft.world import World
 
-# Syncs are real system calls, and their cost is not what is looked at here.
+# Syncs are real system calls, and their cost is irrelevant here.
 _MEMORY = Path("/dev/shm")
 
 
 def size_of(seed: int) -> int:
-    """Managers of a seed's cluster."""
+    """The number of managers for a seed."""
     return (3, 5, 3, 7, 5)[seed % 5]
 
 
@@ -27,7 +27,7 @@ def core_class(bug: str = "") -> type[Raft]:
 # Allocating the full reserve in memory for each log segment would take half of a seed's CPU time.
 @patch("flota.manager.raft.disk_reserve._MAX_BYTES", 64 << 10)
 def run_seed(seed: int, bug: str = "") -> World:
-    """Live through one seed. Raises AssertionError that ends in the command to replay it."""
+    """Run one seed. Raises an AssertionError that ends with the command to replay it."""
     where = _MEMORY if os.access(_MEMORY, os.W_OK) else None
     directory = Path(tempfile.mkdtemp(prefix="flota-raft-", dir=where))
     world = World(seed, size_of(seed), directory, core_class(bug))

@@ -1,4 +1,4 @@
-"""What befalls a driven group: cuts, losses of power, bad weather, slow disks; members come, go and are replaced."""
+"""Faults for a DrivenWorld: partitions, power cuts, message loss and delay, slow disks, membership changes."""
 
 import asyncio
 import shutil
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Storm:
-    """`rage`, until a moment."""
+    """`rage` injects random faults until a given time."""
 
     def __init__(self, world: "DrivenWorld") -> None:
         self._world = world
@@ -40,7 +40,7 @@ class Storm:
             await self._world.random.choices([kind for kind, _ in kinds], [weight for _, weight in kinds])[0]()
 
     async def _installing_within(self, seconds: float) -> Watched | None:
-        """Who begins to install a snapshot meanwhile."""
+        """The node that starts installing a snapshot within this time, if any."""
         installing = self._world.installing
         while not installing.empty():
             installing.get_nowait()
@@ -51,7 +51,7 @@ class Storm:
             return None
 
     async def _restart_often(self, node: Watched) -> None:
-        """End it while it installs a snapshot, at any step, and again and again before it takes one of its own."""
+        """Stop a node during a snapshot installation, and repeatedly before it takes its own snapshot."""
         random, name = self._world.random, node.member.node_id
         await asyncio.sleep(random.choice((0.0, random.uniform(0.0, 0.005), random.uniform(0.0, 0.1))))
         for _ in range(random.randint(1, 3)):
@@ -91,7 +91,7 @@ class Storm:
             self._world.trace(f"cut around {name}, which takes entries to {leader.raft.log.last_index}")
 
     def _burden(self, leader: Watched) -> None:
-        """Somebody applies what was decided long after it was: changes of the group, above all."""
+        """Make a follower apply committed entries late, above all membership changes."""
         states = [state for name, state in self._world.states.items() if name != leader.member.node_id]
         if states:
             state = self._world.random.choice(states)

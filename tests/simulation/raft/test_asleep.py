@@ -1,4 +1,4 @@
-"""A leader that was asleep while others led: nothing that it answers afterwards rests on what it knew before."""
+"""A leader that was paused while another one led must not answer from its stale state."""
 
 import asyncio
 from collections.abc import Awaitable, Iterable
@@ -29,7 +29,7 @@ class Sleep:
         self._missed += messages
 
     async def end_with(self, question: Awaitable[object]) -> object:
-        """Wake up with a question; what was missed is read after it. Gives the answer, or the error."""
+        """Resume with a request, then deliver the missed messages. Returns the answer or the error."""
         del self._node.receive, self._node.raft.tick
         assert self._node.is_leader, "it must not know better yet"
         answer = asyncio.ensure_future(question)
@@ -46,7 +46,7 @@ def config(id: str, value: str = "") -> Config:
 
 
 def begun_store() -> Store:
-    """A group begins with a snapshot, which has something in it."""
+    """A store that is not empty, because a group starts from a snapshot."""
     store = Store()
     store.restore([StoreSnapshot(objects=[wrap(config("first"))]).SerializeToString()])
     return store
@@ -76,9 +76,7 @@ def set_to_one(tx: Transaction) -> None:
         relabelled(tx, "x", "1")
 
 
-def test_a_leader_that_was_asleep_answers_nothing_from_its_old_state(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_paused_leader_does_not_answer_from_stale_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.simulation.raft.driven.State", begun_store)
     world = DrivenWorld(0, tmp_path)
 
@@ -128,9 +126,7 @@ def test_a_leader_that_was_asleep_answers_nothing_from_its_old_state(
     live(world, story, monkeypatch)
 
 
-def test_a_leader_that_was_asleep_says_nothing_of_a_group_that_has_changed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_paused_leader_does_not_answer_from_stale_membership(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world = DrivenWorld(1, tmp_path)
 
     async def story() -> None:

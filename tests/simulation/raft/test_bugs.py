@@ -1,4 +1,4 @@
-"""The checks can fail: every seeded bug is caught by storms, or by the transcript of the story it is famous for."""
+"""The checks can fail: every seeded bug is caught by a simulated storm or by a transcript."""
 
 from pathlib import Path
 
@@ -9,9 +9,9 @@ from tests.simulation.raft.seeds import run_seed
 from tests.unit.manager.raft.transcript import rewritten
 
 TRANSCRIPTS = Path(__file__).parents[2] / "unit/manager/raft/transcripts"
-# Where the search begins, so that it need not be long; the storm that catches a bug is somewhere in here.
+# Seed ranges that are known to catch each bug, to keep the search short.
 STORMS: dict[str, range] = {
-    # Worlds that are hard on leaders.
+    # Seeds with faults that hit only the leader.
     "CountsItselfEarly": range(502, 522, 4),
     "NeverGivesUp": range(530, 550, 4),
     "VotesTwice": range(20),
@@ -34,7 +34,7 @@ STORIES = {
 }
 
 
-def test_every_bug_is_looked_for() -> None:
+def test_every_seeded_bug_has_a_test() -> None:
     assert set(STORMS) | set(STORIES) == set(BUGS)
 
 
@@ -52,7 +52,7 @@ def test_a_storm_finds_the_bug(bug: str) -> None:
 
 
 @pytest.mark.parametrize("bug", STORIES)
-def test_the_story_of_the_bug_tells_it_apart(bug: str) -> None:
+def test_a_transcript_detects_the_bug(bug: str) -> None:
     text = (TRANSCRIPTS / STORIES[bug]).read_text()
     assert rewritten(text) == text
     try:

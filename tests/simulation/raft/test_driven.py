@@ -1,4 +1,4 @@
-"""The real driver lives through storms (driven.py); failing seeds tell their story."""
+"""The real driver under simulated faults (driven.py). A failing seed prints its trace."""
 
 import asyncio
 import re
@@ -21,12 +21,12 @@ from tests.simulation.raft.threads import Loop
 
 SEEDS = 24
 DATA = b'{"kind": "write", "key": "x", "value": 1, "expected": 0}'
-# Where the search for a mistake begins, so that it need not be long, and what is said when it is found.
+# Each seeded bug, the first seed to try (to keep the search short), and the expected error.
 FOUND = [
     ("log_without_sync", 0, r"forgot (a term|entries)|(is|are) missing"),
     ("snapshot_without_sync", 0, "the snapshot is (empty|damaged|altered)"),
     ("early_reads", 62, "no order explains what clients saw"),
-    # The log ended before the snapshot, or it went on behind it with entries that were never decided.
+    # The log ended before the snapshot, or continued after it with entries that were never committed.
     ("replaced_in_memory", 3, "entries .* are missing"),
     ("replaced_in_memory", 31, "forgot entries"),
     ("commit_index_taken_for_written", 0, "may forget that the change of the group"),
@@ -40,16 +40,16 @@ def test_no_seed_breaks_the_driver(first: int, tmp_path: Path, monkeypatch: pyte
     for seed in range(first, first + 6):
         world = run_driven(seed, tmp_path / str(seed), monkeypatch)
         answered += sum(one.result is not None for one in world.clients.history)
-    # Were nobody answered, nothing would have been checked.
+    # Without answered calls, the check would be vacuous.
     assert answered > 6 * 20
 
 
-def test_the_same_seed_gives_the_same_story(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_same_seed_gives_the_same_trace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stories = [run_driven(3, tmp_path / str(turn), monkeypatch).log for turn in range(2)]
     assert stories[0] == stories[1]
 
 
-def test_the_loss_of_a_quorum_is_told_within_a_second_and_an_election_is_waited_for(
+def test_calls_wait_for_an_election_but_fail_within_a_second_without_a_quorum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = DrivenWorld(0, tmp_path)
@@ -67,7 +67,7 @@ def test_the_loss_of_a_quorum_is_told_within_a_second_and_an_election_is_waited_
         old = world.leader()
         assert old is not None
         await world.crash(old.member.node_id)
-        # Nobody leads, but two are left: whoever asks waits for the election.
+        # There is no leader, but two members are left, so reads wait for the election.
         await asyncio.gather(*(node.read_barrier() for node in world.nodes.values()))
         assert world.leader() is not None
         await world.start(old.member.node_id)
@@ -75,9 +75,10 @@ def test_the_loss_of_a_quorum_is_told_within_a_second_and_an_election_is_waited_
             while not has_everybody(leader := world.leader()):  # noqa: ASYNC110 - several nodes
                 await asyncio.sleep(0.05)
         assert leader is not None
-        # Who has just begun gives those more time whom it has never heard of.
+        # A node that has just started gives more time to peers that it has never heard from.
         await asyncio.sleep(2 * PULSE)
-        # It has just looked at who is there, and heard of them since: it does not give up before waiting is over.
+        # The leader has just checked its quorum and has heard from its peers since, so it does not step down before the
+        # calls time out.
         while leader.raft._elapsed not in (5, 6):  # noqa: ASYNC110 - ticks of many
             await asyncio.sleep(0.01)
         began = asyncio.get_running_loop().time()
@@ -112,10 +113,10 @@ def test_a_read_succeeds_when_every_round_is_slow(tmp_path: Path, monkeypatch: p
     live(world, story, monkeypatch)
 
 
-def test_what_is_decided_is_told_with_the_next_entries_and_soon_when_there_are_none(
+def test_a_commit_is_sent_with_the_next_entries_or_alone_soon_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A world in which no proposal is on its way for so long that the one before it is told by itself.
+    # With this seed, no proposal takes so long that the previous commit is sent separately.
     world = DrivenWorld(4, tmp_path)
     appends: list[RaftMessage] = []
 
@@ -133,7 +134,7 @@ def test_what_is_decided_is_told_with_the_next_entries_and_soon_when_there_are_n
         monkeypatch.setattr(world, "carry", carry)
         for _ in range(20):
             await leader.propose(DATA)
-        # One each, to either of two followers.
+        # One append per proposal to each of the two followers.
         assert sum(len(message.entries) for message in appends) == len(appends) == 40
         await asyncio.sleep(0.1)
         assert {node.raft.log.applied for node in world.nodes.values()} == {leader.raft.log.applied}
@@ -144,10 +145,10 @@ def test_what_is_decided_is_told_with_the_next_entries_and_soon_when_there_are_n
     live(world, story, monkeypatch)
 
 
-def test_a_follower_counts_no_time_from_before_it_heard_the_leader(
+def test_a_follower_counts_no_ticks_from_before_the_last_heartbeat(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It sleeps through several ticks. If those before a heartbeat counted, its promise would end early."""
+    """A follower sleeps through several ticks. Counting those before a heartbeat would end its promise early."""
     world = DrivenWorld(0, tmp_path)
 
     async def story() -> None:
@@ -180,7 +181,7 @@ def test_a_follower_counts_no_time_from_before_it_heard_the_leader(
     live(world, story, monkeypatch)
 
 
-def test_what_is_decided_is_applied_while_the_disk_is_at_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_committed_entries_are_applied_during_a_slow_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world = DrivenWorld(0, tmp_path)
 
     async def story() -> None:
@@ -193,7 +194,7 @@ def test_what_is_decided_is_applied_while_the_disk_is_at_work(tmp_path: Path, mo
         receive = leader.receive
 
         def propose_again(messages: Iterable[RaftMessage]) -> None:
-            # The answer that decides the first, and a second one: they share a Ready, and its write takes long.
+            # The answer that commits the first proposal shares a Ready with a second proposal, whose write is slow.
             leader.receive = receive  # type: ignore[method-assign]
             monkeypatch.setattr(loop, "takes", lambda: 0.5)
             proposals.append(asyncio.create_task(leader.propose(DATA)))
@@ -213,13 +214,13 @@ def test_what_is_decided_is_applied_while_the_disk_is_at_work(tmp_path: Path, mo
     live(world, story, monkeypatch)
 
 
-def test_every_mistake_is_looked_for() -> None:
+def test_every_seeded_bug_has_a_test() -> None:
     assert {mistake for mistake, *_ in FOUND} == set(MISTAKES)
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("mistake", "first", "words"), FOUND)
-def test_a_storm_finds_the_mistake(mistake: str, first: int, words: str, tmp_path: Path) -> None:
+def test_a_storm_finds_the_seeded_bug(mistake: str, first: int, words: str, tmp_path: Path) -> None:
     caught = ""
     for seed in range(first, first + 20):
         with pytest.MonkeyPatch.context() as patch:
@@ -231,7 +232,9 @@ def test_a_storm_finds_the_mistake(mistake: str, first: int, words: str, tmp_pat
     assert re.search(words, caught), caught or f"no seed from {first} on showed it"
 
 
-def test_who_has_just_lost_power_is_not_counted_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_removal_does_not_count_on_a_member_that_has_just_lost_power(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     world = DrivenWorld(0, tmp_path)
     # Connections outlive their other end.
     monkeypatch.setattr(Wire, "reachable", lambda *_: True)
@@ -256,7 +259,7 @@ def test_who_has_just_lost_power_is_not_counted_on(tmp_path: Path, monkeypatch: 
     live(world, story, monkeypatch)
 
 
-def test_a_joiner_that_loses_power_before_its_promotion_takes_no_quorum_with_it(
+def test_a_joiner_that_loses_power_before_its_promotion_does_not_break_the_quorum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = DrivenWorld(0, tmp_path)
@@ -284,7 +287,7 @@ def test_a_joiner_that_loses_power_before_its_promotion_takes_no_quorum_with_it(
     live(world, story, monkeypatch)
 
 
-def test_a_learner_that_was_out_of_reach_becomes_a_voter_also_when_nothing_else_happens(
+def test_a_learner_that_was_unreachable_is_promoted_in_an_idle_group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = DrivenWorld(0, tmp_path)
@@ -307,7 +310,9 @@ def test_a_learner_that_was_out_of_reach_becomes_a_voter_also_when_nothing_else_
 
 
 @pytest.mark.parametrize("refused", ["persist", "release"])
-def test_what_the_disk_refused_once_is_made_good(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refused: str) -> None:
+def test_key_renewal_and_log_cleanup_recover_from_one_disk_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refused: str
+) -> None:
     world = DrivenWorld(0, tmp_path)
     real = getattr(Storage, refused)
 
@@ -321,7 +326,7 @@ def test_what_the_disk_refused_once_is_made_good(tmp_path: Path, monkeypatch: py
         await only.wait_for_leader()
         monkeypatch.setattr(Storage, refused, fails_once)
         if refused == "persist":
-            # The new keys are there, and nothing is sealed with them yet.
+            # The new keys exist, but nothing is encrypted with them yet.
             with pytest.raises(OSError, match="Input/output"):
                 await only.renew_keys(None)
         # Enough for two snapshots.

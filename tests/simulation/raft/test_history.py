@@ -1,4 +1,4 @@
-"""The judge of histories is judged itself."""
+"""Tests of the linearizability checker."""
 
 from tests.simulation.raft.history import Operation, is_linearizable
 
@@ -20,7 +20,7 @@ def test_a_read_sees_what_was_written_before_it() -> None:
     assert not is_linearizable([write(0, 1, 7), read(2, 3, 0)])
 
 
-def test_overlapping_calls_may_go_either_way_but_reads_agree_on_which() -> None:
+def test_overlapping_calls_may_take_either_order_but_reads_must_agree() -> None:
     assert is_linearizable([write(0, 9, 7), read(1, 2, 0), read(3, 4, 7)])
     assert not is_linearizable([write(0, 9, 7), read(1, 2, 7), read(3, 4, 0)])
 

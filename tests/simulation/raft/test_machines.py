@@ -1,4 +1,4 @@
-"""Machines that break Raft's assumptions: a disk that is put back to a snapshot, a successor whose disk is slow."""
+"""Machines that break Raft's assumptions: a disk rolled back to a snapshot, a successor with a slow disk."""
 
 import shutil
 
@@ -10,7 +10,7 @@ from tests.simulation.raft.world import CALM, World
 
 
 class Scripted(World):
-    """Clients, and no faults but those of the test."""
+    """A world with clients and only the faults that the test injects."""
 
     def __enter__(self):
         self._short_reigns = False
@@ -35,7 +35,7 @@ class Scripted(World):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_member_that_is_put_back_to_a_snapshot_catches_up(seed, tmp_path):
+def test_a_member_whose_disk_is_rolled_back_catches_up(seed, tmp_path):
     with Scripted(seed, 3, tmp_path) as world:
         machine = world.leader()
         if seed % 2:

@@ -1,4 +1,4 @@
-"""Clusters of 3, 5 and 7 managers live through storms; a failing seed prints the command that replays it."""
+"""Clusters of 3, 5 and 7 managers under simulated faults. A failing seed prints the command that replays it."""
 
 import pytest
 
@@ -17,5 +17,5 @@ def test_no_seed_breaks_consensus(first: int) -> None:
     answered = 0
     for seed in range(first, first + CHUNK):
         answered += sum(one.result is not None for one in run_seed(seed).history)
-    # Were nobody answered, nothing would have been checked.
+    # Without answered calls, the check would be vacuous.
     assert answered > 10 * CHUNK

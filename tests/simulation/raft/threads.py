@@ -1,4 +1,4 @@
-"""An event loop on virtual time whose threads are made up: a call takes a while, and then happens at once."""
+"""An event loop on virtual time with simulated threads: a call runs instantly after a delay."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from tests.simulation import virtual_time
 
 @dataclass(eq=False)
 class Job:
-    """A call that a thread is to make."""
+    """A call queued for a thread."""
 
     executor: Any
     call: Callable[[], Any]
@@ -19,14 +19,14 @@ class Job:
 
 
 class Loop(virtual_time.VirtualLoop):
-    """Threads are made up too: a call takes a while, then it happens at once, whether or not somebody still waits."""
+    """A simulated thread runs its call instantly after a delay, even if nothing awaits it any more."""
 
     takes: Callable[[], float] = staticmethod(lambda: 0.001)
 
     def __init__(self) -> None:
         super().__init__()
         self._jobs: list[Job] = []
-        # Executors of one thread: when it is free.
+        # When each single-thread executor becomes free.
         self._busy_until: dict[Any, float] = {}
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
@@ -52,20 +52,20 @@ class Loop(virtual_time.VirtualLoop):
             job.future.set_result(result)
 
     def spend(self, seconds: float) -> None:
-        """The loop's own thread is at work for so long: what comes meanwhile comes later."""
+        """Block the loop for this long, which delays everything that is due meanwhile."""
         self._virtual.now += seconds
 
     def finish(self, executor: Any) -> None:
-        """Have a thread make the calls that it was given: it is to end."""
+        """Run a thread's queued calls now, because it is shutting down."""
         for job in self._taken_from(executor):
             self._jobs.append(job)
             self._make(job)
 
     def interrupt(self, executor: Any) -> Callable[[], Any] | None:
-        """Stop a thread for good; gives back the call that it is in the middle of."""
+        """Kill a thread. Returns the call that it was running."""
         mine = self._taken_from(executor)
         for job in mine:
-            # Those who wait on this machine end with it; others learn that the call was broken.
+            # Waiters on this machine die with it; others get an error.
             self.call_later(0.001, _break, job.future)
         return mine[0].call if mine else None
 
@@ -79,7 +79,7 @@ class Loop(virtual_time.VirtualLoop):
 
 
 class Thread:
-    """In the place of a node's own threads and executors."""
+    """Replaces a node's threads and executors."""
 
     def __init__(self, *_: Any, **__: Any) -> None:
         pass

@@ -1,8 +1,8 @@
-"""The world around simulated managers: time, network, faults, clients, and what must never happen.
+"""The environment of simulated managers: time, network, faults, clients and invariants.
 
-Everything follows from one seed. `World(seed, size, directory).run()` lives through a stormy time, then a calm one in
-which everybody must agree again. At every step invariants.py looks; what clients saw is checked for linearizability
-(history.py).
+One seed determines everything. `World(seed, size, directory).run()` runs a period with faults, then a calm one in which
+all managers must converge. invariants.py checks every step, and history.py checks the clients' calls for
+linearizability.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ class World:
         self.now, self.tick = 0.0, 0.05
         # 1: an entry a message, so that a leader can fail between any two.
         self.message_bytes = self.random.choice((1, 1, 400))
-        # Leaders that fail just after their election: the dissertation's figure 3.7 is made of them.
+        # Leaders that fail just after their election, as in figure 3.7 of the Raft dissertation.
         self._short_reigns = self.random.random() < 0.4
-        # Some worlds serve reads by leases, some pass proposals on.
+        # Some worlds serve reads from leases, some forward proposals.
         self.leases, self.forwarding = seed % 4 == 3, seed % 3 == 1
         # Some worlds add faults that hit only the leader.
         self._hard_on_leaders = seed >= 500 and seed % 4 == 2
@@ -60,10 +60,10 @@ class World:
         self._loss = self._duplication = 0.0
         self._delay = (0.001, 0.01)
         self._slow_disks: set[int] = set()
-        # How installations of snapshots end is drawn apart: it is not to alter the rest of a story that has none.
+        # A separate generator for crashes during snapshot installations, so that runs without one are unaffected.
         self._installations = Random(seed)
         self.invariants = Invariants(self.machines, self._on_election)
-        # When the newest read was asked that was served.
+        # When the newest served read was requested.
         self._last_read = 0.0
         for id in range(1, size + 1):
             self._add_machine(id).bootstrap(list(range(1, size + 1)))
@@ -85,17 +85,17 @@ class World:
         self.now = end
 
     def random_for(self, id: int) -> Random:
-        """Randomness of one life of a machine."""
+        """A random generator for one run of a machine."""
         return Random(self.random.getrandbits(32) ^ id)
 
     def trace(self, line: str) -> None:
-        """Remember what happened, for whoever replays a failure."""
+        """Add a line to the trace that is printed on failure."""
         self.log.append(f"{self.now:8.3f}  {line}")
 
-    # A life.
+    # Running.
 
     def run(self) -> None:
-        """Raises AssertionError when something happened that never may."""
+        """Raises AssertionError if an invariant is violated."""
         for machine in self.machines.values():
             machine.start()
         for client in range(CLIENTS):
@@ -121,7 +121,7 @@ class World:
         self.after(CALM / 2, lambda: self._write_until_done())
 
     def _write_until_done(self) -> None:
-        """In the calm a write must get through."""
+        """Once the faults are over, a write must succeed."""
         self._settled = False
 
         def attempt() -> None:
@@ -161,11 +161,11 @@ class World:
     # Network and disks.
 
     def send(self, sender: Machine, message: RaftMessage, snapshot: bytes | None) -> None:
-        """Take a message to its receiver, late, twice, or not at all."""
+        """Deliver a message late, twice, or not at all."""
         wire = message.SerializeToString()
         to: int = message.to
         life = sender.life
-        # A stream delivers nothing twice; other messages may be sent twice, a proposal is not.
+        # Any message but a proposal may be sent twice.
         once = message.type == RaftMessage.TYPE_PROPOSE
         copies = 2 if self.random.random() < self._duplication and not once else 1
         for _ in range(copies):
@@ -238,7 +238,7 @@ class World:
     def _on_election(self, machine: Machine) -> None:
         self.trace(f"{machine.id} leads in term {machine.core.term}")
         if self.leases:
-            # Ticks may be too quick by a tenth, and a lease serves reads without asking.
+            # Ticks may be 10% too fast, and a lease serves reads without asking the followers.
             silent_since = self.now - (machine.core.leaderless_ticks - 1) * self.tick * 0.9
             assert self._last_read <= silent_since + LEASE_TICKS * self.tick, "another one led after this silence began"
         if self._short_reigns and not self._calm and self.random.random() < 0.6:
@@ -260,7 +260,7 @@ class World:
         self.after(self.random.uniform(0.001, 0.05), fail)
 
     def on_installation(self, machine: Machine) -> None:
-        """It may end in the middle, and again before it takes a snapshot of its own."""
+        """Maybe crash the machine during the installation, and again before it takes its own snapshot."""
         if self._calm or self._installations.random() < 0.5:
             return
         ends = self._installations.uniform(0.0, 0.01)
@@ -298,7 +298,7 @@ class World:
 
     def _clocks(self) -> None:
         machine = self.random.choice(list(self.machines.values()))
-        # Leases trust that nobody's clock runs much faster.
+        # Leases assume that no clock runs much faster than the others.
         machine.pace = self.random.choice((0.9, 1.0, 1.5, 3.0) if self.leases else (0.3, 0.7, 1.0, 1.5, 3.0))
         self.trace(f"{machine.id}'s ticks last {machine.pace}")
 
@@ -310,7 +310,7 @@ class World:
             machine.jump(ticks)
 
     def _leasing(self) -> None:
-        """The setting is changed, and arrives here and there at different times."""
+        """Change the lease setting on one machine: a change reaches the machines at different times."""
         machine = self.random.choice(list(self.machines.values()))
         if machine.up:
             machine.core.lease_ticks = self.random.choice((0, LEASE_TICKS))
@@ -321,14 +321,14 @@ class World:
         self.trace(f"slow disks: {sorted(self._slow_disks)}")
 
     def _leaders_disk(self) -> None:
-        """Only who leads has a slow disk: followers may hold entries that it does not."""
+        """Only the leader has a slow disk, so followers may hold entries that it has not written."""
         leader = self.leader()
         if leader is not None:
             self._slow_disks = {leader.id}
             self.trace(f"only the leader {leader.id} has a slow disk")
 
     def _deaf(self) -> None:
-        """A leader is heard and hears nobody: it must give up, or nothing is decided any more (check-quorum)."""
+        """A leader can send but not receive. It must step down, or nothing is committed any more (check-quorum)."""
         leader = self.leader()
         if leader is None:
             return
@@ -341,7 +341,7 @@ class World:
             if same and self.now >= leader.stalled_until and len(leader.core.conf.voters) > 1:
                 assert not leader.leads, f"{leader.id} hears nobody, and leads on"
 
-        # Up to two checks, and what was on its way.
+        # Allow for two quorum checks and for messages in flight.
         self.after(2 * ELECTION_TICKS * self.tick * max(leader.pace, 1.0) + 1.0, poll)
 
     def _transfer(self) -> None:
@@ -355,7 +355,7 @@ class World:
                 self.trace(f"{leader.id} is to hand leadership to {to}")
 
     def _rivals(self) -> None:
-        """Two transfers of leadership after one another: two members stand for election at once."""
+        """Transfer leadership twice in a row, so that two members stand for election at once."""
         leader = self.leader()
         if leader is None:
             return

@@ -1,6 +1,6 @@
-"""Seeded bugs of leases, copies and moves: each is a mistake one could make, and must break a promise.
+"""Seeded bugs of leases, copies and moves. Each is a plausible mistake and must break a promise.
 
-Name → the seed at which the search begins, words of the broken promise, and what is replaced.
+Name → the first seed to try, words of the expected error, and the patches.
 """
 
 import math

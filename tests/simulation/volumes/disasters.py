@@ -90,7 +90,7 @@ def _rows(data):
 
 
 def _common(rows, history):
-    """How many of the rows that count are among `rows`."""
+    """The length of the common prefix of `rows` and the history."""
     return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1][0], zip(rows, history, strict=False)))
 
 
@@ -99,7 +99,7 @@ class Agent(volume_calls.VolumeCalls):
         self.volumes = volumes
 
     def record_event(self, *_, **__):
-        """Nobody listens."""
+        """Events are ignored."""
 
 
 class Machine(world.Machine):
@@ -203,7 +203,7 @@ class World(world.World):
         await asyncio.sleep(8)
 
     async def forget_homes(self, name):
-        """The store of a new swarm on the old disks."""
+        """Remove the volume's homes from the store, as in a new swarm on the old disks."""
         await self.store.update(lambda tx: [tx.remove(home) for home in tx.volume_homes.by("name", name)])
 
     async def run_command(self, command, node=None):

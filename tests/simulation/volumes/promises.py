@@ -28,7 +28,8 @@ class Promises:
         self._world = world
         self.programs = []
         self.promotions = self.moves = 0
-        # Every row with its machine; by service the rows that count, with their times; and from when on they may lack.
+        # The machine of every row; by service, the valid rows with their times; and the time from which rows may be
+        # missing.
         self._written = {}
         self._history = defaultdict(list)
         self._may_lack_from = defaultdict(lambda: math.inf)
@@ -70,7 +71,7 @@ class Promises:
         self._files.append((program, [os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT) for path in paths]))
 
     def stopped(self, program):
-        """Any may be."""
+        """Any program may stop."""
 
     def check(self):
         """After every transaction."""

@@ -1,4 +1,4 @@
-"""In place of the restic program: repositories in memory, with the commands that flota runs.
+"""A fake restic: repositories in memory, with the commands that flota runs.
 
 `forget` follows "Removing snapshots according to a policy" in restic's manual.
 """
