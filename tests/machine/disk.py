@@ -97,7 +97,7 @@ async def managers(disk: Disk, *, journal: bool) -> None:
         disk.fail()
         written |= {await failing.write(second, f"meanwhile{number}") for number in range(20)}
         must("m1's disk fails, the others go on", await failing.names(third) == written)
-        why = await failing.trouble(first, there=True)
+        why = await failing.problem(first, there=True)
         must("m1 says why it does not take part", "Input/output error" in why or "Read-only" in why, why)
         await third.kill()
         try:
@@ -113,7 +113,7 @@ async def managers(disk: Disk, *, journal: bool) -> None:
         if journal:
             say("ext4 has given up:", sh(f"grep {disk.path} /proc/mounts"))
         else:
-            await failing.trouble(first, there=False)
+            await failing.problem(first, there=False)
             written.add(await failing.write(first, "afterwards"))
             must("m1 takes part again by itself", True)
         for manager in everyone:
