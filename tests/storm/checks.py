@@ -80,7 +80,7 @@ def _outdated(record, run, moment):
     """Whether an update asked for another version. A working version that was deployed stays wanted."""
     deploys = [one for one in record.deploys if one.service == run.service and one.began <= moment]
     if deploys and deploys[-1].verdict.startswith("rollback") and deploys[-1].version == run.version:
-        # Whether the rollback was right is the business of the row of verdicts.
+        # The check of update verdicts decides whether the rollback was right.
         return True
     return (
         bool(deploys) and deploys[-1].version != run.version and (not deploys[-1].broken or moment <= deploys[-1].ended)
@@ -131,7 +131,7 @@ def jobs_run_twice(record):
         runs = sorted(record.runs_of(job), key=lambda run: run.started)
         for first, second in itertools.pairwise(runs):
             failed = first.ended <= second.started and first.status != 0
-            # A node that loses power may take the news of a success with it.
+            # A node that loses power may not have reported a success yet.
             unreported = any(
                 first.node in event.powerless and first.started <= event.began <= second.started
                 for event in record.events
@@ -237,7 +237,7 @@ def report(record, rows=ROWS):
 
 
 def _findings(record, found):
-    """The findings, under the event that came last before them."""
+    """The findings, each under the event that preceded it."""
     groups = itertools.groupby(found, lambda one: _last_event(record, one[0]))
     for event, group in groups:
         findings = list(group)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from flota.lab import cgroups, layout, network
 
-# How much more of each a process may have after a storm: pools and caches grow to a limit.
+# The growth of each resource that a storm may cause in a process: pools and caches grow to a limit.
 _ALLOWED_GROWTH = {"descriptors": 40, "threads": 60, "MiB of memory": 100}
 _ID = re.compile(r"[0-9a-z]{25,}")
 _PROCESS = re.compile(rb"\0-m\0flota\.(node|worker|manager)\0")

@@ -30,7 +30,7 @@ class Run:
     started: float
     # When it got its stop signal.
     told: float | None = None
-    # When it said that it ends; for one that was killed, when it was last seen alive.
+    # When it reported its exit or, if it was killed, when it was last seen alive.
     ended: float = math.inf
     # None: it was killed, or still runs.
     status: int | None = None
@@ -51,9 +51,9 @@ class Event:
     what: str
     began: float
     ended: float = math.inf
-    # Nodes that the managers cannot hear meanwhile.
+    # Nodes that the managers cannot reach meanwhile.
     silent: tuple[str, ...] = ()
-    # Nodes that are not asked for requests meanwhile, and whose containers others may not reach.
+    # Nodes that get no requests meanwhile, and whose containers may be unreachable.
     away: tuple[str, ...] = ()
     # Nodes whose containers died at its beginning.
     powerless: tuple[str, ...] = ()
@@ -142,11 +142,11 @@ class Record:
         return not any(one.is_fault and one.began <= ended and began <= one.ended for one in list(self.events))
 
     def clock(self, moment):
-        """A time for people: minutes and seconds since the storm began."""
+        """Format a time as minutes and seconds since the storm began."""
         minutes, seconds = divmod(round(max(0.0, moment - self.began), 1), 60)
         return f"{minutes:02.0f}:{seconds:04.1f}"
 
     @staticmethod
     def time_of_day(moment):
-        """A time as the nodes' logs have it."""
+        """Format a time as in the nodes' logs."""
         return datetime.fromtimestamp(time.time() - now() + moment, UTC).strftime("%H:%M:%S.%f")[:-4]

@@ -152,7 +152,7 @@ class Driver:
         if versions and versions[-1].ended == math.inf:
             version = versions[-1]
             is_current = f"VERSION={version.name}" in service.spec.task.container.env
-            # The verdict on the version before is there until this one's update has been accepted.
+            # The previous version's verdict is shown until this version's update has been accepted.
             is_accepted = is_current or any(name == version.name for _, name, _ in self._seen.starts)
             if is_accepted and status.state in _ENDED:
                 version.ended, version.failure = self._now(), status.failure

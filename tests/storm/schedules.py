@@ -91,7 +91,7 @@ def _lines(file):
 
 
 def scheduled_times_lost_or_doubled(record):
-    """Each scheduled time has one run. What the history says excuses none: only the storm's own record does."""
+    """Each scheduled time has one run. Only the storm's own record can excuse a missing one, not the job's history."""
     observed = record.scheduled
     counts, before = Counter(observed.ran), ""
     for scheduled_time in range(min(observed.states, default=0), max(observed.states, default=-1) + 1, PERIOD):

@@ -61,7 +61,7 @@ class Storm:
             self._remove_all()
         self._read_logs()
 
-    # For faults.
+    # Helpers for faults.
 
     @contextmanager
     def event(self, what, **meaning):
@@ -113,7 +113,7 @@ class Storm:
         self.flota("service", "create", *workload.arguments(self.folder))
 
     def wait(self, check, what, step=0.25):
-        """What `check` returns once that is true. If it never is, that is a finding, and the result is None."""
+        """Wait until `check` returns a true value, and return it. A timeout is a finding, and returns None."""
         limit = now() + self.timeout
         while now() < limit:
             with suppress(grpc.RpcError):
@@ -125,7 +125,7 @@ class Storm:
         return None
 
     def _describe_services(self, what):
-        """For whoever looks into a finding: the services are gone when the storm has ended."""
+        """Save evidence for debugging a finding, because the services are gone after the storm."""
         script = "flota status; flota service ls; flota service ps --no-trunc $(flota service ls -q)"
         said = self.lab.nodes[self.manager()].exec(["sh", "-c", script], check=False)
         self.record.files[f"timeout-{self.record.clock(now())}"] = f"{what}\n{said.stdout}{said.stderr}"
@@ -181,7 +181,7 @@ class Storm:
         return self.script or itertools.takewhile(lambda _: now() < end, self._shuffled(faults))
 
     def _shuffled(self, choices):
-        """All of them in a random order, again and again: a short storm has as many kinds as it can."""
+        """Cycle through all of them in random order, so that a short storm has as many kinds as possible."""
         while True:
             yield from self.random.sample(choices, len(choices))
 
@@ -280,10 +280,10 @@ class Storm:
                 self.record.defects.append((now() if at is None else self._moment_of(at), f"{node.name}: {summary}"))
 
     def _moment_of(self, unix_time):
-        """The storm's time for a time in a node's log."""
+        """Convert a time in a node's log to the storm's time."""
         return unix_time - time.time() + now()
 
-    # What goes on all the time.
+    # Background work.
 
     @contextmanager
     def _requests(self):

@@ -21,7 +21,7 @@ MINUTES = 7.0
 _STEPS_A_QUARTER = 6
 _STEPS = growth.QUARTERS * _STEPS_A_QUARTER
 _STEP = 366 * 86400 // _STEPS
-# Enough for one descriptor that is leaked at each to count as growth.
+# Enough that leaking one descriptor each time counts as growth.
 _ROTATIONS_A_QUARTER = 3
 # The managers' history of events has to be full after a quarter, and has no setting. Applied like a seeded bug.
 SHORT_HISTORY = {"flota.manager.store.watch": [("retained: int = 10_000", "retained: int = 400")]}
@@ -38,7 +38,7 @@ class YearStorm(Storm):
     record_kind, features_kind = YearRecord, YearFeatures
 
     def run(self, seconds, _):
-        """A step takes longer than its share of `seconds` if its least work does."""
+        """A step takes longer than its share of `seconds` if its minimum work does."""
         with repeated(self.witness.poll, 0.1):
             self._begin()
             with repeated(self._read_verdicts, 1.0):
@@ -86,7 +86,7 @@ class YearStorm(Storm):
             self.flota("image", "prune", "--all-nodes", "--all", "--force", "--build-cache")
 
     def _use_features(self, end):
-        """A stack comes and goes beside each use."""
+        """A stack is deployed and removed alongside each use."""
         with ThreadPoolExecutor(1) as thread:
             while True:
                 began, stack = now(), thread.submit(self._features.require, YearFeatures.stack)
@@ -118,7 +118,7 @@ class YearStorm(Storm):
             self.record.restarts += [(now(), f"{name}: its {role} ended") for role, _ in before - self._daemons[name]]
 
     def _break_connections(self):
-        """A channel that was opened with a certificate of long ago works until it has to connect again."""
+        """A channel that was opened with an old certificate works until it has to reconnect."""
         with self.fault("every manager is cut off from all other nodes for 7 s", self.managers) as event:
             event.silent = tuple(self.lab.nodes)
             for manager in self.managers:

@@ -1,4 +1,4 @@
-"""Run a test with a service that has a volume; deploy, move and promote."""
+"""Helpers for tests of a service with a volume: deploy, move and promote."""
 
 import asyncio
 from contextlib import asynccontextmanager

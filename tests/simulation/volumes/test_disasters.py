@@ -123,7 +123,7 @@ def test_no_task_starts_on_less_data_than_flota_knows_of(seed):
     run(storm(seed))
 
 
-# Name → the seed at which the search begins, and what is replaced.
+# Name → the first seed to try, and the patches.
 BUGS = {
     "DoesNotSearchBackups": (13, [(homes, "backup_searches", lambda *_: ())]),
     "IgnoresForgottenCopies": (10, [(forgotten_copies, "holders", lambda *_: [])]),

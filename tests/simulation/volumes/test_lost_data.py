@@ -36,7 +36,7 @@ def with_database(mount="", **plan):
 
 
 async def state(world, name="db"):
-    """After a while: "runs", or why the service's task does not."""
+    """Wait a while, then return "runs" or why the service's task does not run."""
     await asyncio.sleep(15)
     return "runs" if world.runs_now(name) else errors(world, world.service_id(name))
 
@@ -277,7 +277,7 @@ async def test_an_init_job_waits_for_the_backup_of_a_service_that_its_deploy_has
 
 @pytest.mark.parametrize("consent", ["rm", "create", "on-loss"])
 @with_database()
-async def test_a_user_can_say_that_an_empty_volume_is_meant(world, machine, consent):
+async def test_a_user_can_accept_an_empty_volume(world, machine, consent):
     if consent == "rm":
         await world.remove_service("db")
         await machine.volumes.remove("db")
@@ -355,7 +355,7 @@ async def test_each_printed_command_ends_the_wait_for_a_removed_node(world, mach
 
 @pytest.mark.parametrize("is_swapped", [False, True])
 @with_database("copies=2,every=5s")
-async def test_a_restore_in_place_is_not_taken_for_swapped_storage(world, machine, is_swapped):
+async def test_a_restore_in_place_is_not_mistaken_for_swapped_storage(world, machine, is_swapped):
     if is_swapped:
         await machine.swap("volumes/db/_data")
         await asyncio.sleep(10)

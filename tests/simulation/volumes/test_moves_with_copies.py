@@ -70,7 +70,7 @@ def test_a_disk_is_lost_while_two_volumes_move_to_their_only_copy(step, monkeypa
 
 
 @with_volume("copies=2,every=5s", nodes=2)
-async def test_the_kept_copy_gives_its_room_back_after_a_move_that_ends_in_either_way(world, service_id):
+async def test_the_fallback_copy_is_deleted_after_a_completed_or_cancelled_move(world, service_id):
     target = world.machine(home(world).copies[0].node_id)
     for cancelled in (True, False):
         assert not await begin_move(world, "data", target.id)
@@ -102,7 +102,7 @@ async def test_a_newer_copy_that_was_passed_over_is_set_aside(world, service_id)
     rows = (newer.volumes.mountpoint("data.copy") / "rows").read_text()
     older.set()
     await asyncio.sleep(10)
-    # The promises are for the managers' own choice.
+    # The promises only cover copies that the managers choose.
     world.promises._break = lambda what: None
     assert (await promote(world, node_id=older.id)).copy.node_id == older.id
     newer.boot()
@@ -126,7 +126,7 @@ async def test_a_promotion_that_is_not_committed_leaves_the_copy_whole(world, se
 
 
 @with_volume("copies=2,every=5s", nodes=2)
-async def test_rounds_follow_the_swarms_limit_on_bandwidth(world, service_id):
+async def test_rounds_respect_the_swarms_bandwidth_limit(world, service_id):
     assert world.rates == {0}
 
     def limit(tx):
@@ -142,7 +142,7 @@ async def test_rounds_follow_the_swarms_limit_on_bandwidth(world, service_id):
 
 
 @with_volume("copies=2,every=1h", nodes=2)
-async def test_a_repeated_retirement_takes_no_new_volume_for_the_copy(world, service_id):
+async def test_a_repeated_retirement_does_not_mistake_a_new_volume_for_the_copy(world, service_id):
     """A new leader repeats it, and a container on the former home may have made an empty volume by then."""
     [source] = machines(world, service_id)
     [target] = (one for one in world.machines if one is not source)
@@ -206,7 +206,7 @@ async def test_a_global_service_makes_no_empty_volume_in_place_of_a_lost_one(wor
 
 
 @with_volume("copies=2,every=5s")
-async def test_a_global_service_that_reads_the_volume_holds_up_neither_move_nor_promotion(world, service_id):
+async def test_a_global_reader_blocks_neither_a_move_nor_a_promotion(world, service_id):
     agent = await global_reader(world)
 
     async def has_followed(machine, nodes):

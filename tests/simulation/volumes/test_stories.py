@@ -73,7 +73,7 @@ async def test_a_home_with_a_new_disk_waits_for_a_promotion(world, service_id):
 
 
 @with_volume("copies=2,every=5s,on-loss=copy")
-async def test_a_short_cut_costs_nothing_and_a_lost_quorum_no_write(world, service_id):
+async def test_a_writer_survives_a_short_partition_and_restarts_at_home_after_a_lost_quorum(world, service_id):
     [program] = world.programs(service_id)
     program.machine.cut()
     await asyncio.sleep(14)

@@ -50,7 +50,7 @@ class Storm(storms.Storm):
         await self._cut_for(machine, 20)
 
     async def give_up(self, machine):
-        """An operator takes a node for dead that is only cut off."""
+        """An operator mistakes a partitioned node for a dead one."""
         machine.cut()
         await asyncio.sleep(4.5)
         await self.drain(machine)
@@ -134,7 +134,7 @@ def test_storm_with_clock_steps(seed):
 
 
 def broken_promise(seed):
-    """Only a promise counts, not a defect that the bug causes elsewhere."""
+    """Only a broken promise counts, not an error that the bug causes elsewhere."""
     found = ""
     try:
         run(storm(seed))
@@ -145,7 +145,7 @@ def broken_promise(seed):
     return found
 
 
-# Their first seeds show these. The search for the others can take minutes when the managers' timing changes.
+# The first seeds catch these bugs. The search for the others can take minutes when the managers' timing changes.
 _FREQUENT = ("NewLeaderDoesNotWait", "PromotesBesideAWriter", "StatesTooYoungAnAge")
 
 

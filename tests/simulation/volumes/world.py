@@ -109,7 +109,7 @@ class Machine(machines.Machine):
         return self.sends and self.receives and not self.stalled and bool(self.servicers)
 
     async def lose_disk(self):
-        """With its power. It says so with its first words."""
+        """The machine also loses power."""
         await self.lose_power()
         shutil.rmtree(self.volumes.directory, ignore_errors=True)
         await self._describe()
@@ -166,7 +166,7 @@ class Machine(machines.Machine):
                 await self.until(lambda: self.receives)
         except (TimeoutError, StoreError):
             raise Unavailable("no answer") from None
-        # The answer waits in the socket of a worker that is stalled.
+        # The answer waits in the socket of a stalled worker.
         await self.until(lambda: not self.stalled)
         return granted
 
@@ -208,7 +208,7 @@ async def _only(answer):
 
 
 class Calls(NodeCalls):
-    """A node may go on with a call for a while after the leader has given it up."""
+    """A node may continue a call for a while after the leader has abandoned it."""
 
     def __init__(self, world):
         super().__init__(world.store)
@@ -249,7 +249,7 @@ class World(Weather):
     def __post_init__(self):
         super().__post_init__()
         self._terms = 0
-        # The limits on bandwidth with which senders were started.
+        # The bandwidth limits with which senders were started.
         self.rates = set()
         self.leases = WriterLeases(self.store, self.clock, lambda: self._terms if self.term is not None else None)
 
@@ -292,7 +292,7 @@ class World(Weather):
         return []
 
     async def on_the_leader(self, work):
-        """A user's call, which ends with the leadership. Gives its answer or its error."""
+        """Make a user's call, which ends if the leadership does. Returns its answer or its error."""
         if self.term is None:
             work.close()
             return Unavailable("no leader")
