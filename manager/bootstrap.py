@@ -128,7 +128,7 @@ def _pools(init: InitRequest) -> list[str]:
     if any(":" not in pool for pool in asked):
         return asked
     ranges, length = parsed(init.address_ranges), init.subnet_length or DEFAULT_LENGTH
-    if Pools(tuple(parsed(DEFAULT_POOLS)), length).have_room(_FIRST_NETWORKS, ranges) or not overlap(
+    if Pools(tuple(parsed(DEFAULT_POOLS)), length).have_free_subnets(_FIRST_NETWORKS, ranges) or not overlap(
         parsed(DEFAULT_POOLS), ranges
     ):
         return [*DEFAULT_POOLS, *asked]
@@ -141,7 +141,7 @@ def _ingress_subnet(pools: Pools, ranges: list[Range]) -> Range | None:
     """The subnet that the ingress network asks for; None leaves the choice to the allocator."""
     if pools.contain(INGRESS_SUBNET) and not overlap([INGRESS_SUBNET], ranges):
         return INGRESS_SUBNET
-    if pools.have_room(_FIRST_NETWORKS + 1, ranges):
+    if pools.have_free_subnets(_FIRST_NETWORKS + 1, ranges):
         return None
     # A pool this small is left to the other networks.
     return spare_range([*ranges, *pools.ranges], INGRESS_SUBNET.prefixlen)
@@ -154,7 +154,7 @@ def pool_warnings(init: InitRequest) -> list[str]:
         parsed(init.address_ranges),
     )
     found = overlap(pools.of_version(4), ranges)
-    if found is None or pools.have_room(1, ranges):
+    if found is None or pools.have_free_subnets(1, ranges):
         return []
     return [
         f"the address pool {found[0]} collides with {found[1]}, an address or route of this node: tasks cannot reach "

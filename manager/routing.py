@@ -144,4 +144,4 @@ class LeaderRouter:
         await channel.close()
 
     def _is_unreachable(self, address: str, seconds: float | None = None) -> bool:
-        return self._raft is None or not self._raft.quorum.heard_from(address, seconds)
+        return self._raft is None or not self._raft.quorum.has_contact_with(address, seconds)

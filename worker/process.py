@@ -248,7 +248,7 @@ class Worker:
         await self._serve(stack)
         stack.push_async_callback(cancel, asyncio.create_task(lasting(self.log_archive.run, "the archive of logs")))
         state = Path(self.config.state_directory)
-        guard = DiskGuard(state, self.disk_survey, self._tasks, self._images.make_room, self.log_archive)
+        guard = DiskGuard(state, self.disk_survey, self._tasks, self._images.free_up_space, self.log_archive)
         stack.push_async_callback(cancel, asyncio.create_task(lasting(guard.run, "watching the free disk space")))
         stack.push_async_callback(self._end_enrolment)
         stack.push_async_callback(self._announce_restart)

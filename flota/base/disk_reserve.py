@@ -25,11 +25,13 @@ def beyond_reserve(place: Path) -> tuple[int, int]:
 
 
 @asynccontextmanager
-async def while_room(has_room: Callable[[], Awaitable[bool]], interval: float, error: Exception) -> AsyncIterator[None]:
-    """Poll `has_room` during the block. Once it is false, cancel the block and raise `error`."""
+async def while_space_remains(
+    has_space: Callable[[], Awaitable[bool]], interval: float, error: Exception
+) -> AsyncIterator[None]:
+    """Poll `has_space` during the block. Once it is false, cancel the block and raise `error`."""
 
     async def poll(scope: asyncio.Timeout) -> None:
-        while await has_room():  # noqa: ASYNC110 - the kernel has no event for this
+        while await has_space():  # noqa: ASYNC110 - the kernel has no event for this
             await asyncio.sleep(interval)
         scope.reschedule(0)
 

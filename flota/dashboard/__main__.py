@@ -17,7 +17,7 @@ from flota.base import child
 from flota.base.logging import configure
 from flota.client.errors import ClientError
 from flota.client.session import Session
-from flota.dashboard.listening import serve_people
+from flota.dashboard.listening import serve_users
 from flota.rpc.auth.identity import Identity
 
 # Seconds between checks for a replaced identity.
@@ -45,7 +45,7 @@ async def _serve(daemon: str, listen: str, tls: Path, identity: Path) -> int:
     session = Session(daemon)
     try:
         own = Identity(identity)
-        await serve_people(session, listen, tls, own, partial(_until_input_ends, own, own.version))
+        await serve_users(session, listen, tls, own, partial(_until_input_ends, own, own.version))
     except (ClientError, OSError, grpc.aio.AioRpcError) as failure:
         return child.failed(str(failure))
     finally:

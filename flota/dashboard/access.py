@@ -28,7 +28,7 @@ _MAX_PAGES = 8
 
 
 @dataclass
-class Visitor:
+class BrowserSession:
     """The state of one browser session."""
 
     # The CSRF token that every form and every modifying request must carry.
@@ -74,7 +74,7 @@ class Visitors:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._links: dict[str, float] = {}
-        self._sessions: dict[str, Visitor] = {}
+        self._sessions: dict[str, BrowserSession] = {}
 
     def new_link(self) -> str:
         """Create a one-time login token."""
@@ -91,12 +91,12 @@ class Visitors:
         if known is None or now - self._links.pop(known) > LINK_SECONDS:
             return None
         cookie = secrets.token_urlsafe(32)
-        self._sessions[cookie] = Visitor(seen=now)
+        self._sessions[cookie] = BrowserSession(seen=now)
         while len(self._sessions) > _MAX_SESSIONS:
             self.leave(min(self._sessions, key=lambda each: self._sessions[each].seen))
         return cookie
 
-    def of(self, cookie: str) -> Visitor | None:
+    def of(self, cookie: str) -> BrowserSession | None:
         """The session of a cookie; None when it is unknown or has expired."""
         visitor = self._sessions.get(cookie)
         now = self._clock()
@@ -113,6 +113,6 @@ class Visitors:
             visitor.end_requests()
 
 
-def is_right(visitor: Visitor, word: str) -> bool:
+def is_right(visitor: BrowserSession, word: str) -> bool:
     """Whether `word` is the session's CSRF token."""
     return hmac.compare_digest(visitor.csrf.encode(), word.encode())

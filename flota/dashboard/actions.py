@@ -13,7 +13,7 @@ from aiohttp import web
 from flota.client.errors import ClientError
 from flota.client.formatting import capital
 from flota.client.session import failure_of
-from flota.dashboard.pages import CLUSTER, visitor_of
+from flota.dashboard.pages import CLUSTER, browser_session_of
 
 _MAX_JOBS = 32
 _MAX_LINES = 200
@@ -40,7 +40,7 @@ async def unsent(request: web.Request) -> dict[str, str]:
 
 async def done(request: web.Request, text: str, back: str = "", *, tone: str = "good") -> web.StreamResponse:
     """Redirect to the page of the form, which shows the result."""
-    visitor_of(request).tell(text, tone)
+    browser_session_of(request).tell(text, tone)
     return web.Response(status=303, headers={"Location": own_path(back or await field_of(request, "back"))})
 
 

@@ -20,7 +20,7 @@ import grpc
 from aiohttp import web
 
 from flota.client.session import Session
-from flota.dashboard.access import Visitor
+from flota.dashboard.access import BrowserSession
 from flota.dashboard.cluster import Watched
 from flota.dashboard.rights import Rights
 from flota.rpc.auth.callers import Caller
@@ -75,14 +75,14 @@ class PersonSession(Session):
         await self._own.close()
 
 
-class People:
+class UserSessions:
     """The authenticated users' sessions in this process, by certificate or session token."""
 
     def __init__(self, cluster: Watched, connect: Callable[[str, str], Session]) -> None:
         """`connect` creates a client for a user name and certificate serial number."""
         self._cluster = cluster
         self._connect = connect
-        self._known: dict[tuple[str, str], Visitor] = {}
+        self._known: dict[tuple[str, str], BrowserSession] = {}
         self._lookups = asyncio.Semaphore(_MAX_LOOKUPS)
 
     def is_relayed(self, request: web.Request) -> bool:
@@ -97,7 +97,7 @@ class People:
                 return str(ipaddress.ip_address(request.headers.get("X-Real-IP", "").partition("%")[0]))
         return request.remote or ""
 
-    async def of(self, request: web.Request) -> Visitor | None:
+    async def of(self, request: web.Request) -> BrowserSession | None:
         """Return the request's session, or None if it has neither a user certificate nor a valid cookie.
 
         Raises AioRpcError, for example for the certificate of a removed user.
@@ -131,7 +131,7 @@ class People:
                 raise
             return None
 
-    async def leave(self, visitor: Visitor) -> None:
+    async def leave(self, visitor: BrowserSession) -> None:
         """End the session on all managers. Raises AioRpcError."""
         await self._cluster.session.sessions.CloseSession(
             CloseSessionRequest(token=visitor.token), timeout=_CALL_SECONDS
@@ -146,11 +146,11 @@ class People:
                     if await self.look_up(visitor.token) is None:
                         visitor.end_requests()
 
-    async def _visitor(self, name: str, serial: str, token: str = "") -> Visitor:
+    async def _visitor(self, name: str, serial: str, token: str = "") -> BrowserSession:
         key = name, token or serial
         visitor = self._known.pop(key, None)
         if visitor is None:
-            visitor = Visitor(name=name, token=token, session=self._connect(name, serial))
+            visitor = BrowserSession(name=name, token=token, session=self._connect(name, serial))
             if token:
                 # Derive the CSRF token from the session token, so that any manager accepts a form that another
                 # rendered.
@@ -184,7 +184,7 @@ class People:
             await self._forget(shown)
 
 
-PEOPLE: web.AppKey[People | None] = web.AppKey("people")
+PEOPLE: web.AppKey[UserSessions | None] = web.AppKey("people")
 
 
 def _shown(request: web.Request) -> Shown:

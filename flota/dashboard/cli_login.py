@@ -12,8 +12,8 @@ from aiohttp import web
 from google.protobuf import json_format
 
 from flota.dashboard.actions import field_of
-from flota.dashboard.login import people_at_route
-from flota.dashboard.pages import CLUSTER, FORM_TARGET, show, visitor_of
+from flota.dashboard.login import sessions_at_route
+from flota.dashboard.pages import CLUSTER, FORM_TARGET, browser_session_of, show
 from flota.specs.dashboard import CERTIFICATE_PATH, CHALLENGE, CONSENT_PATH, check_code_of
 from flota.v1 import features
 from flota.v1.sessions_pb2 import CreateCodeRequest, RedeemCodeRequest
@@ -30,12 +30,12 @@ def _asked(request: web.Request) -> tuple[str, str, str]:
 
     The redirect host is always 127.0.0.1, so an authorization code never leaves the user's machine.
     """
-    people_at_route(request)
+    sessions_at_route(request)
     port, state, challenge = (request.query.get(name, "") for name in ("port", "state", "code_challenge"))
     is_port = re.fullmatch("[0-9]{4,5}", port) and 1024 <= int(port) <= 65535
     if not (is_port and _STATE.fullmatch(state) and CHALLENGE.fullmatch(challenge)):
         raise web.HTTPBadRequest(text="This link is incomplete: open the whole one that flota context add printed.")
-    user = request.app[CLUSTER].cluster.users.get(visitor_of(request).name)
+    user = request.app[CLUSTER].cluster.users.get(browser_session_of(request).name)
     if user is not None and not user.subject:
         raise web.HTTPForbidden(text=f"You are logged in as {user.name}, who is no user of single sign-on.")
     return f"http://127.0.0.1:{int(port)}", state, challenge
@@ -60,7 +60,7 @@ async def answer(request: web.Request) -> web.StreamResponse:
     origin, state, challenge = _asked(request)
     result = {"error": "access_denied"}
     if await field_of(request, "allow"):
-        call = CreateCodeRequest(token=visitor_of(request).token, code_challenge=challenge)
+        call = CreateCodeRequest(token=browser_session_of(request).token, code_challenge=challenge)
         result = {"code": (await request.app[CLUSTER].session.sessions.CreateCode(call, timeout=_CALL_SECONDS)).code}
     return web.Response(status=303, headers={"Location": f"{origin}/?{urlencode({**result, 'state': state})}"})
 
@@ -68,7 +68,7 @@ async def answer(request: web.Request) -> web.StreamResponse:
 @routes.get(CERTIFICATE_PATH, name="open.certificate")
 async def check_offer(request: web.Request) -> web.StreamResponse:
     """Report whether this swarm issues certificates through single sign-on. An error is one line of plain text."""
-    people_at_route(request)
+    sessions_at_route(request)
     cluster = request.app[CLUSTER].cluster
     if not cluster.spec.dashboard.sign_on.issuer:
         return web.Response(status=400, text="this swarm has no single sign-on: ask an admin for an invitation")
@@ -80,7 +80,7 @@ async def check_offer(request: web.Request) -> web.StreamResponse:
 @routes.post(CERTIFICATE_PATH, name="open.certificate")
 async def issue(request: web.Request) -> web.StreamResponse:
     """Exchange a code for a certificate."""
-    address = people_at_route(request).address_of(request)
+    address = sessions_at_route(request).address_of(request)
     code, verifier, csr = [(await field_of(request, name))[:_MAX_FIELD] for name in ("code", "code_verifier", "csr")]
     call = RedeemCodeRequest(code=code, code_verifier=verifier, csr=csr.encode(), address=address)
     try:

@@ -23,7 +23,7 @@ from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import inventory
 from flota.client.stacks.reporting import Options
 from flota.dashboard.actions import done, field_of, reason_of
-from flota.dashboard.pages import require, session_of, show, visitor_of
+from flota.dashboard.pages import browser_session_of, require, session_of, show
 from flota.dashboard.stacks import require_stack, start_job
 from flota.specs.errors import BadValue
 from flota.stacks.compose.writing import to_yaml
@@ -130,7 +130,7 @@ def _version(deployed: Deployed) -> str:
 @routes.get("/new-stack")
 async def new(request: web.Request) -> web.StreamResponse:
     """Open the editor for a new stack."""
-    require(request, visitor_of(request).rights.operate, "deploy a stack")
+    require(request, browser_session_of(request).rights.operate, "deploy a stack")
     return await _page(request, Draft(request.query.get("name", ""), EXAMPLE, new=True))
 
 
@@ -198,7 +198,7 @@ async def _planned(request: web.Request) -> tuple[Draft, Stack | None]:
     name, text = await field_of(request, "name"), str((await request.post()).get("text", "")).replace("\r\n", "\n")
     draft = Draft(name, text, bool(await field_of(request, "prune")), bool(await field_of(request, "new")))
     draft.opened = await field_of(request, "opened")
-    session, rights, stack = session_of(request), visitor_of(request).rights, None
+    session, rights, stack = session_of(request), browser_session_of(request).rights, None
     try:
         if not rights.change(name):
             raise ClientError(f"you are {rights}, and may not change the stack {name}.")

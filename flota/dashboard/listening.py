@@ -40,7 +40,7 @@ def names_of(certificate: Path) -> list[str]:
     ]
 
 
-async def serve_people(
+async def serve_users(
     session: Session, listen: str, tls: Path, identity: Identity, ready: Callable[[], Awaitable[None]]
 ) -> None:
     """Serve users and reverse proxies at HOST:PORT until `ready` returns. `identity` is the local manager's.

@@ -17,7 +17,7 @@ from flota.base.wall_time import seconds_until
 from flota.client.errors import ClientError
 from flota.client.formatting import capital, seconds_of
 from flota.dashboard.actions import own_path
-from flota.dashboard.authentication import PEOPLE, SESSION_COOKIE, People
+from flota.dashboard.authentication import PEOPLE, SESSION_COOKIE, UserSessions
 from flota.dashboard.pages import CLUSTER, TEMPLATES
 from flota.dashboard.rights import Rights
 from flota.specs.dashboard import CALLBACK, host_of
@@ -68,14 +68,14 @@ def closed(request: web.Request, why: str = "", status: int = 401, **more: objec
 
 async def _used(request: web.Request) -> web.Response:
     """Handle an already used invitation link. Users often reopen it from their chat or with the back button."""
-    visitor = await people_at_route(request).of(request)
+    visitor = await sessions_at_route(request).of(request)
     if visitor is None:
         return closed(request, _USED)
     visitor.tell(f"{_USED} You are logged in as {visitor.name}.")
     return web.Response(status=303, headers={"Location": "/"})
 
 
-def people_at_route(request: web.Request) -> People:
+def sessions_at_route(request: web.Request) -> UserSessions:
     """Raises HTTPNotFound unless the request came through the reverse proxy."""
     people = request.app[PEOPLE]
     if people is None or not people.is_relayed(request):
@@ -86,7 +86,7 @@ def people_at_route(request: web.Request) -> People:
 @routes.get("/invite/{token}", name="open.invitation")
 async def invitation(request: web.Request) -> web.StreamResponse:
     """Show the invitation page. Only its button consumes the link, because chat and mail clients prefetch links."""
-    link = await people_at_route(request).look_up(request.match_info["token"])
+    link = await sessions_at_route(request).look_up(request.match_info["token"])
     if link is None or not link.is_link:
         return await _used(request)
     return closed(request, status=200, invited={"name": link.user, "rights": Rights(link.role, tuple(link.stacks))})
@@ -96,7 +96,7 @@ async def invitation(request: web.Request) -> web.StreamResponse:
 async def accept(request: web.Request) -> web.StreamResponse:
     """Consume the invitation link and open a session."""
     token = request.match_info["token"]
-    if await people_at_route(request).look_up(token) is None:
+    if await sessions_at_route(request).look_up(token) is None:
         return await _used(request)
     return await _open(request, OpenSessionRequest(link=token), "/")
 
@@ -126,7 +126,7 @@ async def finish_sign_on(request: web.Request) -> web.StreamResponse:
     state = request.query.get("state", "")
     seed, _, wanted = request.cookies.get(_seed_cookie(state), "").partition(".")
     if not (seed + state).isascii() or not seed or not hmac.compare_digest(sign_on.derived(seed, "state"), state):
-        if await people_at_route(request).of(request) is not None:
+        if await sessions_at_route(request).of(request) is not None:
             # The user is already signed in, and got here with the back button.
             return web.Response(status=303, headers={"Location": "/"})
         return closed(request, "This sign-in was begun in another browser, or too long ago.")
@@ -160,7 +160,7 @@ async def _redeem(request: web.Request, seed: str, then: str) -> web.Response:
 
 async def _provider(request: web.Request) -> tuple[SignOnConfig, str]:
     """Return the OpenID provider's settings and the callback URL. Raises HTTPNotFound."""
-    people_at_route(request)
+    sessions_at_route(request)
     watched = request.app[CLUSTER]
     config = (await watched.session.sessions.GetSignOn(GetSignOnRequest(), timeout=10)).config
     if not config.issuer:
@@ -169,7 +169,7 @@ async def _provider(request: web.Request) -> tuple[SignOnConfig, str]:
 
 
 async def _open(request: web.Request, proof: OpenSessionRequest, then: str) -> web.Response:
-    proof.address = people_at_route(request).address_of(request)
+    proof.address = sessions_at_route(request).address_of(request)
     try:
         answer = await request.app[CLUSTER].session.sessions.OpenSession(proof, timeout=30)
     except grpc.aio.AioRpcError as error:

@@ -14,7 +14,7 @@ from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
 from flota.dashboard.cluster import Tables
 from flota.dashboard.headline import alert, summarize
-from flota.dashboard.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, segment, show, visitor_of
+from flota.dashboard.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, browser_session_of, segment, show
 from flota.dashboard.usage_history import ALL
 from flota.dashboard.view_models import NodeView, ServiceView
 from flota.specs.problems import may_see
@@ -41,10 +41,12 @@ async def overview(request: web.Request) -> web.StreamResponse:
     far = request.query.get("range") == "6h"
 
     async def make() -> Mapping[str, Any]:
-        tables, rights = app[CLUSTER].tables, visitor_of(request).rights
+        tables, rights = app[CLUSTER].tables, browser_session_of(request).rights
         services = app[VIEWS].services(tables)
         nodes = app[VIEWS].nodes(tables)
-        problems = [one for one in app[CLUSTER].problems if may_see(one, visitor_of(request).name, rights.admin)]
+        problems = [
+            one for one in app[CLUSTER].problems if may_see(one, browser_session_of(request).name, rights.admin)
+        ]
         return {
             "summary": summarize(services, nodes, problems),
             "problems": list(map(alert, problems[:_MAX_PROBLEMS])),

@@ -30,7 +30,7 @@ import jinja2
 from aiohttp import web
 
 from flota.client.formatting import capital, short_id
-from flota.dashboard.access import Visitor
+from flota.dashboard.access import BrowserSession
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
 from flota.dashboard.polled_state import web_page_of
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 CLUSTER = web.AppKey("cluster", Watched)
 FIGURES = web.AppKey("figures", Figures)
 VIEWS = web.AppKey("views", Views)
-VISITOR = web.RequestKey("visitor", Visitor)
+VISITOR = web.RequestKey("visitor", BrowserSession)
 # An additional origin that the page's form may redirect to (the CSP directive form-action).
 FORM_TARGET = web.RequestKey("form target", str)
 THEMES = ("light", "dark")
@@ -155,10 +155,10 @@ async def prepare() -> None:
 
 def session_of(request: web.Request) -> Session:
     """The command line's client, with the rights of the request's user."""
-    return visitor_of(request).session or request.app[CLUSTER].session
+    return browser_session_of(request).session or request.app[CLUSTER].session
 
 
-def visitor_of(request: web.Request) -> Visitor:
+def browser_session_of(request: web.Request) -> BrowserSession:
     """The session of the request."""
     return request[VISITOR]
 
@@ -166,7 +166,7 @@ def visitor_of(request: web.Request) -> Visitor:
 def require(request: web.Request, is_allowed: bool, what: str) -> None:
     """Raise HTTPForbidden unless `is_allowed`. For pages and jobs that start without a call that a manager checks."""
     if not is_allowed:
-        raise web.HTTPForbidden(text=f"You are {visitor_of(request).rights}, and may not {what}.")
+        raise web.HTTPForbidden(text=f"You are {browser_session_of(request).rights}, and may not {what}.")
 
 
 def _frame(request: web.Request) -> dict[str, Any]:
@@ -175,10 +175,10 @@ def _frame(request: web.Request) -> dict[str, Any]:
     theme = request.cookies.get("theme", "")
     return {
         "path": request.rel_url.raw_path,
-        "csrf": visitor_of(request).csrf,
-        "person": visitor_of(request).name,
-        "may": visitor_of(request).rights,
-        "may_leave": bool(visitor_of(request).token or not visitor_of(request).name),
+        "csrf": browser_session_of(request).csrf,
+        "person": browser_session_of(request).name,
+        "may": browser_session_of(request).rights,
+        "may_leave": bool(browser_session_of(request).token or not browser_session_of(request).name),
         "theme": theme if theme in THEMES else "",
         "trouble": cluster.trouble,
         "heard": cluster.heard,
@@ -193,7 +193,7 @@ async def show(request: web.Request, template: str, make: Make, *, live: bool = 
     """
     if request.headers.get("Accept", "").startswith("text/event-stream"):
         return await _stream(request, template, make)
-    visitor = visitor_of(request)
+    visitor = browser_session_of(request)
     page = visitor.new_page() if live and request.method == "GET" else ""
     shown = {**_frame(request), **await make(), "whole": True, "live": page, "notes": visitor.told()}
     text = request.app[TEMPLATES].get_template(template).render(shown)
@@ -209,9 +209,9 @@ async def _stream(request: web.Request, template: str, make: Make) -> web.Stream
     with open_stream(request) as response:
         await response.prepare(request)
         # Close a user's stream periodically. The page then reconnects, which checks the user's rights again.
-        end = time.monotonic() + _RIGHTS_CHECK_SECONDS if visitor_of(request).name else math.inf
+        end = time.monotonic() + _RIGHTS_CHECK_SECONDS if browser_session_of(request).name else math.inf
         await response.write(b"retry: 300\n\n")
-        sent = visitor_of(request).pages.pop(request.query.get("page", ""), {})
+        sent = browser_session_of(request).pages.pop(request.query.get("page", ""), {})
         async for _ in request.app[CLUSTER].changes(_KEEPALIVE_SECONDS):
             if (begun := time.monotonic()) > end:
                 return response
@@ -272,7 +272,7 @@ _open: Counter[str] = Counter()
 @contextmanager
 def open_stream(request: web.Request) -> Iterator[web.StreamResponse]:
     """Open an event stream. Raises HTTPTooManyRequests."""
-    user = visitor_of(request).name
+    user = browser_session_of(request).name
     if _open.total() >= _MAX_STREAMS:
         raise web.HTTPTooManyRequests(text=f"{_MAX_STREAMS} pages are open already: close some")
     if user and _open[user] >= _MAX_OF_USER:

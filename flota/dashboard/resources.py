@@ -10,7 +10,7 @@ from aiohttp import web
 
 from flota.client.formatting import natural, seconds_of
 from flota.dashboard.cluster import Watched
-from flota.dashboard.pages import CLUSTER, show, visitor_of
+from flota.dashboard.pages import CLUSTER, browser_session_of, show
 from flota.specs.ownership import BACKUP_SECRET, SHARED
 from flota.specs.syntax.traefik import sections, traefik_labels
 from flota.stacks import versions
@@ -54,7 +54,7 @@ async def resources(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         cluster = request.app[CLUSTER]
-        found = visitor_of(request).rights.own_first(things(kind, cluster), lambda each: each.stack)
+        found = browser_session_of(request).rights.own_first(things(kind, cluster), lambda each: each.stack)
         return {"kind": kind, "kinds": tabs(cluster), "things": found}
 
     return await show(request, "resources.html", make)

@@ -16,7 +16,7 @@ from flota.client.errors import ClientError, InvalidInput
 from flota.client.formatting import capital
 from flota.client.image_pins import pin
 from flota.dashboard.actions import done, field_of, reason_of
-from flota.dashboard.pages import CLUSTER, require, session_of, show, visitor_of
+from flota.dashboard.pages import CLUSTER, browser_session_of, require, session_of, show
 from flota.dashboard.services import find
 from flota.specs.errors import BadValue
 from flota.specs.syntax.units import format_cpus, format_size, parse_cpus, parse_size
@@ -125,7 +125,7 @@ async def _page(request: web.Request, stored: ServiceSpec, form: Form, **more: o
 def _require_change(request: web.Request) -> str:
     """Return the service's id. Raises HTTPForbidden if the user may not change the service."""
     service = find(request)
-    require(request, visitor_of(request).rights.change(service.stack), f"change the service {service.name}")
+    require(request, browser_session_of(request).rights.change(service.stack), f"change the service {service.name}")
     return service.id
 
 

@@ -17,7 +17,7 @@ from flota.client.services import change, restart_tasks, revisions_of, set_repli
 from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.addresses import ADDRESSES
-from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show, visitor_of
+from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, session_of, show
 from flota.dashboard.view_models import Cell, ServiceView
 from flota.specs.ownership import HOOK, HOOK_SERVICE, STACK
 from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
@@ -69,7 +69,7 @@ async def services(request: web.Request) -> web.StreamResponse:
         tables = app[CLUSTER].tables
         found = sorted(app[VIEWS].services(tables), key=lambda each: each.tone != "bad")
         return {
-            "services": visitor_of(request).rights.own_first(found, lambda each: each.stack),
+            "services": browser_session_of(request).rights.own_first(found, lambda each: each.stack),
             "addresses": {each.id: app[ADDRESSES].of(tables.services[each.id]) for each in found},
             "now": {each.id: app[FIGURES].now(cell.id for cell in each.cells) for each in found},
         }
@@ -106,7 +106,10 @@ class Editable:
         self._answers: dict[tuple[str, int], bool] = {}
 
     async def __call__(self, service_id: str) -> bool:
-        rights, service = visitor_of(self._request).rights, self._request.app[CLUSTER].tables.services.get(service_id)
+        rights, service = (
+            browser_session_of(self._request).rights,
+            self._request.app[CLUSTER].tables.services.get(service_id),
+        )
         if rights.admin or service is None or not rights.change(service.spec.annotations.labels.get(STACK, "")):
             return rights.admin
         if (key := (service.id, service.spec_version.index)) not in self._answers:

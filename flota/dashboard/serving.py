@@ -46,7 +46,7 @@ from flota.dashboard import (
 from flota.dashboard.access import Visitors, is_right
 from flota.dashboard.actions import JOBS, Jobs, done, own_path, reason_of, unsent
 from flota.dashboard.addresses import ADDRESSES, Addresses
-from flota.dashboard.authentication import PEOPLE, SESSION_COOKIE, People
+from flota.dashboard.authentication import PEOPLE, SESSION_COOKIE, UserSessions
 from flota.dashboard.cluster import Watched
 from flota.dashboard.login import closed
 from flota.dashboard.pages import (
@@ -122,7 +122,7 @@ def make_app(
     app[_USAGE] = usage
     app[TEMPLATES] = environment()
     app[CLUSTER] = Watched(session)
-    app[PEOPLE] = People(app[CLUSTER], connect) if connect is not None else None
+    app[PEOPLE] = UserSessions(app[CLUSTER], connect) if connect is not None else None
     app[ADDRESSES] = Addresses(app[CLUSTER])
     app[FIGURES] = Figures(session)
     app[VIEWS] = Views()

@@ -15,7 +15,7 @@ from flota.client.stacks.inventory import find_revision, history, services_of
 from flota.client.stacks.releases import decide, release_of
 from flota.client.stacks.reporting import Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of
-from flota.dashboard.pages import CLUSTER, VIEWS, require, segment, session_of, show, visitor_of
+from flota.dashboard.pages import CLUSTER, VIEWS, browser_session_of, require, segment, session_of, show
 from flota.dashboard.polled_state import following
 from flota.dashboard.view_models import ServiceView
 from flota.specs import stack_releases
@@ -39,7 +39,7 @@ async def stacks(request: web.Request) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
         found = grouped(app[VIEWS].services(app[CLUSTER].tables), app[CLUSTER].storage.followed)
         return {
-            "stacks": visitor_of(request).rights.own_first(found, lambda each: each[0]),
+            "stacks": browser_session_of(request).rights.own_first(found, lambda each: each[0]),
             "git": {name: following(one) for name, one in app[CLUSTER].storage.followed.items()},
             "followed": app[CLUSTER].storage.followed,
         }
@@ -87,7 +87,7 @@ async def stack(request: web.Request) -> web.StreamResponse:
 
 def require_stack(request: web.Request, name: str) -> None:
     """Raises HTTPForbidden unless the user may change the stack."""
-    require(request, visitor_of(request).rights.change(name), f"change the stack {name}")
+    require(request, browser_session_of(request).rights.change(name), f"change the stack {name}")
 
 
 def _removed_by(revision: StackRevision, services: Iterable[str]) -> str:

@@ -9,7 +9,7 @@ from aiohttp import web
 
 from flota.client.errors import ClientError
 from flota.dashboard.actions import JOBS, Job, done, field_of
-from flota.dashboard.pages import CLUSTER, require, session_of, show, visitor_of
+from flota.dashboard.pages import CLUSTER, browser_session_of, require, session_of, show
 from flota.dashboard.volumes import RECOVERY_JOB, find_backups, location_of, volume_rows
 from flota.v1.backups_pb2 import RestoreVolumeRequest
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest, PromoteVolumeResponse
@@ -21,7 +21,7 @@ _PROMOTE = "/resources/volumes/{name}/promote"
 
 
 def _require_admin(request: web.Request) -> None:
-    require(request, visitor_of(request).rights.admin, "restore or promote a volume")
+    require(request, browser_session_of(request).rights.admin, "restore or promote a volume")
 
 
 async def _start(

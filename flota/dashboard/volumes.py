@@ -13,7 +13,7 @@ from flota.client.formatting import natural, seconds_of
 from flota.dashboard.actions import JOBS, Job, done
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
-from flota.dashboard.pages import CLUSTER, session_of, show, visitor_of
+from flota.dashboard.pages import CLUSTER, browser_session_of, session_of, show
 from flota.dashboard.resources import tabs, used_by
 from flota.dashboard.volume_sizes import SIZES
 from flota.specs.volumes.backup_status import remark, state, subject, time_taken
@@ -71,7 +71,7 @@ class VolumeRow(NamedTuple):
 @routes.get("/resources/volumes")
 async def volumes(request: web.Request) -> web.StreamResponse:
     """All volumes of all nodes."""
-    cluster, sizes, rights = request.app[CLUSTER], request.app[SIZES], visitor_of(request).rights
+    cluster, sizes, rights = request.app[CLUSTER], request.app[SIZES], browser_session_of(request).rights
 
     async def make() -> Mapping[str, Any]:
         # As with `flota system df`, viewers get no sizes.
@@ -96,7 +96,7 @@ async def backups(request: web.Request) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
         rows = [_backup_row(status, cluster) for status in cluster.storage.backups]
         # An operator may back up the volumes of the stacks that they may change.
-        rights, stacks = visitor_of(request).rights, {row.name: row.stack for row in volume_rows(cluster)}
+        rights, stacks = browser_session_of(request).rights, {row.name: row.stack for row in volume_rows(cluster)}
         own = {name for name, stack in stacks.items() if rights.change(stack)}
         shown = {"backups": rows, "targets": cluster.storage.targets, "own": own}
         return {"kind": "backups", "kinds": tabs(cluster), **shown}

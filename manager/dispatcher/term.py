@@ -168,7 +168,7 @@ class Term:
         if node.role == NodeRole.NODE_ROLE_MANAGER:
             self._moved_at[node.id] = request.description.moved_at
             left = min(self._moved_at.values()) + TOLD_WITHIN - self._clock.now()
-            self._presence.wait_for_unheard(self._time() + min(left, TOLD_WITHIN))
+            self._presence.wait_for_reconnects(self._time() + min(left, TOLD_WITHIN))
         if replaced is not None:
             if replaced.id == session.id and replaced.outbox is not None:
                 session.outbox, replaced.outbox = replaced.outbox, None

@@ -145,7 +145,7 @@ def _check_no_fixed_address(tx: Transaction, networks: Sequence[Network]) -> Non
 
 def _check_free_subnets(pools: Pools, count: int, taken: Sequence[Range]) -> None:
     """Raises FailedPrecondition."""
-    if not pools.have_room(count, taken):
+    if not pools.have_free_subnets(count, taken):
         spare = spare_range([*taken, *pools.ranges]) or "SUBNET"
         raise FailedPrecondition(
             f"{', '.join(map(str, pools.of_version(4)))} has no room for {count} more /{pools.length} beside the "

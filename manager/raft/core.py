@@ -481,7 +481,7 @@ class Raft:
             self._broadcast_heartbeat()
         self._leave_joint()
 
-    def _heard_from_leader(self, message: RaftMessage) -> None:
+    def _note_leader_contact(self, message: RaftMessage) -> None:
         if self.role is not Role.FOLLOWER:
             self._become_follower(message.term, sender_of(message))
         self.leader = sender_of(message)
@@ -684,7 +684,7 @@ class Raft:
     # Replication: the follower's side.
 
     def _on_append(self, message: RaftMessage) -> None:
-        self._heard_from_leader(message)
+        self._note_leader_contact(message)
         if message.index < self.log.committed:
             self._send(self.leader, RaftMessage.TYPE_APPEND_RESPONSE, index=self.log.committed)
         elif not self.log.matches(message.index, message.log_term):
@@ -698,7 +698,7 @@ class Raft:
             self._send(self.leader, RaftMessage.TYPE_APPEND_RESPONSE, index=last)
 
     def _on_snapshot(self, message: RaftMessage) -> None:
-        self._heard_from_leader(message)
+        self._note_leader_contact(message)
         meta = message.snapshot
         if meta.index > self.log.committed:
             if self.log.matches(meta.index, meta.term):
@@ -725,7 +725,7 @@ class Raft:
         self._answer_confirmed_reads()
 
     def _on_heartbeat(self, message: RaftMessage) -> None:
-        self._heard_from_leader(message)
+        self._note_leader_contact(message)
         lost = False
         if message.commit > self.log.committed:
             term = self.log.term(message.commit)

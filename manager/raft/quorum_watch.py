@@ -80,26 +80,26 @@ class QuorumWatch:
     def takes_part(self, raft_id: int) -> bool:
         """Whether `may_take_part` holds, and the member has sent a message recently."""
         # Allow twice the time: on a busy machine, a single member can pause for longer than a majority does.
-        return self.may_take_part(raft_id) and self._last_heard(raft_id) >= time.monotonic() - 2 * self.silence
+        return self.may_take_part(raft_id) and self._last_contact(raft_id) >= time.monotonic() - 2 * self.silence
 
-    def heard_from(self, address: str, within: float | None = None) -> bool:
+    def has_contact_with(self, address: str, within: float | None = None) -> bool:
         """Whether the member at this address has sent a message in the last `within` seconds (default: `silence`)."""
         since = time.monotonic() - (self.silence if within is None else within)
         there = (member.raft_id for member in self._raft.conf.members if member.address == address)
-        return any(self._last_heard(raft_id) >= since for raft_id in there)
+        return any(self._last_contact(raft_id) >= since for raft_id in there)
 
     def _problem_of(self, raft_id: int) -> str:
         return self._disk.trouble if raft_id == self._raft.id else self._transport.problem_of(raft_id)
 
-    def _last_heard(self, raft_id: int) -> float:
+    def _last_contact(self, raft_id: int) -> float:
         if raft_id == self._raft.id:
             return time.monotonic()
-        heard = self._transport.last_heard(raft_id)
+        heard = self._transport.last_contact(raft_id)
         return max(heard, self._resumed_at if heard > _NEVER else self._startup_grace_until - self.silence)
 
-    def _quorum_heard(self) -> float:
+    def _last_quorum_contact(self) -> float:
         """Return the latest time after which a quorum of members have each sent a message."""
-        heard = {id: self._last_heard(id) for id in membership.member_ids(self._raft.conf)}
+        heard = {id: self._last_contact(id) for id in membership.member_ids(self._raft.conf)}
         newest_first = sorted(heard.values(), reverse=True)
         since = (at for at in newest_first if has_quorum(self._raft.conf, [id for id in heard if heard[id] >= at]))
         return next(since, time.monotonic())
@@ -109,8 +109,8 @@ class QuorumWatch:
         """Whether commits are impossible for now, because there is no quorum or the local disk cannot be written."""
         raft, now = self._raft, time.monotonic()
         if now >= self.valid_until:
-            led = self._last_heard(raft.leader) if raft.leader not in (core.NO_MEMBER, raft.id) else _NEVER
-            self.valid_until = max(self._quorum_heard(), led) + self.silence
+            led = self._last_contact(raft.leader) if raft.leader not in (core.NO_MEMBER, raft.id) else _NEVER
+            self.valid_until = max(self._last_quorum_contact(), led) + self.silence
         if now >= self.valid_until:
             return True
         return bool(self._disk.trouble) and (raft.role is Role.LEADER or not self.leader_address)
@@ -128,7 +128,7 @@ class QuorumWatch:
         # Add a margin, so that rounding cannot count a member as reachable that has just timed out.
         since = time.monotonic() - self.silence + 0.001
         members = self.members
-        here = [member for member in members if self._last_heard(member.raft_id) > since]
+        here = [member for member in members if self._last_contact(member.raft_id) > since]
         reachable = ", ".join(map(self._describe, here)) or "none"
         missing = ", ".join(self._describe(member) for member in members if member not in here) or "none"
         if has_quorum(self._raft.conf, [member.raft_id for member in here]):

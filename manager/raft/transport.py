@@ -231,7 +231,7 @@ class RaftTransport:
         peer = self._peers.get(raft_id)
         return peer is not None and peer.connected
 
-    def last_heard(self, raft_id: int) -> float:
+    def last_contact(self, raft_id: int) -> float:
         """The time (time.monotonic) of the member's last message without a disk error; minus infinity if none."""
         return self.servicer.heard.get(raft_id, float("-inf"))
 

@@ -28,7 +28,7 @@ from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.manager.scheduler.placement import Group, Outcome, Placed, Placement, Why
 from flota.manager.scheduler.replacement_fit import Successions, waits_for_addresses
-from flota.manager.scheduler.slot_reservations import KeptRoom
+from flota.manager.scheduler.slot_reservations import SlotReservations
 from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.time_slicing import go_through, sorted_in_steps
 from flota.manager.volumes import homes
@@ -75,11 +75,11 @@ class Scheduler(WatchLoop):
         self._placement = Placement(self._nodes, self._rng)
         self._affinities = Affinities(self._nodes)
         self._successions = Successions(self._nodes, self._tables)
-        self._kept = KeptRoom(self._nodes, self._tables)
+        self._kept = SlotReservations(self._nodes, self._tables)
         # Tasks to place now, and tasks for which there was no node; by id, oldest first.
         self._waiting: dict[str, Task] = {}
         self._stuck: dict[str, Task] = {}
-        self._room_seen = 0
+        self._capacity_seen = 0
         self._forget_at = 0.0
 
     def _begin(self) -> Iterator[None]:
@@ -203,7 +203,7 @@ class Scheduler(WatchLoop):
     def _is_due(self) -> bool:
         # A node that has stopped flapping may unblock stuck tasks.
         self._nodes.flapping(self._clock.now())
-        if self._stuck and self._nodes.room != self._room_seen:
+        if self._stuck and self._nodes.room != self._capacity_seen:
             self._waiting |= self._stuck
             self._stuck.clear()
         return bool(self._waiting)
@@ -221,7 +221,7 @@ class Scheduler(WatchLoop):
         tasks = {task.id: task for task in islice(waiting, _TASKS_AT_ONCE)}
         for task_id in tasks:
             del self._waiting[task_id]
-        self._room_seen = self._nodes.room
+        self._capacity_seen = self._nodes.room
         outcome = self.decide(tasks.values(), now)
         PASS.observe(time.perf_counter() - began)
         placed = round_robin(outcome.placed, lambda one: queue_owner(tasks[one[0]].service_annotations))

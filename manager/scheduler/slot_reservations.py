@@ -22,7 +22,7 @@ from flota.v1.types_pb2 import TaskState
 _SlotKey = tuple[str, int | str]
 
 
-class KeptRoom:
+class SlotReservations:
     """Holds slot reservations in a `NodeSet`, like tasks that count for no service."""
 
     def __init__(self, nodes: NodeSet, tables: ReadTables) -> None:

@@ -194,11 +194,13 @@ class Builder:
         layers = self._images.build_steps()
         group = self._groups.setdefault(spec.options.group or place.name, Group())
         group.running.add(layers)
-        build = Build(place, client, layers, self._runtime, self._networks, self._mounts, self._images.make_room, group)
+        build = Build(
+            place, client, layers, self._runtime, self._networks, self._mounts, self._images.free_up_space, group
+        )
         sent = contexts.Contexts(client, place, self._largest, partial(self._retry_if_disk_full, client), self._mounts)
         try:
             with as_api_errors():
-                await self._images.make_room(for_build=True)
+                await self._images.free_up_space(for_build=True)
                 await self._retry_if_disk_full(client, lambda: in_thread(_make_place, place))
                 return await self._execute(spec, build, sent)
         finally:

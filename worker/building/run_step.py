@@ -149,7 +149,7 @@ async def _is_available(build: Build, mount: RunMount) -> bool:
 async def _execute(
     build: Build, space: Workspace, draft: Draft, wanted: _Run, origins: Origins, settings: ContainerSpec
 ) -> None:
-    await build.make_room()
+    await build.free_up_space()
     given = build.client.options.arguments
     proxies = {name.lower(): given[name] for name in sorted(given) if name.lower() in _PROXIES}
     variables = proxies | {name.upper(): value for name, value in proxies.items()} | dict(wanted.variables)

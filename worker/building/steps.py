@@ -81,7 +81,7 @@ class Build:
     networks: Networks
     cache_mounts: CacheMounts
     # Frees disk space if the disk is nearly full.
-    make_room: Callable[[], Awaitable[None]]
+    free_up_space: Callable[[], Awaitable[None]]
     group: Group
     # SOURCE_DATE_EPOCH.
     epoch: int | None = None
@@ -141,7 +141,7 @@ class Build:
         """Add the directory `changes` to the draft as a layer, and cache it. Raises ValueError, OSError, FlotaError."""
         if len(draft.snapshot.layers) >= _MAX_LAYERS:
             raise ValueError(f"an image has at most {_MAX_LAYERS} layers")
-        await self.make_room()
+        await self.free_up_space()
         with TemporaryFile(dir=self.place) as tar:
             diff_id = await in_thread(write_layer, changes, tar)
             # Delete the changes before the layer is unpacked, so that the disk holds at most two copies.

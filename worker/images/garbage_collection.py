@@ -219,7 +219,7 @@ class ImageReferences:
             sizes = (index.layers[chain_id].size for chain_id in gone if chain_id in index.layers)
             return sum(sizes) + max(0, before - self._index.file_size())
 
-    async def make_room(self, rules: Rules, *, for_build: bool = False) -> None:
+    async def free_up_space(self, rules: Rules, *, for_build: bool = False) -> None:
         """Collect now if disk usage is above the high threshold, and wait until the space is free.
 
         With `for_build`, also collect if a step as large as earlier ones would not fit.

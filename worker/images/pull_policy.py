@@ -52,7 +52,7 @@ _MAX_RESOLVED = 1000
 class Space(Protocol):
     """Frees space on the disk that holds the images; see ImageStore."""
 
-    async def make_room(self) -> None: ...
+    async def free_up_space(self) -> None: ...
 
     async def free_space(self) -> bool: ...
 
@@ -271,7 +271,7 @@ class PullPolicy:
         return ""
 
     async def _fetch(self, reference: str, auth: str) -> StoredImage:
-        await self._space.make_room()
+        await self._space.free_up_space()
         try:
             return await self._sources.fetch(reference, auth)
         except ResourceExhausted:

@@ -170,7 +170,7 @@ class ImageStore:
         Raises ImageNotFound, NodesUnavailable, Unavailable, ResourceExhausted.
         """
         name = parse_name(reference)
-        await self.make_room()
+        await self.free_up_space()
         image = await self._sources.fetch(f"{name.name}@{image_id}", "")
         if not name.digest and self._policy.may_take_tag(name, image):
             await self.tag(image.id, reference)
@@ -183,7 +183,7 @@ class ImageStore:
         `auth` is Docker's X-Registry-Auth, `report` receives progress, and `platform` defaults to this node's. Raises
         ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
-        await self.make_room()
+        await self.free_up_space()
         return await self._sources.pull(reference, auth, report, platform)
 
     async def resolve(self, reference: str, auth: str = "") -> ResolveImageResponse:
@@ -277,7 +277,7 @@ class ImageStore:
 
         Raises BadImage, ResourceExhausted, Unavailable (the worker stops).
         """
-        await self.make_room()
+        await self.free_up_space()
         return await self._adding.load(data)
 
     async def import_image(self, options: ImportImageRequest.Options, data: AsyncIterator[bytes]) -> Image:
@@ -319,9 +319,9 @@ class ImageStore:
         """Include these cache mounts in garbage collection."""
         self._references.cache_mounts = cache_mounts
 
-    async def make_room(self, *, for_build: bool = False) -> None:
+    async def free_up_space(self, *, for_build: bool = False) -> None:
         """Collect if disk usage is above the high threshold or, with `for_build`, if a build step might not fit."""
-        await self._references.make_room(self._rules, for_build=for_build)
+        await self._references.free_up_space(self._rules, for_build=for_build)
 
     async def free_space(self) -> bool:
         """Free as much space as possible after a write failed on a full disk. Returns whether anything was freed.

@@ -8,7 +8,7 @@ import os
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
-from flota.base.disk_reserve import beyond_reserve, while_room
+from flota.base.disk_reserve import beyond_reserve, while_space_remains
 from flota.specs.volumes.free_space import Size, shortage
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.frames import Change
@@ -23,7 +23,7 @@ _HELD = "promotion-space"
 _PROMOTION_BYTES = 512 << 10
 
 
-class NoRoom(TransferError):
+class NoSpace(TransferError):
     """The work would use the disk's reserve. The message is for users."""
 
 
@@ -35,16 +35,16 @@ def room(place: Path) -> Size:
 def require(place: Path, what: str, size: int, files: int = 0) -> None:
     """Check that `size` bytes and `files` inodes fit; `what` names them in the error. Raises NoRoom, OSError."""
     if why := shortage(what, Size(size, files), room(place)):
-        raise NoRoom(why)
+        raise NoSpace(why)
 
 
 def watching(place: Path, what: str, interval: float = _POLL_INTERVAL) -> AbstractAsyncContextManager[None]:
     """Cancel the block and raise NoRoom when only the reserve is left, regardless of which process used the space."""
 
-    async def has_room() -> bool:
+    async def has_space() -> bool:
         return all(room(place))
 
-    return while_room(has_room, interval, NoRoom(_nearly_full(what)))
+    return while_space_remains(has_space, interval, NoSpace(_nearly_full(what)))
 
 
 def cost(change: Change) -> Size:
@@ -66,7 +66,7 @@ class Meter:
         if size > self._bytes or files > self._files:
             free = room(self._place)
             if size > free.bytes or files > free.files:
-                raise NoRoom(_nearly_full(self._what))
+                raise NoSpace(_nearly_full(self._what))
             self._bytes, self._files = map(min, free, _MAX_UNCHECKED)
         self._bytes -= size
         self._files -= files

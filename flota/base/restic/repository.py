@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
-from flota.base.disk_reserve import beyond_reserve, while_room
+from flota.base.disk_reserve import beyond_reserve, while_space_remains
 from flota.base.restic import program
 from flota.base.restic.access import ResticError, parse_url, restic_settings
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
@@ -27,7 +27,7 @@ _LONG_TIMEOUT = 24 * 3600.0
 # restic renews its lock every five minutes, but considers another host's lock stale only after thirty.
 _LOCK_TIMEOUT = timedelta(minutes=6)
 # Seconds. restic writes hundreds of megabytes a second, and the reserve of a small disk is less than that.
-ROOM_POLL_INTERVAL = 0.05
+SPACE_POLL_INTERVAL = 0.05
 _PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 _MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECASE)
 _SWARM_FILE, _IMAGE_FILE = "swarm.backup", "image.tar"
@@ -162,7 +162,9 @@ class Repository:
         full = ResticError(f"too little room in {self._access.url}: the rest of its disk is reserved for tasks")
         try:
             async with (
-                nullcontext() if await self._free_bytes() is None else while_room(has_space, ROOM_POLL_INTERVAL, full)
+                nullcontext()
+                if await self._free_bytes() is None
+                else while_space_remains(has_space, SPACE_POLL_INTERVAL, full)
             ):
                 yield
         except ResticError as error:

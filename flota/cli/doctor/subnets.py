@@ -27,7 +27,7 @@ def subnets(
         found.append(collision(one.cause(holders), one.remedy, one.is_movable))
     found += _left_behind(networks, nodes, tasks)
     found = found or [ok(AREA, "no network collides with a node's addresses or routes")]
-    if cluster.has_named_pools and not Pools.of(cluster).have_room(1, in_use(networks, ())):
+    if cluster.has_named_pools and not Pools.of(cluster).have_free_subnets(1, in_use(networks, ())):
         what = "the pool is full: there is no subnet for another network, and the nodes' network bridge is outside it"
         found.append(warning(AREA, what, "name a larger one: flota swarm update --default-addr-pool SUBNET"))
     return found

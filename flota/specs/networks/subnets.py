@@ -49,7 +49,7 @@ class Pools:
         """Whether a subnet lies within one of the pools."""
         return any(subnet[0] in pool and subnet[-1] in pool for pool in self.ranges)
 
-    def have_room(self, count: int, taken: Iterable[Range]) -> bool:
+    def have_free_subnets(self, count: int, taken: Iterable[Range]) -> bool:
         """Whether `count` IPv4 subnets are free, excluding the ranges in `taken`."""
         used = collapsed(taken)
         for _ in range(count):
@@ -158,7 +158,7 @@ def collisions(
     taken = [*in_use(networks, nodes), *ranges]
     pools = Pools.of(cluster)
     renumber = "flota swarm update --renumber"
-    if not pools.have_room(sum(is_chosen(network) for network, _ in found), taken):
+    if not pools.have_free_subnets(sum(is_chosen(network) for network, _ in found), taken):
         pool = spare_range([*taken, *pools.ranges], min(_SPARE_LENGTH, max(pools.length - 4, 8)))
         renumber = f"flota swarm update --default-addr-pool {pool or 'SUBNET'}"
     for network, (subnet, other) in found:

@@ -169,7 +169,7 @@ class Presence:
         node.state, node.session, node.restarts, node.heard = NodeState.NODE_STATE_DISCONNECTED, None, True, now
         self._put(session.node_id, node, now + RESTART_WITHIN)
 
-    def wait_for_unheard(self, until: float) -> None:
+    def wait_for_reconnects(self, until: float) -> None:
         """Start no replacement tasks before `until` for nodes that may not have found this leader yet."""
         self._told_by = until
         for node_id, node in self._nodes.items():

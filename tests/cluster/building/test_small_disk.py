@@ -98,5 +98,5 @@ def test_a_cache_mount_is_not_collected_between_two_steps(small: Node) -> None:
     mount = "RUN --mount=type=cache,target=/work"
     built = small.build(f"FROM busybox\n{mount} echo compiled >/work/out\n{mount} cp /work/out /out")
     assert built.text("/out") == "compiled"
-    small.run(small.images.make_room())
+    small.run(small.images.free_up_space())
     assert not os.listdir(small.directory / "state/builds/cache/mounts")

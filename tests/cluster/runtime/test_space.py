@@ -44,9 +44,9 @@ def fill(disk):
 
 def test_bytes_and_inodes_are_required_above_the_reserve(disk):
     space.require(disk / "not/yet/there", "it", 19 * MIB, 180)
-    with pytest.raises(space.NoRoom, match=r"too little room for it: .* needed, .* available"):
+    with pytest.raises(space.NoSpace, match=r"too little room for it: .* needed, .* available"):
         space.require(disk, "it", 19 * MIB + 1)
-    with pytest.raises(space.NoRoom, match="195 inodes needed"):
+    with pytest.raises(space.NoSpace, match="195 inodes needed"):
         space.require(disk, "it", 0, 195)
 
 
@@ -56,7 +56,7 @@ def test_a_snapshot_of_a_growing_volume_stops_before_the_reserve(disk, source, c
         for number in range(count):
             (source / str(number)).write_bytes(b"x" * size)
         assert mirror.needed() >= (size, count)
-        with pytest.raises(space.NoRoom):
+        with pytest.raises(space.NoSpace):
             mirror.run(settle=False)
     left = os.statvfs(disk)
     assert left.f_bavail * left.f_frsize >= MIB
@@ -69,7 +69,7 @@ async def test_watched_work_ends_when_another_writer_fills_the_disk(disk):
             fill(disk)
             await asyncio.Event().wait()
 
-    with pytest.raises(space.NoRoom, match="the restore"):
+    with pytest.raises(space.NoSpace, match="the restore"):
         await asyncio.wait_for(work(), 60)
 
 

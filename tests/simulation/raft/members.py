@@ -165,7 +165,7 @@ class Wire:
     def redirect(self, raft_id: int, address: str) -> None:
         assert address == self._peers.get(raft_id, address), "no member changes its address here"
 
-    def last_heard(self, raft_id: int) -> float:
+    def last_contact(self, raft_id: int) -> float:
         return self.heard.get(raft_id, float("-inf"))
 
     def problem_of(self, raft_id: int) -> str:

@@ -7,7 +7,7 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 from flota.cli.session import Session
-from flota.dashboard.authentication import People
+from flota.dashboard.authentication import UserSessions
 from flota.dashboard.serving import make_app
 from flota.specs.dashboard import parse_group
 from flota.specs.ownership import STACK
@@ -42,7 +42,7 @@ async def create(session: Session, name: str, stack: str = "", host: str = "") -
 @pytest.fixture
 async def routed(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     """A manager's dashboard that gets all its requests through the reverse proxy."""
-    monkeypatch.setattr(People, "is_relayed", lambda *_: True)
+    monkeypatch.setattr(UserSessions, "is_relayed", lambda *_: True)
     session = Session(daemon.host)
     await configure(session, secret="hush")
     await create(session, "blog_web", "blog")

@@ -52,7 +52,7 @@ class Follower:
         yield True
         await asyncio.Event().wait()
 
-    def heard_from(self, address: str, within: float | None = None) -> bool:
+    def has_contact_with(self, address: str, within: float | None = None) -> bool:
         return self.unreachable_for < (0.8 if within is None else within)
 
 

@@ -45,7 +45,7 @@ from flota.worker.volumes import driver_mounts, origins
 from flota.worker.volumes.backups import disk_reserve, external, restored, swap
 from flota.worker.volumes.backups.commands import commands_around, run_owed_command
 from flota.worker.volumes.copy_store import Copies
-from flota.worker.volumes.space import NoRoom
+from flota.worker.volumes.space import NoSpace
 from flota.worker.volumes.store import Volume, VolumeNotFound, check_name
 
 # Copies volumes into new directories under one freeze, which lasts at most the given number of seconds.
@@ -257,7 +257,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
     def _explained(self) -> Iterator[None]:
         try:
             yield
-        except (ResticError, ContainerError, NoRoom, OSError) as error:
+        except (ResticError, ContainerError, NoSpace, OSError) as error:
             raise FailedPrecondition(f"on {self._hostname}: {error}") from None
 
 

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from flota.base.restic.access import ResticError, parse_url
-from flota.base.restic.repository import ROOM_POLL_INTERVAL, Repository
+from flota.base.restic.repository import SPACE_POLL_INTERVAL, Repository
 from flota.worker.runtime import network_shares
 from flota.worker.volumes import space
 
@@ -29,9 +29,9 @@ async def kept_free(repository: Repository, url: str, volumes: Path) -> AsyncIte
         yield
         return
     try:
-        async with space.watching(volumes, f"a backup to {url}", ROOM_POLL_INTERVAL):
+        async with space.watching(volumes, f"a backup to {url}", SPACE_POLL_INTERVAL):
             yield
-    except space.NoRoom:
+    except space.NoSpace:
         with suppress(ResticError):
             await repository.remove_unused_data()
         raise

@@ -16,7 +16,7 @@ from flota.worker import metrics
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.watchdogs import Watchdogs
-from flota.worker.volumes.space import NoRoom
+from flota.worker.volumes.space import NoSpace
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer.sessions import Helper
 
@@ -114,7 +114,7 @@ class Snapshots:
             snapshot = Snapshot(self._volumes, names, [place / name for name in names])
         try:
             yield snapshot
-        except NoRoom:
+        except NoSpace:
             await snapshot.close()
             raise
         finally:

@@ -121,7 +121,7 @@ async def test_restic_leaves_the_reserve_of_the_volumes_disk_free(tmp_path: Path
         async with disk_reserve.kept_free(repository, elsewhere, tmp_path):
             for _ in range(10):
                 await asyncio.sleep(0)
-    with pytest.raises(space.NoRoom, match="too little room for a backup"):
+    with pytest.raises(space.NoSpace, match="too little room for a backup"):
         async with disk_reserve.kept_free(repository, str(tmp_path), tmp_path):
             await asyncio.Event().wait()
     repository.remove_unused_data.assert_awaited_once()
