@@ -29,7 +29,8 @@ from flota.rpc.channels import node_channel
 from flota.rpc.forward import on_behalf_of
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import GetClusterRequest
-from flota.v1.sessions_pb2 import BrowserSession, CloseSessionRequest, GetSessionRequest
+from flota.v1.sessions_pb2 import BrowserSession as StoredSession
+from flota.v1.sessions_pb2 import CloseSessionRequest, GetSessionRequest
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2_grpc import AgentAsyncStub, LocalAsyncStub
@@ -118,7 +119,7 @@ class UserSessions:
         visitor.rights = Rights(stored.role, tuple(stored.stacks))
         return visitor
 
-    async def look_up(self, token: str) -> BrowserSession | None:
+    async def look_up(self, token: str) -> StoredSession | None:
         """Return the session or login link of a token, or None if it is no longer valid. Raises AioRpcError."""
         if not _TOKEN.fullmatch(token):
             return None

@@ -33,13 +33,13 @@ def room(place: Path) -> Size:
 
 
 def require(place: Path, what: str, size: int, files: int = 0) -> None:
-    """Check that `size` bytes and `files` inodes fit; `what` names them in the error. Raises NoRoom, OSError."""
+    """Check that `size` bytes and `files` inodes fit; `what` names them in the error. Raises NoSpace, OSError."""
     if why := shortage(what, Size(size, files), room(place)):
         raise NoSpace(why)
 
 
 def watching(place: Path, what: str, interval: float = _POLL_INTERVAL) -> AbstractAsyncContextManager[None]:
-    """Cancel the block and raise NoRoom when only the reserve is left, regardless of which process used the space."""
+    """Cancel the block and raise NoSpace when only the reserve is left, regardless of which process used the space."""
 
     async def has_space() -> bool:
         return all(room(place))
@@ -61,7 +61,7 @@ class Meter:
         self._bytes = self._files = 0
 
     def charge(self, change: Change) -> None:
-        """Account for a change. Call it before the change is written. Raises NoRoom, OSError."""
+        """Account for a change. Call it before the change is written. Raises NoSpace, OSError."""
         size, files = cost(change)
         if size > self._bytes or files > self._files:
             free = room(self._place)

@@ -377,13 +377,8 @@ def test_errors_match_dockers_and_unknown_fields_are_ignored(client: Any, swarm:
 @together
 def test_the_docker_api_server_is_restarted_after_a_crash(client: Any, swarm: Lab) -> None:
     assert client.ping()
-    swarm.nodes["m1"].exec(
-        [
-            "sh",
-            "-c",
-            "for p in /proc/[0-9]*; do grep -qs 'flota.gatewa[y]' $p/cmdline && kill -9 ${p#/proc/}; done; true",
-        ]
-    )
+    kill = "grep -qs 'flota.docker_ap[i]' $p/cmdline && kill -9 ${p#/proc/} && echo killed"
+    assert "killed" in swarm.nodes["m1"].exec(["sh", "-c", f"for p in /proc/[0-9]*; do {kill}; done; true"]).stdout
 
     def answers() -> bool:
         try:

@@ -22,7 +22,7 @@ def usable_cache(cache: Path) -> Path | None:
 
 @asynccontextmanager
 async def kept_free(repository: Repository, url: str, volumes: Path) -> AsyncIterator[None]:
-    """Abort a backup to the same disk as `volumes` when it reaches the reserve, and remove its data. Raises NoRoom."""
+    """Abort a backup to the same disk as `volumes` when it reaches the reserve, and remove its data. Raises NoSpace."""
     address = parse_url(url)
     target = Path(address.path or "/")
     if address.kind != "directory" or not await network_shares.call(target, partial(_is_same_disk, target, volumes)):

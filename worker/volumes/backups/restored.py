@@ -41,7 +41,7 @@ async def needed_bytes(repository: Repository, snapshot: BackupSnapshot) -> int:
 
 
 async def download(repository: Repository, snapshot: BackupSnapshot, work: Path) -> Path:
-    """Restore into the empty directory `work`, and return the volume's root. Raises ResticError, NoRoom, OSError."""
+    """Restore into the empty directory `work`, and return the volume's root. Raises ResticError, NoSpace, OSError."""
     space.require(work, "the restore", await needed_bytes(repository, snapshot))
     sparse = await repository.restores_holes()
     async with space.watching(work, "the restore"):
