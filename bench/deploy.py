@@ -191,7 +191,7 @@ def _docker(app: Application, rounds: int) -> dict[str, float]:
         for daemon in daemons[1:]:
             token = api.inspect_swarm()["JoinTokens"]["Worker"]
             daemon.api.join_swarm([f"{nodes[0].address}:2377"], token, advertise_addr=daemon.address)
-        # Debian's client, which has BuildKit without a plugin.
+        # Use Debian's Docker client, which supports BuildKit without a plugin.
         docker = "DOCKER_BUILDKIT=1 /usr/bin/docker -H unix:///run/docker.sock"
         app.change()
         rows = {"build": app.run(nodes[0], f"{docker} build -q -t alone .")}

@@ -103,7 +103,7 @@ class Bench:
 
 
 class Material:
-    """Create the images for the measurements; blocks."""
+    """Creates the images for the measurements. Its methods block."""
 
     def __init__(self, directory: Path) -> None:
         busybox = directory / "busybox.tar"

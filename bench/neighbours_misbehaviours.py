@@ -27,7 +27,7 @@ T = TypeVar("T")
 Observe = Callable[[], str]
 STACKS = ("shop", "shop-a", "shop-b", "shop-c")
 _SERVICE = "shop_bad"
-# bcrypt at cost 12. No client knows a password for it.
+# A bcrypt hash with cost 12 that matches no known password.
 _HASH = "$2b$12$" + "abcdefghijklmnopqrstuu" + "0123456789abcdefghijklmnopqrstu"
 
 

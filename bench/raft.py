@@ -204,7 +204,7 @@ async def restart(directory: Path, rounds: int) -> dict[str, float]:
 
 
 def lengthen(directory: Path) -> None:
-    """Write entries to a manager's log until it has 100 MiB."""
+    """Append entries to a manager's log until its size is 100 MiB."""
     storage, loaded = Storage.open(directory)
     index = loaded.entries[-1].index if loaded.entries else loaded.snapshot.index
     term = loaded.hard_state.term

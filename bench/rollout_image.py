@@ -22,7 +22,7 @@ from flota.worker.images.platforms import MachinePlatform
 _SOURCES = ("/usr/bin", "/usr/share", "/usr/lib")
 # Each layer's share of the image, lowest first; the last is the top layer of the second version.
 _SHARES = (0.06, 0.34, 0.24, 0.16, 0.20, 0.20)
-# Larger files would make a layer miss its size.
+# Limit the file size, so that each layer comes close to its target size.
 _LARGEST_FILE = 64 << 20
 _MANIFEST = "application/vnd.docker.distribution.manifest.v2+json"
 _CONFIG = "application/vnd.docker.container.image.v1+json"

@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 
 IMAGE = "bench:1"
 MANAGERS = 3
-# Seconds after which a call to a manager whose leader has died is tried again.
+# Seconds before a call is retried, in case the leader has died.
 CALL_TIMEOUT = 2
 # The prefix of rows that hold the machine's lower bound.
 LIMIT = "limit_"

@@ -391,7 +391,7 @@ class FormerNames:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        # The import statement returns what sys.modules holds afterwards.
+        # The import statement returns whichever module is in sys.modules after this call.
         sys.modules[module.__name__] = import_module(_current(module.__name__))
 
     def get_code(self, name: str) -> CodeType:

@@ -1,6 +1,6 @@
 """`python -m flota.manager`: a manager process, configured by the daemon (proto/flota/v1/process.proto).
 
-Imports are done before the first line is read, so that a process the daemon keeps warm is quick to become a manager.
+All imports happen before the configuration is read, so that a pre-started process becomes a manager quickly.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ def main() -> int:
     """Wait for the configuration, run a manager until standard input ends; returns the exit status."""
     # The daemon handles a ^C in its terminal, and then stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # A manager whose heartbeats are late loses its leadership.
+    # Raise the priority, because a leader whose heartbeats are late loses its leadership.
     priority.raise_own(_PRIORITY)
     shorten_garbage_collection()
     line = sys.stdin.buffer.readline()

@@ -31,14 +31,14 @@ from flota.v1.types_pb2 import Driver, IpamConfig, NodeRole, NodeTunnels, OnLoss
 CLUSTER_NAME = "default"
 INGRESS_NETWORK = "ingress"
 DEFAULT_DATA_PATH_PORT = 4789
-# Docker's is 5 s; liveness costs flota no store write, so it can afford to notice a dead node sooner.
+# Docker's default is 5 s. flota's heartbeats cause no store writes, so it can detect a dead node sooner.
 DEFAULT_HEARTBEAT_SECONDS = 1
 # ingress and the default network
 _FIRST_NETWORKS = 2
 
 
 def first_identity(asked: CaConfig | None = None) -> tuple[IssuedIdentity, bytes]:
-    """The first manager's identity and PEM of the root's key; the root is the one in `asked`, or a new one.
+    """Return the first manager's identity and the root key as PEM. The root CA comes from `asked`, or is generated.
 
     Raises InvalidArgument.
     """
@@ -113,7 +113,7 @@ def create_cluster(
     default.spec.annotations.name = DEFAULT_NETWORK
     default.spec.driver.CopyFrom(Driver(name="overlay"))
     default.spec.ipv6_enabled = any(":" in pool for pool in cluster.address_pools)
-    # The worker has not described the first node yet.
+    # The first node's worker has not reported its description yet.
     first = Node()
     first.description.data_path_address, first.description.reach.mtu = init.data_path_address, init.data_path_mtu
     for network in (ingress, default):
@@ -167,7 +167,7 @@ def _first_node(init: InitRequest, node_id: str, hostname: str, certificate_pem:
     node.spec.desired_role = NodeRole.NODE_ROLE_MANAGER
     node.spec.availability = init.availability
     node.description.hostname = hostname
-    # The first networks get their subnets before the worker has described the node.
+    # Record the address ranges now: the first networks get subnets before the worker reports its description.
     node.description.address_ranges.extend(init.address_ranges)
     node.certificate.CopyFrom(
         Certificate(role=node.role, state=Certificate.STATE_ISSUED, certificate_chain=certificate_pem)

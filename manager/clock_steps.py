@@ -29,7 +29,7 @@ _MAX_LAG = 5.0
 
 
 class ClockSteps:
-    """Follows the wall clock for one manager. `run` it as long as the process lives."""
+    """Detects wall clock steps on one manager. `run` must run for the life of the process."""
 
     def __init__(self, store: Store, clock: SteadyClock) -> None:
         self._store, self._clock = store, clock
@@ -47,7 +47,7 @@ class ClockSteps:
             await asyncio.sleep(_POLL_INTERVAL)
 
     async def lead(self, loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run `loops` until cancelled, and start it again after each step."""
+        """Run `loops` until cancelled, and restart it after each clock step."""
         self._stepped = stepped = asyncio.Event()
         try:
             while True:

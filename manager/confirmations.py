@@ -18,7 +18,7 @@ _ROUNDING = 0.001
 
 
 def is_confirmed(task: Task, until: float, tables: ReadTables) -> bool:
-    """Whether the task's node saw it run at `until` or later. True if the managers or the node are too old to ask."""
+    """Whether the node saw the task running at `until` or later. True if the managers or the node lack this feature."""
     can_ask = features.supports(next(iter(tables.clusters), None), features.RUN_CONFIRMATIONS)
     can_answer = features.supports(tables.nodes.get(task.node_id), features.TASK_CONFIRMATIONS)
     return not (can_ask and can_answer) or seconds(task.confirmed_until) + _ROUNDING >= until

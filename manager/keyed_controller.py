@@ -30,7 +30,7 @@ from flota.rpc.errors import FlotaError
 
 K = TypeVar("K", bound=Hashable)
 _log = structlog.get_logger("leader")
-# A shorter delay could end before the wall clock, from which subclasses compute it, has advanced.
+# Minimum delay in seconds. Subclasses compute delays from the wall clock, which may not advance in a shorter one.
 _MIN_DELAY = 0.001
 
 
@@ -44,7 +44,7 @@ class _State:
     task: asyncio.Task[None] | None = None
     failures: int = 0
     last_error: str = ""
-    # The name under which its defects were reported. The object may be gone or renamed when the key recovers.
+    # The name under which the key's errors were reported. The object may be removed or renamed before the key recovers.
     subject: str = ""
 
 
@@ -63,7 +63,7 @@ class KeyedController(ABC, Generic[K]):
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store, self._clock = store, clock
-        # Set by the supervisor. Without one, as in simulations, an unexpected exception ends `run`.
+        # Set by the supervisor. If it is None, as in simulations, an unexpected exception ends `run`.
         self.health: LoopHealth | None = None
         self._states: dict[K, _State] = {}
         self._ready: asyncio.Queue[K] | None = None
@@ -154,7 +154,7 @@ class KeyedController(ABC, Generic[K]):
             state.timer.cancel()
         state.due = math.inf
         state.task = group.create_task(self._attempt(key, state), name=f"{self.name}: {self._describe(key)}")
-        # A callback also runs for a task that is cancelled before its first step; a `finally` does not.
+        # Use a callback instead of `finally`, which does not run if the task is cancelled before it starts.
         state.task.add_done_callback(lambda _: self._finished(key, state))
 
     async def _attempt(self, key: K, state: _State) -> None:

@@ -81,7 +81,7 @@ class LeaderSupervisor:
                 if isinstance(loop, KeyedController):
                     loop.health = self._health
                 tasks.create_task(loop.run(), name=loop.name)
-        # A loop that ends by itself was cancelled by something other than this supervisor.
+        # A loop never returns, so something other than this supervisor must have cancelled it.
         raise RuntimeError("the loop has stopped")
 
     async def _step_down(self) -> None:

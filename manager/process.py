@@ -218,7 +218,7 @@ class Manager:
             self.raft = raft = await opening
             stack.push_async_callback(raft.stop)
         finally:
-            # When a server cannot start, what has been opened is closed again.
+            # If a server fails to start, close everything that was already opened.
             served.cancel()
             await asyncio.gather(opening, return_exceptions=True)
         raft.quorum.name_of = self._name_of

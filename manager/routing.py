@@ -27,8 +27,8 @@ _GRACE = 0.5
 _MAX_GRACE = 10.0
 # A few heartbeat periods. A leader that hands over gracefully has not been idle for this long.
 _IDLE_TIMEOUT = 0.45
-# Seconds without a call after which a channel disconnects. A call that failed keeps its channel in a reference cycle,
-# and the manager of a large swarm collects old garbage rarely.
+# Idle seconds after which a channel disconnects. Garbage collection is not enough: a failed call keeps its channel in a
+# reference cycle, and the manager of a large swarm rarely collects old objects.
 _UNUSED_TIMEOUT = 60
 
 

@@ -21,7 +21,7 @@ from flota.v1.objects_pb2 import Cluster, Task, VolumeHome
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.stack_pb2 import StackBatch, StackRun
 
-# The beginnings and ends of waits, by the leader's clock. These are clamped.
+# The fields that hold the start or end of a wait, by the leader's clock. These timestamps are clamped.
 WAITS = frozenset({
     "Acknowledgement.until", "Alert.absent_since", "BackupStatus.checked_at", "BackupStatus.damaged_at",
     "BackupStatus.failed_at", "CertificateRetry.failed_at", "FollowStatus.failed_at",

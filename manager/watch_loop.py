@@ -22,11 +22,11 @@ _SHORTEST_WAIT = 0.001
 
 
 class WatchLoop(ABC):
-    """One loop of the leader."""
+    """Base class of the leader's loops that are driven by store events."""
 
     # The loop's name in logs.
     name: ClassVar[str]
-    # The kinds of objects whose events it notes.
+    # The kinds of objects that the loop watches.
     kinds: ClassVar[tuple[str, ...]]
 
     def __init__(self, store: Store, clock: Clock) -> None:

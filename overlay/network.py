@@ -248,7 +248,7 @@ class Network:
         await self._attached.change(task_id, networks)
 
     async def close(self, task_id: str) -> None:
-        """Prepare for stopping a task: connections that it would refuse are dropped, so that clients retry."""
+        """Prepare to stop a task: drop new connections instead of refusing them, so that clients retry."""
         await self._attached.close(task_id)
 
     async def detach(self, task_id: str) -> None:

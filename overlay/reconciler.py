@@ -93,7 +93,7 @@ class Reconciler:
         would wait for the namespaces of starting tasks.
         """
         if self._wanted.model.complete:
-            # The managers also wait for this before they start a new client.
+            # The managers also wait for this policy update before they start a new client task.
             await self._policies.follow(self._wanted.in_use())
         if not await self._withdraw():
             await self.in_force()
@@ -158,7 +158,7 @@ class Reconciler:
         if self._wanted.ingress() or not self._publisher.is_idle():
             ways = await self._kernel.call(self._segments.uplinks)
         async with self._rules:
-            # Concurrently: both work in different namespaces, and the kernel is slow in each.
+            # Run both concurrently: they use different namespaces, and the kernel is slow for each.
             return refused.union(*await asyncio.gather(self._program_balance(networks), self._publish(dirty, ways)))
 
     async def _hold(self, dirty: set[str]) -> set[str]:
@@ -176,7 +176,7 @@ class Reconciler:
         """Apply the subnets and forwarding entries of one network. Returns its id if the kernel refused."""
         network = self._wanted.model.networks.get(network_id)
         name = network.spec.annotations.name if network is not None else network_id
-        # Subnets first: the kernel refuses a route through a node whose address a former gateway still has.
+        # Apply subnets first: the kernel refuses a route via an address that a former gateway still holds.
         with self._applying(f"the subnets of network {name}") as subnets:
             if network is not None and (len(network.ipam) > 1 or network.renumbering):
                 await self._kernel.call(self._segments.widen, network, self._wanted.tasks_on(network_id))

@@ -81,7 +81,7 @@ def _targets_of(spec: ServiceSpec, one: Build, swarm: Swarm) -> dict[str, bool]:
     allowed, listed = architectures_for(spec, swarm), set(one.architectures)
     wanted = (allowed & listed if listed else allowed) or (listed if len(listed) == 1 else {swarm.own})
     before = swarm.placements.get(spec.annotations.name, Placement())
-    # A failed build must not take a service off the nodes on which it runs.
+    # A failed build must not remove a service from the nodes on which it runs.
     promised = listed | {normal_architecture(platform.architecture) for platform in before.platforms}
     active = wanted & architectures_for(spec, swarm, only_active=True)
     usable = active or wanted

@@ -1,5 +1,5 @@
 """The file names that Compose looks for when none is given, in the order of its preference."""
 
 DEFAULT_FILES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
-# Docker Compose adds these. flota does not, because they are usually meant for development.
+# Docker Compose loads these files automatically. flota does not, because they are usually meant for development.
 OVERRIDE_FILES = tuple(name.replace("compose.", "compose.override.") for name in DEFAULT_FILES)

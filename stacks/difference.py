@@ -83,7 +83,7 @@ class Baseline:
 
     # The specs of the last commit that completed.
     services: Mapping[str, ServiceSpec]
-    # The fields that later commits changed without completing. They may have either value now.
+    # The fields that later commits changed without finishing their deploy. Each may have the old or the new value.
     unfinished: Fields = field(default_factory=dict)
     # The fields that a user has rolled back.
     rolled_back: Fields = field(default_factory=dict)

@@ -167,7 +167,7 @@ class _Completer:
         self._name, self._deployed = name, deployed
         self._old, self._new = _written(deployed.source.text), _written(text)
         self._specs = {spec.annotations.name: spec for spec in deployed.revision.services}
-        # Services that stay disabled need none of their variables.
+        # Disabled services do not need their variables.
         self._left_out = {
             path[1]
             for path, values in self._new.items()

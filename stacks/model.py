@@ -39,14 +39,14 @@ class Stack:
     # The images to build first, if images are built.
     builds: list[Build] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    # Image names that services give to different builds.
+    # Image names that several services use for different builds.
     ambiguous_images: set[str] = field(default_factory=set)
     # The Compose source, which is stored with the revision.
     source: StackSource | None = None
 
     @property
     def specs(self) -> list[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]:
-        """The specs of all its objects."""
+        """The specs of all the stack's objects."""
         return [*self.services, *self.networks, *self.secrets, *self.configs]
 
     @property
@@ -101,7 +101,7 @@ class StackState:
 
     @property
     def used_secrets(self) -> set[str]:
-        """The names of the secrets that its services refer to."""
+        """The names of the secrets that the stack's services refer to."""
         return {each.secret_name for one in self.services.values() for each in one.spec.task.container.secrets}
 
     def __bool__(self) -> bool:

@@ -182,7 +182,7 @@ def trim(past: Sequence[StoredRevision], there: StackState) -> Trimmed:
 
 
 def _superseded(things: Mapping[str, T]) -> dict[str, str]:
-    """The ids of versions that have a newer one and were not generated, by name."""
+    """The ids, by name, of versions that are superseded by a newer version. Generated ones are excluded."""
     names = sorted({name_of(thing) for thing in things.values()})
     older = (each for name in names for each in family(name, things.values())[1:])
     return {each.spec.annotations.name: each.id for each in older if not is_generated(each)}

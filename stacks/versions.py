@@ -17,7 +17,7 @@ from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec, ServiceSpec
 
 OBJECT = "flota.stack.object"
-# On a secret that holds the value of a variable from an encrypted file: the variable's name.
+# The label on a secret that holds a variable from an encrypted file. Its value is the variable's name.
 FROM_VARIABLE = "flota.stack.variable"
 # Labels with this prefix are flota's own, not the file's.
 _MARK = "flota.stack."
@@ -124,7 +124,7 @@ def _next_name(name: str, versions: Iterable[Secret | Config], taken: Collection
 
 
 def with_versions(spec: ServiceSpec, secrets: Mapping[str, str], configs: Mapping[str, str]) -> ServiceSpec:
-    """A copy of `spec` with the names in the file replaced by those of the objects."""
+    """Return a copy of `spec` in which secret and config names are replaced by their versioned object names."""
     made = copy.deepcopy(spec)
     container = made.task.container
     for secret in container.secrets:

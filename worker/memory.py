@@ -60,7 +60,7 @@ class MemoryGuard:
         uses = [(self._groups.used(task.id), task) for task in self._running()]
         used, task = max(uses, key=lambda one: one[0] - _reserved(one[1]), default=(0, Task()))
         name = task_name(task).removesuffix(f".{task.id}")
-        # If the kernel has killed the container that filled the node, the largest of the rest is not to blame.
+        # The kernel may have killed the container that used up the memory. Do not blame a small remaining one.
         _, limit = self._groups.left_and_limit()
         return f"{name} uses {format_size(used)}" if used - _reserved(task) > limit * _NOTABLE_SHARE else ""
 

@@ -314,7 +314,7 @@ class Worker:
         SavedNetworks(Path(self.config.run_directory)).discard()
         await close_reverse_proxy(Path(self.config.run_directory) / "door")
         await asyncio.to_thread(shutil.rmtree, Path(self.config.state_directory) / "door", ignore_errors=True)
-        # No manager will send assignments: only this node's local networks exist.
+        # No manager will send assignments, so only this node's local networks exist.
         for taker in (self._network, self._secret_files, self._attachments):
             taker.apply([], complete=True)
         await self.log_archive.discard()
@@ -324,7 +324,7 @@ class Worker:
         await self._network.leave()
 
     async def _adopt(self, stack: AsyncExitStack) -> None:
-        """Take over the containers of earlier workers, after their networks."""
+        """Adopt the networks, and then the containers, that earlier worker processes left running."""
         remembered = self._journal.open()
         stack.callback(self._journal.close)
         self._bridges.start()

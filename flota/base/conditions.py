@@ -76,10 +76,10 @@ class Conditions:
     def report(
         self, code: Code, subject: str, cause: str, *, after: float = PERSISTENCE, ttl: float = math.inf
     ) -> None:
-        """Record a failure. It is listed `after` seconds from the first report, unless it is cleared before.
+        """Record a failure. The condition is listed `after` seconds from the first report, unless it is cleared first.
 
-        A caller that never sees a success passes `ttl`. The condition then ends that many seconds after the last
-        report, and it is listed only once the failure has happened again after `after` seconds.
+        A caller that cannot observe recovery passes `ttl`. The condition then expires `ttl` seconds after the last
+        report, and is listed only if the failure recurs later than `after` seconds.
         """
         now = self._clock()
         with self._lock:

@@ -40,7 +40,7 @@ def content_digest(path: str) -> bytes:
 
 def capability_of(path: str) -> bytes:
     """Return a file's capabilities; empty if it has none."""
-    # Only Linux has the function.
+    # os.getxattr exists only on Linux.
     with suppress(OSError, AttributeError):
         return os.getxattr(path, CAPABILITY, follow_symlinks=False)
     return b""

@@ -22,7 +22,7 @@ import zstandard
 from flota.base import blocking_programs
 from flota.v1.upgrades_pb2 import Package
 
-# A package has about 60 MB.
+# Size limit in bytes. A typical package is about 60 MB.
 MAX_SIZE = 512 << 20
 CHUNK_SIZE = 256 << 10
 # Debian's policy, 5.6.12.
@@ -134,7 +134,7 @@ def _copy(source: Path, target: Path) -> None:
     if source.is_dir() and not (source.is_symlink() and source.is_relative_to(_PACKAGED)):
         target.mkdir(parents=True, exist_ok=True)
         target.chmod(0o755)
-    # Minimal systems have dpkg leave out documentation and manual pages.
+    # On minimal systems, dpkg is configured to skip documentation and manual pages.
     elif os.path.lexists(source) or not source.is_relative_to("/usr/share"):
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(source, target, follow_symlinks=False)

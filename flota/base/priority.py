@@ -20,7 +20,7 @@ def raise_own(nice: int) -> None:
 
 
 def reset_child(pid: int, *, leads_group: bool) -> None:
-    """Give a program that has just started the priority that this process began with."""
+    """Reset a new child's scheduling priority to the value that this process inherited at startup."""
     if _inherited is not None:
         with suppress(OSError):
             os.setpriority(os.PRIO_PGRP if leads_group else os.PRIO_PROCESS, pid, _inherited)

@@ -11,10 +11,10 @@ import sys
 import time
 from pathlib import Path
 
-# The heap is trimmed once the process has grown by this many bytes, and as many are free.
+# Trim the heap once the process has grown by this many bytes and at least this many are free.
 _MAX_GROWTH = 2 << 20
-# In blocks of Python's allocator: the growth after which cycles are collected, and the size from which a
-# collection would stop the event loop for too long.
+# Both count blocks of Python's allocator. Garbage is collected after a growth of _MIN_NEW_BLOCKS, but not above
+# _MAX_BLOCKS, where a collection would block the event loop for too long.
 _MIN_NEW_BLOCKS, _MAX_BLOCKS = 2000, 1_000_000
 # The maximum share of one CPU that collections may use.
 _MAX_SHARE = 0.001
@@ -34,7 +34,7 @@ async def give_back_memory(interval: float = 5.0) -> None:
         now = _anonymous_bytes()
         lowest = min(lowest, now)
         if now - lowest > _MAX_GROWTH and _free_on_heap() > _MAX_GROWTH:
-            # By itself malloc returns only the pages at the heap's end.
+            # Without malloc_trim, malloc releases only the pages at the end of the heap.
             await asyncio.to_thread(ctypes.CDLL(None).malloc_trim, 0)
             lowest = _anonymous_bytes()
 

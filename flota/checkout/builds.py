@@ -30,7 +30,7 @@ from flota.v1.platforms import architecture_in, normal_architecture
 
 
 class NeedsBuild(Exception):
-    """An image has to be built, and the request has no socket."""
+    """An image must be built, but the request names no daemon socket to build it with."""
 
     def __init__(self, base_images: set[str]) -> None:
         super().__init__()

@@ -133,7 +133,7 @@ def _run(argv: list[str]) -> int:
     try:
         if os.environ.get(COMPLETE_VARIABLE):
             root.main(prog_name="flota")
-        # Not root.main, which prints its own messages for interrupts and closed pipes.
+        # Avoid root.main: it prints click's messages for interrupts and closed pipes.
         with root.make_context("flota", list(argv)) as ctx:
             root.invoke(ctx)
         sys.stdout.flush()

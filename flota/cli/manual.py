@@ -48,7 +48,7 @@ def write_all(directory: Path) -> list[Path]:
 
 
 def walk(context: click.Context, command: click.Command) -> Iterator[tuple[click.Context, click.Command, list[str]]]:
-    """Every command with its context and the names of its own commands."""
+    """Yield every command with its context and the names of its subcommands."""
     names = command.list_commands(context) if isinstance(command, click.Group) else []
     yield context, command, names
     for name in names:

@@ -24,7 +24,7 @@ _BAR = 30
 
 
 class PlainDisplay(Display):
-    """Lines, each once: for files, pipes and logs."""
+    """Prints each progress line once. Used for files, pipes and logs."""
 
     def __init__(self, several: bool) -> None:
         self._several = several

@@ -1,4 +1,4 @@
-"""Gives a command its connection to the daemon, and prints that connection's warnings."""
+"""Provides each command with a connection to the daemon, and prints the connection's warnings."""
 
 from __future__ import annotations
 

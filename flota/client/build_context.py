@@ -52,8 +52,8 @@ def tar_of(
 ) -> Iterator[bytes]:
     """Yield a tar of `paths` in chunks.
 
-    If the Dockerfile is to be included, `dockerfile` is its path in the directory. Otherwise `elsewhere` is its path,
-    if it is a file. The files that `unchanged` finds are left out. Raises ClientError.
+    `dockerfile` is the Dockerfile's path in the directory, if the tar must include it. Otherwise `elsewhere` is the
+    Dockerfile's path, if it is a file. Files that `unchanged` reports are skipped. Raises ClientError.
     """
     with _as_client_errors(directory):
         # Each chunk costs a message and a thread switch, so small files are sent together.
@@ -97,7 +97,7 @@ def _files(directory: Path, dockerfile: str, elsewhere: Path | None, paths: Iter
     data = ignoring.read_bytes() if ignoring.exists() else b""
     # File names may be invalid UTF-8.
     ignored = Ignored(decoded(data, "surrogateescape").split("\n"))
-    # The builder needs both files, and excludes them itself from copies.
+    # Always send the Dockerfile and the ignore file. The builder needs them, and excludes them from copies itself.
     always = {ignoring.relative_to(directory).as_posix(), dockerfile} if dockerfile else set()
     return _chosen(directory, ignored, Selection(directory, paths, ignored), always)
 

@@ -45,9 +45,9 @@ async def build(
 ) -> Image:
     """Build an image and return it. The build's output goes to `on_output`.
 
-    `text` replaces the Dockerfile. The values of `options.contexts` may be paths of directories; an empty one of
-    `options.ssh_agents` is the agent of this shell. With `keep_files` the node keeps the files, and the next build of
-    this directory sends only those that have changed. With `on_other_node`, the leader chooses a node for
+    `text` replaces the Dockerfile. The values of `options.contexts` may be directory paths. An empty value in
+    `options.ssh_agents` means the current shell's SSH agent. With `keep_files`, the node caches the files, and the next
+    build of this directory sends only changed files. With `on_other_node`, the leader chooses a node for
     `options.platform`. Raises ClientError.
     """
     if on_other_node and options.ssh_agents:
@@ -120,7 +120,7 @@ async def build(
 
 
 def images_used(dockerfile: bytes, options: Options) -> list[str]:
-    """Return the images that a build reads, except those that ONBUILD instructions of its bases name."""
+    """Return the images that a build reads, except images named by ONBUILD instructions of its base images."""
     from flota.v1.platforms import architecture_in, normal_architecture
 
     names = [

@@ -18,7 +18,7 @@ class Selection:
         """Raises OSError, and ValueError for an invalid pattern."""
         self._directory = directory
         self._ignored = ignored
-        # Names that are needed with everything below them; the empty name is the whole context.
+        # Directories that are needed with all their contents. The empty name stands for the whole context.
         self._trees: set[str] = set()
         # The directories and symlinks traversed to reach those names.
         self._passed: set[str] = set()

@@ -109,7 +109,7 @@ def save(context: Context, files: Mapping[str, bytes] | None = None) -> None:
 
 
 def pin(context: Context, swarm: str) -> None:
-    """Record the swarm of a context that has none yet, if its file can be written."""
+    """Pin an unpinned context to a swarm. Does nothing if the context's file cannot be written."""
     with suppress(ClientError, OSError):
         if swarm and not context.swarm and load(context.name) == context:
             save(context._replace(swarm=swarm))

@@ -29,7 +29,7 @@ _KEEPS_VARIANTS = "keeps its images for several architectures (to replace them: 
 
 
 class _Pinned(NamedTuple):
-    """An image as resolved by its registry; without platforms it may run on any."""
+    """An image as resolved by its registry. An empty platform list means any platform."""
 
     image: str
     platforms: tuple[Platform, ...] = ()

@@ -21,7 +21,7 @@ _TIMEOUT = 5.0
 
 
 class Invitation(NamedTuple):
-    """`digest` identifies the swarm's root, as in a join token; `managers` are HOST:PORT."""
+    """A parsed invitation. `digest` identifies the swarm's root CA, as in a join token. `managers` are HOST:PORT."""
 
     digest: str
     secret: str

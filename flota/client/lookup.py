@@ -75,7 +75,7 @@ async def node(session: Session, wanted: str) -> Node:
 
 
 async def own_node_id(session: Session) -> str:
-    """The id of the node whose daemon this is. Raises ClientError when it is in no swarm."""
+    """Return the id of the connected daemon's node. Raises ClientError if the node is not in a swarm."""
     if not session.one_node:
         raise NodeOnly(f"name a node: {session.host} is a swarm, where no node is `self`")
     node_id = (await session.info()).node_id

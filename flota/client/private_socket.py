@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 
 def listen(owner: ExitStack) -> tuple[socket.socket, str]:
     """Return the socket and a path at which this process can connect to it until `owner` closes. Raises OSError."""
-    # Other systems have no O_PATH, and some sandboxes no /proc.
+    # O_PATH exists only on Linux, and some sandboxes have no /proc.
     with suppress(AttributeError, OSError):
         return _without_name(owner)
     return _in(owner.enter_context(_directory()), owner)

@@ -169,7 +169,7 @@ def _auths(config: dict[str, Any]) -> dict[str, Any]:
 
 
 def _is_of(key: str, registry: str) -> bool:
-    """Whether a key of `auths` means this registry: a host, or a URL whose host Docker's client uses."""
+    """Whether a key of `auths` refers to this registry. The key is a host, or a URL of which only the host counts."""
     return key == registry or _host(key) == _host(registry)
 
 

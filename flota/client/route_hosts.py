@@ -14,7 +14,7 @@ from flota.v1.routes_pb2 import HttpRoute
 
 # Timeout in seconds for resolving all names.
 _LIMIT = 2.0
-# A host's addresses; raises OSError when it has none.
+# Resolves a host to its addresses. Raises OSError if there are none.
 LookUp = Callable[[str], Collection[str]]
 
 

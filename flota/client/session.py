@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 __all__ = ["DEFAULT_HOST", "Session", "address_of", "connect", "failure_of", "socket_path", "unreachable"]
 
-# By the name of a gRPC status; any other status is a plain ClientError.
+# Exception classes by gRPC status name. Any other status becomes a ClientError.
 _ERRORS: dict[str, type[ClientError]] = {
     "UNAVAILABLE": Unavailable,
     "DEADLINE_EXCEEDED": Unavailable,
@@ -350,7 +350,7 @@ class Session:
 
     @functools.cached_property
     def upgrades(self) -> NodeUpgradesAsyncStub:
-        """The nodes' releases, and their upgrades."""
+        """The NodeUpgrades stub, which reads and upgrades the nodes' releases."""
         from flota.v1.upgrades_pb2_grpc import NodeUpgradesStub
 
         return NodeUpgradesStub(self.channel)

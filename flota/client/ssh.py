@@ -199,7 +199,7 @@ class Tunnel:
             copies += map(asyncio.create_task, (*both, link.until_unreachable()))
             await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
         except Unavailable:
-            # gRPC sees the closed connection, fails its calls, and connects again.
+            # gRPC notices the closed connection, fails its calls, and reconnects.
             pass
         finally:
             writer.close()

@@ -66,7 +66,7 @@ class _Range:
         same = port.target_port == self.target[0] == self.target[1]
         following = port.target_port == self.target[1] + 1
         alone = self.published[0] == self.published[1]
-        # A range has either consecutive targets or a single one.
+        # The targets of a range are either consecutive or all the same.
         if not (same or (following and (alone or self.target[0] != self.target[1]))):
             return False
         self.published = self.published[0], port.published_port

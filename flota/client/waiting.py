@@ -32,7 +32,7 @@ async def failure_report(session: Session, reason: str, task_id: str, advice: Se
 
 
 async def are_confirmed(session: Session, waits: Collection[Stability]) -> bool:
-    """Whether the nodes confirm the tasks of waits that are over. If not, those waits have to continue."""
+    """Whether the nodes confirm that the tasks of the finished `waits` still run. If not, the waits must continue."""
     request = ConfirmTasksRequest(task_ids=[id for wait in waits for id in wait.to_confirm()])
     if not request.task_ids:
         return True
@@ -80,7 +80,7 @@ class Waiter:
         self._stability = Stability(self._services, time.monotonic(), stall_timeout)
 
     def history(self, tasks: Sequence[Task]) -> None:
-        """Earlier tasks: their failures do not count."""
+        """Register tasks that existed before the change, so that their failures are ignored."""
         for task in tasks:
             if task.service_id in self._services:
                 self._services[task.service_id].remember_history([task])
@@ -135,7 +135,7 @@ class Display:
     due = False
 
     def show(self, name: str, progress: Progress, seconds_left: float | None) -> None:
-        """Show the progress of service `name`; `seconds_left` until it counts as stable, None when it is not ready."""
+        """Show the progress of service `name`. `seconds_left` is the time until it is stable; None if not ready."""
 
     def note(self, text: str) -> None:
         """Show a line once."""

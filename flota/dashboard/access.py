@@ -39,7 +39,7 @@ class BrowserSession:
     # Page id → digests of the page's parts, for recently rendered pages that have not yet opened their event stream.
     pages: dict[str, dict[str, int]] = field(default_factory=dict)
     rights: Rights = field(default_factory=Rights)
-    # On a manager: the user's name, and a client with the user's rights.
+    # Set only when the dashboard runs on a manager: the user's name, and a client with the user's rights.
     name: str = ""
     # The session token, if the session is stored in the cluster.
     token: str = ""

@@ -4,7 +4,7 @@ import re
 
 from flota.v1.audit_pb2 import AuditChange, AuditRecord
 
-# The calls whose names are not a verb and its object. {} is the record's subject.
+# Phrases for calls whose name does not read as verb plus object. {} is replaced by the record's subject.
 _PHRASES = {
     "AcceptInvitation": "accept an invitation",
     "ApplyStack": "deploy stack {}",

@@ -84,7 +84,7 @@ def _chart(
     now -= now % STEP
     # A render that waited for the managers may see points newer than `now`. Drop them.
     lines = {name: [point for point in line if point[0] <= now] for name, line in lines.items()}
-    # Just after its start, the dashboard scales the time axis to the data it has.
+    # Shortly after the dashboard starts, the time axis covers only the period for which there is data.
     known = now - min((line[0][0] for line in (*lines.values(), beside) if line), default=now)
     span = min(many * step, max(12 * step, known))
     top = nice(max([least, *(value for line in lines.values() for _, value in line)]))

@@ -132,7 +132,7 @@ class Watched:
 
     @property
     def cluster(self) -> Cluster:
-        """The cluster's own object; empty until it has been read."""
+        """The Cluster object; empty until it has been read."""
         return next(iter(self.tables.clusters.values()), Cluster())
 
     async def until_known(self, seconds: float) -> bool:

@@ -1,6 +1,6 @@
-"""The editor of a stack: its Compose file, the plan of a change, and the deploy.
+"""The stack editor: edit the Compose file, preview the changes, and deploy.
 
-It never reads files of this machine or variables of this process (flota/stacks/editing.py).
+The editor never reads this machine's files or this process's environment (flota/stacks/editing.py).
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ def _own_usage_file(session: Session) -> Path:
 
 
 async def _runner(app: web.Application) -> web.AppRunner:
-    # Browsers also send the cookies that other sites have set for the whole domain, all in one header.
+    # Allow large headers: a browser sends the cookies of all sites of the parent domain in one header.
     runner = web.AppRunner(
         app, access_log=None, handler_cancellation=True, shutdown_timeout=1.0, max_field_size=MAX_HEADER_BYTES
     )

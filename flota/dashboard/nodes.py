@@ -52,7 +52,7 @@ async def nodes(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/nodes/{name}")
 async def node(request: web.Request) -> web.StreamResponse:
-    """One node."""
+    """Render the page of a node."""
     app = request.app
     far = request.query.get("range") == "6h"
 

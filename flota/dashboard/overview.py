@@ -66,7 +66,7 @@ async def overview(request: web.Request) -> web.StreamResponse:
 
 
 def is_small(nodes: list[NodeView]) -> bool:
-    """Whether there are too many nodes or tasks to show a cell for each task."""
+    """Whether the overview needs its compact layout, because there are too many nodes or tasks for one cell each."""
     return len(nodes) > _MAX_TILES or sum(len(node.cells) for node in nodes) > _MAX_CELLS
 
 

@@ -34,7 +34,7 @@ _SHOWN_SCALINGS = 8
 
 @routes.get("/services/{name}")
 async def service(request: web.Request) -> web.StreamResponse:
-    """One service."""
+    """Render the page of a service."""
     app, far = request.app, request.query.get("range") == "6h"
     # The crashed task's last log lines, fetched once and reused for the page's updates.
     lines: dict[str, list[str]] = {}

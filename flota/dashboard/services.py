@@ -129,7 +129,7 @@ async def _may_update(request: web.Request, service: Service) -> bool:
 
 
 class Run(NamedTuple):
-    """A run of a scheduled job; `task_id` is its newest task, if that is kept."""
+    """A run of a scheduled job. `task_id` is its newest task, unless that task has been removed."""
 
     name: str
     result: str

@@ -1,4 +1,4 @@
-"""One task, and a shell in its container: connects the page's terminal to `Tasks.Exec`."""
+"""The task page and its web terminal, which is connected to `Tasks.Exec`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def find(request: web.Request) -> Task:
 
 @routes.get("/tasks/{id}")
 async def task(request: web.Request) -> web.StreamResponse:
-    """One task."""
+    """Render the page of a task."""
     app = request.app
     far, editable = request.query.get("range") == "6h", Editable(request)
 

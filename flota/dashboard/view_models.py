@@ -84,9 +84,9 @@ class ServiceView:
     hue: int
     cells: tuple[Cell, ...]
     running: int = 0
-    # Hosts and paths of its routes.
+    # The hosts and paths of the service's routes.
     routes: tuple[str, ...] = ()
-    # True if the problem describes a failed task, False if it describes a waiting one.
+    # True if `trouble` describes a failed task, False if it describes a pending task.
     has_crashed: bool = False
     is_scheduled: bool = False
 

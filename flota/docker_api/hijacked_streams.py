@@ -55,7 +55,7 @@ async def pass_on(conversation: Any, output: Output, started: Callable[[int], No
                     await output.write(STDERR, told.stderr)
                 case "exit":
                     if told.exit.error and not runs:
-                        # The command could not be run: this connection is the only way to tell the client why.
+                        # The command failed to start. The hijacked connection is the only way to report the error.
                         await output.write(STDERR, f"{told.exit.error}\r\n".encode())
                     return int(told.exit.code)
     except ConnectionError:

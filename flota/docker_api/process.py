@@ -56,7 +56,7 @@ class RemoteAccess(NamedTuple):
     tls: Path | None = None
     # The directory of the node's identity, which exists while the machine is in a swarm.
     identity: Path = Path("/run/flota/identity")
-    # Names of the machine, for its certificate.
+    # The machine's names, for the server certificate.
     names: Sequence[str] = ()
 
 

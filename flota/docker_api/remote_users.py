@@ -51,7 +51,8 @@ class ManagerHere:
         self._identity: Identity | None = None
         self._channel: grpc.aio.Channel | None = None
         self._channel_version: tuple[int, ...] = ()
-        # Channels with earlier certificates, kept for their open calls: gRPC closes a channel without references.
+        # Channels that use earlier certificates. They are tracked for their open calls, because gRPC closes an
+        # unreferenced channel.
         self._former: WeakSet[grpc.aio.Channel] = WeakSet()
 
     async def channel(self) -> grpc.aio.Channel:

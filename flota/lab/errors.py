@@ -2,7 +2,7 @@
 
 
 class LabError(Exception):
-    """The lab cannot do what was asked."""
+    """A lab operation failed."""
 
 
 class NoSuchLab(LabError):

@@ -57,13 +57,13 @@ def disk(lab: str, node: str) -> Path:
 
 
 def interpreter(disk: Path) -> str:
-    """The Python whose flota a node runs, if it differs from that of the lab's creator; else empty."""
+    """The node's Python interpreter; empty if it is the one that created the lab."""
     file = disk / _PYTHON
     return file.read_text().strip() if file.exists() else ""
 
 
 def set_interpreter(disk: Path, python: Path) -> None:
-    """Have a node run the flota of this Python from its next start on."""
+    """Set the Python interpreter, and thus the flota version, that a node uses from its next start."""
     (disk / _PYTHON).write_text(f"{python}\n")
 
 

@@ -147,8 +147,8 @@ def environment(python: str = "") -> dict[str, str]:
     leading_away = ("FLOTA_HOST", "FLOTA_CONTEXT", "FLOTA_CREDENTIALS", "DOCKER_HOST")
     kept = {name: value for name, value in os.environ.items() if name not in leading_away}
     path = layout.path_with(python or sys.executable, kept.get("PATH", os.defpath))
-    # With FLOTA_IN_LAB commands ignore the context that the user chose outside (flota/client/target_selection.py).
-    # The reboot command is a variable, because daemons of earlier releases would refuse the flag.
+    # FLOTA_IN_LAB makes commands ignore the user's selected context (flota/client/target_selection.py). The reboot
+    # command is passed as a variable, because older daemons would reject the flag.
     return kept | {"PATH": path, "FLOTA_IN_LAB": "1", "FLOTA_REBOOT_COMMAND": _REBOOT_COMMAND}
 
 

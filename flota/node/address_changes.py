@@ -24,7 +24,7 @@ from flota.v1.node_reach import is_hidden
 from flota.v1.process_pb2 import NodeRecord
 
 _log = structlog.get_logger("node")
-# RTMGRP_IPV4_IFADDR and RTMGRP_IPV6_IFADDR; RTM_DELADDR; length and type of a message.
+# Netlink constants: RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR, RTM_DELADDR, and a message header's length and type.
 _GROUPS, _DELETED, _HEADER = 0x10 | 0x100, 21, struct.Struct("=IH")
 # Seconds to wait for a DHCP client to replace an address, or to restore the same one.
 _SETTLE = 0.2
@@ -40,7 +40,7 @@ class AddressWatch:
         self._node = node
         self._news = asyncio.Event()
         self._is_missing = False
-        # The machine's own address, if no interface has the advertised one (a NAT).
+        # The machine's local address, if it is behind a NAT and no interface has the advertised address.
         self._private = ""
 
     async def run(self) -> None:
@@ -50,7 +50,7 @@ class AddressWatch:
             kernel.bind((0, _GROUPS))
             loop.add_reader(kernel, self._read, kernel)
             try:
-                # The first poll finds what has changed since the daemon started.
+                # Poll immediately, to detect changes since the daemon started.
                 self._news.set()
                 while True:
                     pause = _WHILE_MISSING if self._is_missing else _AFTER_MOVE if self._move() else _OTHERWISE
@@ -94,7 +94,7 @@ class AddressWatch:
         if node.record is None:
             self._is_missing = False
             return
-        # Without the lock: DNS may take seconds.
+        # Do not hold the lock here, because DNS lookups may take seconds.
         before, after = NodeRecord(), NodeRecord()
         before.CopyFrom(node.record)
         after.CopyFrom(before)
@@ -152,7 +152,7 @@ async def take_addresses(node: Node, record: NodeRecord, restart_manager: bool =
         await node.save_record()
     except OSError as error:
         _log.warning("cannot store the new addresses", reason=str(error))
-    # The worker first: the overlay does not need the manager, which may take seconds to stop.
+    # Update the worker first: the overlay does not depend on the manager, which may take seconds to stop.
     await node.worker.until_tried()
     if node.worker.running:
         try:

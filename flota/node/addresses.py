@@ -26,7 +26,7 @@ from flota.v1.process_pb2 import NodeRecord
 DEFAULT_PORT = 2377
 DEFAULT_LISTEN = f"0.0.0.0:{DEFAULT_PORT}"
 _LIST_TIMEOUT = 60.0
-# Virtual interfaces of containers, virtual machines and overlays: usually no other machine is reachable there.
+# Kinds of virtual interfaces (containers, virtual machines, overlays), which rarely lead to other machines.
 _INNER = frozenset({"vxlan", "wireguard", "tun", "dummy", "ipvlan", "macvtap", "geneve", "gre", "ipip", "sit"})
 # The ioctl for an interface's first IPv4 address (netdevice(7)). Its structure has the name and a sockaddr_in.
 _SIOCGIFADDR = 0x8915
@@ -176,7 +176,7 @@ async def advertise_address(text: str, listen: str, toward: str, interfaces: Int
 
 
 async def data_path_address(text: str, advertise: str, interfaces: Interfaces) -> str:
-    """The address (no port) of our VXLAN endpoint: the advertised one unless another is given."""
+    """The address of this node's VXLAN endpoint, without a port. Defaults to the advertised address."""
     if not text:
         return _split("advertise address", advertise, DEFAULT_PORT)[0]
     return await _resolve("data path address", text, text.strip("[]"), interfaces)

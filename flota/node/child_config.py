@@ -15,7 +15,7 @@ from flota.v1.process_pb2 import ManagerConfig, NodeRecord, WorkerConfig
 
 @dataclass(frozen=True)
 class BootstrapOptions:
-    """Options for creating a cluster: only the first manager gets them, and only once."""
+    """Options for creating a cluster. They are passed only to the first manager, on its first start."""
 
     request: InitRequest
     root_key: bytes

@@ -44,7 +44,7 @@ _PAUSE = 0.1
 # The initial and maximum backoff between certificate renewal attempts, in seconds.
 _FIRST_RETRY = 0.2
 _MAX_RETRY = 60.0
-# Seconds between checks of the clock, which may have been corrected, or the machine suspended.
+# Seconds between checks of the wall clock, which jumps when it is corrected or the machine is suspended.
 _MAX_WAIT = 10.0
 
 
@@ -58,7 +58,7 @@ class ClusterSync:
         # The last session message whose certificate request was handled. The worker repeats its last message to each
         # new watcher.
         self._answered: SessionMessage | None = None
-        # The managers regard a certificate as delivered once they have issued it, and do not ask again.
+        # The managers consider an issued certificate delivered, and do not request the renewal again.
         self._failed_to_store = False
         self._due: tuple[x509.Certificate, datetime.datetime] | None = None
 
@@ -210,7 +210,7 @@ class ClusterSync:
 
 
 def has_missed(stored: Certificate, identity: Identity) -> bool:
-    """Whether the managers have issued a newer certificate, whose answer was lost or could not be stored."""
+    """Whether the managers issued a newer certificate that this node did not receive or could not store."""
     return bool(stored.certificate_chain) and validity(stored.certificate_chain)[0] > lifetime(identity.certificate)[0]
 
 

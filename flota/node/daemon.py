@@ -1,6 +1,6 @@
-"""The daemon of one machine: owns its directories, its socket and its two children, from start to signal.
+"""The node daemon. It owns the node's directories, its socket and its two child processes until it is stopped.
 
-It never reads the cluster's state: `node.Node` has the node's role, `supervisor.Child` runs a child process.
+The daemon never reads the cluster's state. `node.Node` holds the node's role; `supervisor.Child` runs a child process.
 """
 
 import asyncio

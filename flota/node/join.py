@@ -156,7 +156,7 @@ async def _enrol(node: Node, request: JoinRequest, record: NodeRecord) -> Issued
 
 
 async def enter_session(node: Node) -> None:
-    """Tell the worker of the node's membership, and wait until it has a session. Raises ChildFailed."""
+    """Send the node's membership to the worker, and wait until the worker has a session. Raises ChildFailed."""
     await node.worker.reconfigure(node.worker_config)
     await node.until_in_session()
 

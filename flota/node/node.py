@@ -112,7 +112,7 @@ class Node:
         self.record: NodeRecord | None = None
         self.identity: Identity | None = None
         self.bootstrap: BootstrapOptions | None = None
-        # Why this node cannot take part although it is a member; empty when it can.
+        # The error that keeps this member node from participating in the swarm; empty if there is none.
         self.trouble = ""
         # If this machine is a clone: the identity and the record from its disk.
         self.clone: tuple[Identity, NodeRecord] | None = None
@@ -174,7 +174,7 @@ class Node:
         try:
             return Keys.of_directory(self.paths.raft)
         except (StorageCorrupt, StorageLocked, OSError) as error:
-            # The manager process will report it.
+            # The manager process reports this error itself.
             _log.warning("the keys cannot be read", reason=str(error))
             return Keys()
 

@@ -41,7 +41,7 @@ def load(modules: Iterable[str] = ()) -> None:
     # Otherwise each child would do this at its start.
     settle_enums()
     methods()
-    # The first use of the cryptographic library takes milliseconds, for which a join would have to wait.
+    # Warm up the cryptographic library. Its first use takes milliseconds, which would delay a join.
     joiner_certificate(JoinToken("0" * DIGEST_LENGTH, "0" * SECRET_LENGTH))
     release()
     limit_heap()
@@ -58,7 +58,7 @@ def _main_of(module: str) -> str:
 
 
 class IdleProcess(NamedTuple):
-    """A process that waits for its configuration, and our ends of its standard input and output."""
+    """A process that is waiting for its configuration, with the pipes to its standard input and output."""
 
     pid: int
     stdin: int

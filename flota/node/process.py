@@ -31,7 +31,7 @@ ENVIRONMENT = {"MALLOC_ARENA_MAX": str(ARENAS), "MALLOC_TRIM_THRESHOLD_": str(TR
 
 
 class ChildFailed(FailedPrecondition):
-    """A child cannot do its work; the message is the reason that it gave."""
+    """A child process failed. The message is the reason that the child reported."""
 
 
 class Process(Protocol):

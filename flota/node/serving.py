@@ -36,7 +36,7 @@ from flota.v1.local_pb2 import (
     UnlockResponse,
 )
 
-# Timeout for a busy worker: the rest of the answer is useful without it.
+# Timeout in seconds for the worker's status. The response is still useful if a busy worker misses it.
 _STATUS_LIMIT = 2.0
 # Seconds to wait for a starting manager, so that the first command after a restart of flota succeeds.
 _START_LIMIT = 5.0

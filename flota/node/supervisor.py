@@ -171,7 +171,7 @@ class Child:
                     if process.failure:
                         self._last_failure, self._failure_until = process.failure, loop.time() + _STABLE
                 finally:
-                    # Also while we are being cancelled: a process never outlives its supervisor.
+                    # Stop the process even if this task is being cancelled, so that it never outlives its supervisor.
                     await to_the_end(self._close_process(process))
             except (ChildFailed, OSError) as failure:
                 self.error = str(failure)

@@ -18,7 +18,7 @@ _log = structlog.get_logger("door")
 LARGEST = 10 << 20
 # Client, method, host and path, status, bytes, milliseconds. HAProxy's configuration.txt, 8.2.6 (version 2.6).
 LINE = '"%[date(0,ms)] %b %ci %HM %[var(txn.host)]%HPO %ST %B %Ta"'
-# Request data is no longer available when the line is written, so variables keep it.
+# HAProxy discards request data before it writes the log line, so the data is saved in variables.
 HOST = "req.fhdr(host),host_only,lower,url_enc"
 
 
@@ -49,7 +49,7 @@ class AccessLog:
             return False
 
     def clear(self) -> None:
-        """Delete the log when it is no longer wanted, as it has clients' addresses. Raises OSError."""
+        """Delete the access log once it is disabled, because it contains client addresses. Raises OSError."""
         for path in self.path.parent.glob("access.*"):
             path.unlink(missing_ok=True)
         if self.path.exists():

@@ -9,7 +9,7 @@ import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-# Seconds to wait for an answer, which takes microseconds; and its maximum size.
+# The timeout in seconds for a response (which normally takes microseconds), and the response's size limit.
 _LIMIT = 5.0
 _MAX_ANSWER = 16 << 20
 
@@ -25,7 +25,7 @@ async def ask(socket: Path, command: str) -> str:
             reader, writer = await asyncio.open_unix_connection(str(socket), limit=_MAX_ANSWER)
             try:
                 writer.write(f"{command}\n".encode())
-                # A long answer comes in pieces; HAProxy closes the connection after the last.
+                # Read until HAProxy closes the connection, because a long response arrives in several chunks.
                 return (await reader.read()).decode(errors="replace").strip()
             finally:
                 writer.close()

@@ -111,7 +111,8 @@ class Steps:
         key = self._files.settings("passwords", {user: [hash] for user, hash in sorted(users.items())})
         checker = f"abns@{checker_socket(self._files.directory)}"
         route = {"service": [digest(self._service.encode())], "route": [self._limiter], "checker": [checker]}
-        # passwords.lua sets the variable. HAProxy continues after an error in a script, so no verdict is a refusal.
+        # passwords.lua sets the variable. HAProxy continues after a script error, so an unset variable must deny
+        # access.
         correct, wrong = "{ var(txn.password) -m int 1 }", "{ var(txn.password) -m int 2 }"
         yield "deny deny_status 400 if { req.fhdr_cnt(authorization) gt 1 }"
         yield "unset-var(txn.password)"
@@ -183,7 +184,7 @@ class Steps:
         count, first, later = len(pattern.groups), pattern.text, f"(?>{pattern.text})(?<!^.)"
         tail, rest = "(?<=(.))(.*)$", f"\\{count + 1}\\{count + 2}"
         first_piece = self._files.map({limited(f"^(.*?){first}"): f"{before}{value}"})
-        # An empty match at the beginning has no character before its end.
+        # The second pattern handles an empty match at the start of the text, which has no preceding character.
         first_rest = {limited(f"^(?>.*?{first}){tail}"): rest, limited(f"^{first}(.*)$"): f"/\\{count + 1}"}
         later_piece = self._files.map({limited(f"^.(.*?){later}"): value})
         later_rest = self._files.map({limited(f"^..*?{later}{tail}"): rest})

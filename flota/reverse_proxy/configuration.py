@@ -177,7 +177,7 @@ def with_other_tasks(made: Configuration, before: State, state: State) -> Config
     changed = [(old, new) for old, new in zip(before.targets, state.targets, strict=True) if old is not new]
     if any(replace(old, tasks=new.tasks) != new for old, new in changed):
         return None
-    # For a moment two services may have the same route.
+    # Two services may briefly have the same route.
     names = {new.backend for _, new in changed if not new.route.auth_only}
     servers = {one.backend: _servers_of(one) for one in state.targets if one.backend in names}
     return replace(made, servers={**made.servers, **servers})
@@ -187,7 +187,7 @@ def with_other_tasks(made: Configuration, before: State, state: State) -> Config
 def _certificate_files(
     pems: tuple[tuple[str, bytes], ...], time: float | None, directory: Path
 ) -> tuple[dict[str, bytes], set[str]]:
-    """The certificates and their list, by file name; and the names that they are for."""
+    """Return the certificate files and the certificate list by file name, and the host names that they cover."""
     files = {f"{id}.pem": pem for id, pem in usable(dict(pems)).items()}
     listed = "".join(f"{directory}/{line}\n" for line in crt_list(files, time))
     return files | {CERTIFICATES: listed.encode()}, {name for pem in files.values() for name in names_of(pem)}
@@ -251,7 +251,7 @@ def _backend(name: str, target: Target, covered: bool, steps: Steps, files: File
     if target.sleep_after:
         files.scripts.add("waiting")
         lines.append(f"http-request lua.wait {name} if {{ nbsrv({name}) lt 1 }}")
-        # Requests that wait in a replaced process are redirected, and so reach the new one.
+        # Redirect requests that are still queued in a replaced HAProxy process, so that they reach the new process.
         lines.append("http-request redirect code 307 location %[var(txn.asked)] if { var(txn.replaced) -m found }")
     if target.canaries:
         files.scripts.add("latency")

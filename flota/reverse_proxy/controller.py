@@ -81,7 +81,7 @@ class ReverseProxy:
         identity: Path = Path(),
         managers: Callable[[], Sequence[str]] = list,
     ) -> None:
-        """`on_change` is called when `trouble` has changed; `logs` is where access logs are kept.
+        """`on_change` is called when the `trouble` attribute changes. `logs` is the location of the access logs.
 
         `identity` and `managers` are for the dashboard's route (dashboard_relay.py).
         """
@@ -149,7 +149,7 @@ class ReverseProxy:
             await self._iteration_ended.wait_for(lambda: self._iterations >= wanted)
 
     async def run(self) -> None:
-        """Runs until cancelled; HAProxy outlives it."""
+        """Run until cancelled. HAProxy keeps running afterwards."""
         try:
             await self._reconcile_always()
         finally:
@@ -191,7 +191,7 @@ class ReverseProxy:
         return ProxyMetrics(lambda: statistics(self._proxy.directory / "admin"), lambda: self._routes)
 
     async def _reconcile(self) -> None:
-        # Until the managers' complete set arrives, the earlier worker's HAProxy keeps its configuration.
+        # Leave the previous worker's HAProxy unchanged until the first full assignment arrives from the managers.
         if not self._has_complete_set:
             return
         state = self._state = self._state or self._spares.assign(self._model.state())

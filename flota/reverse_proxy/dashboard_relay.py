@@ -45,7 +45,7 @@ class Relay:
         self._listening: tuple[int, asyncio.Server] | None = None
         self._connections: set[asyncio.Task[None]] = set()
         self._context: tuple[int, ssl.SSLContext] | None = None
-        # The host that answered last: a page's updates and messages come from one manager as long as it lives.
+        # The manager that answered last. A page's updates and messages keep coming from that manager while it is up.
         self._good = ""
         self._next_search = 0.0
         # Whether the last attempt reached no manager.

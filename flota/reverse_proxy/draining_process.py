@@ -15,7 +15,7 @@ from flota.reverse_proxy.admin import AdminConnection, HAProxyError, parse_proce
 from flota.reverse_proxy.frontends import ASKING
 from flota.reverse_proxy.servers import Server, Servers
 
-# Seconds until the remaining connections are closed; `hard-stop-after` in configuration.py is the same.
+# Seconds until the remaining connections are closed. Must match `hard-stop-after` in configuration.py.
 _LONGEST = 3600.0
 _ALREADY = "Frontend was already shut down."
 

@@ -18,7 +18,7 @@ from flota.v1.reverse_proxy import BY_SERVER_NAME, MAX_FORWARDED
 from flota.v1.route_order import resolution_of, router_order
 from flota.v1.routes_pb2 import HttpRoute, RouteStep
 
-# The frontend through which auth.lua reaches a backend. A replaced process keeps its own.
+# The frontend through which auth.lua reaches a backend. Each HAProxy process, even a replaced one, has its own.
 ASKING = "ask"
 # The host and the client of the requests that check HAProxy itself (self_check.py).
 PROBE_HOST, PROBE_SOURCE = "probe.flota.invalid", "127.0.0.1"
@@ -61,7 +61,7 @@ def frontends(state: State, targets: Mapping[str, Target], files: Files, version
     lines.append(f"http-request return status 204 if {{ src {PROBE_SOURCE} }} {{ req.hdr(host) -m str {PROBE_HOST} }}")
     if state.challenges:
         answer = f"path,map({files.directory}/challenges)"
-        # The next request must not use this connection: a replaced process would answer it.
+        # Close the connection, so that the next request does not go to a replaced HAProxy process.
         reply = f'return status 200 content-type text/plain hdr Connection close lf-string "%[{answer}]"'
         lines.append(f"http-request {reply} if {{ {answer} -m found }}")
     if state.trusted_proxies and any(one.HasField("forwarded") for one in _steps(web.values())):

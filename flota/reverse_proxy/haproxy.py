@@ -39,7 +39,7 @@ MISSING = "haproxy is not installed: apt-get install haproxy"
 # Timeout of a start, which takes some hundredths of a second.
 _LIMIT = 20.0
 _CHECK_SECONDS = 0.01
-# The password checker has this path in its command line, by which later workers find it.
+# This path appears in the password checker's command line, so that a restarted worker can find the process.
 _CHECKER = "password-checker"
 
 # Runs a function on a thread in the ingress network's namespace.
@@ -74,7 +74,7 @@ class AdoptedProcess:
 
 
 class Proxy:
-    """The newest process and its configuration. Files and sockets are in `directory`."""
+    """The current HAProxy process and its configuration. Files and sockets are in `directory`."""
 
     def __init__(self, directory: Path, inside: Inside, access_log: AccessLog | None = None) -> None:
         self.directory = directory
@@ -83,7 +83,7 @@ class Proxy:
         self._current: Configuration | None = None
         # The newest process is last. The others exit when their connections have closed.
         self._processes: list[subprocess.Popen[bytes] | AdoptedProcess] = []
-        # The newest process's servers; and the replaced processes that still get changes.
+        # The servers of the current process, and the replaced processes that still receive server updates.
         self._servers = Servers(self._ask, {})
         self._replaced: list[ReplacedProcess] = []
         self._remembered, self._program = "", 0
@@ -120,7 +120,7 @@ class Proxy:
             if await process_id(self._admin) != earlier.pid:
                 return
             known = {(backend, one): words for backend, one, words in running["servers"]}
-            # The earlier worker may have changed its servers since.
+            # The previous worker may have changed the servers since this process started.
             for backend, server in known:
                 if server in wanted.servers.get(backend, ()):
                     await run_command(self._ask, f"set server {backend}/{server} state ready")

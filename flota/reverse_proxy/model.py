@@ -38,7 +38,7 @@ _SIMPLE_FIELDS = frozenset({"host", "path", "port", "protocol", "plain", "resolu
 
 @dataclass(frozen=True)
 class Target:
-    """A route and the addresses of the ready tasks behind it, by their ids."""
+    """A route, and the addresses of its ready tasks by task id."""
 
     service: str
     route: HttpRoute
@@ -57,12 +57,12 @@ class Target:
 
     @cached_property
     def place(self) -> str:
-        """Its route's host and path."""
+        """The route's host and path."""
         return place_of(self.route)
 
     @cached_property
     def backend(self) -> str:
-        """The name of its backend in HAProxy."""
+        """The name of the route's HAProxy backend."""
         return self.spare or _backend_name(self.route, self.service)
 
     @cached_property
@@ -231,7 +231,7 @@ class Model:
         """Store or remove a peer. Peers of all services are kept, because a service's routes may arrive later."""
         key = peer.network_id, peer.task_id
         if removed:
-            # A removal has only the keys.
+            # A removal message contains only the key fields.
             of = peer.network_id, self._service_of.pop(key, "")
             known = self._peers.get(of, {}).pop(peer.task_id, None)
             if not self._peers.get(of):

@@ -25,13 +25,13 @@ from flota.reverse_proxy.password_hashes import matches
 MAX_ROUTE_CHECKS, MAX_CLIENT_CHECKS = 128, 16
 # The verdict cache's lifetime in seconds, and its maximum size.
 _VERDICT_TTL, _MAX_VERDICTS = 600.0, 10_000
-# Seconds that a check may wait for its turn.
+# Seconds that a password check may stay queued.
 _QUEUE_TIMEOUT = 25.0
 _NOBODY, _NICENESS = 65534, 5
 
 
 class Checker:
-    """Computes one hash at a time for each route. A route's clients take turns, and so do services."""
+    """Computes one hash at a time per route. Queueing is fair among a route's clients, and among services."""
 
     def __init__(self, threads: int, compare: Callable[[bytes, bytes], bool] = matches) -> None:
         self._compare = compare

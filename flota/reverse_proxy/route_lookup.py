@@ -70,7 +70,7 @@ class Lookup:
         rules += self._normalize(by_path) if by_path else []
         rules += ["set-var(txn.path) path", *self._find("txn.route", ""), *self._host_tls(), *self._find_loosely()]
         if by_path:
-            # Normalizing has also changed the query, which may be signed.
+            # Restore the original query: normalization changed it too, which would break signed URLs.
             rules.append("set-query %[var(txn.query)] if { var(txn.query) -m found }")
         acls = [f"acl {name} {test}" for tests, name in self._acls.items() for test in tests]
         return acls + [f"http-request {rule}" for rule in rules]
@@ -99,7 +99,7 @@ class Lookup:
         hosts = self._hosts(route.host for route in routes)
         by_query = any(one.kind in _QUERIES for route in routes for one in route.router.conditions)
         odd = self._acl(r"path -m reg '%|//|/\.'", *(["query -m sub %"] if by_query else []))
-        # Without `strict`, HAProxy 2.6 runs another normalizer than the named one if the rule has a condition.
+        # Use `strict`: without it, HAProxy 2.6 runs the wrong normalizer when the rule has a condition.
         normalizers = (
             "percent-decode-unreserved strict", "percent-to-uppercase strict", "path-strip-dot", "path-merge-slashes",
             "path-strip-dotdot full",

@@ -34,8 +34,8 @@ _OPTIONS: list[tuple[str, int | str]] = [
 # so it gets just enough for a TLS handshake under load. A local process that listens is alive, so it gets far longer.
 _ATTEMPT = "grpc.min_reconnect_backoff_ms"
 _FAR, _HERE = (_ATTEMPT, 3_000), (_ATTEMPT, 30_000)
-# A machine that lost power is noticed within about five seconds, and a busy one is not taken for dead. (Connections
-# within this machine need no keepalive: the kernel closes them when the process ends.)
+# These settings detect a powered-off machine within about five seconds, but tolerate a busy one. Local connections need
+# no keepalive, because the kernel closes them when the process exits.
 KEEPALIVE: list[tuple[str, int]] = [
     ("grpc.keepalive_time_ms", 1500),
     ("grpc.keepalive_timeout_ms", 3500),

@@ -172,7 +172,7 @@ async def forward_staleness(call: Any, context: Any) -> None:
 
 
 def _channel_closed(call: Any) -> bool:
-    """Whether the call ended because the channel below it was closed, and not because our own caller gave up."""
+    """Whether the call ended because its channel was closed, rather than because the caller cancelled it."""
     task = asyncio.current_task()
     return call is not None and call.done() and task is not None and not task.cancelling()
 
@@ -182,7 +182,7 @@ def _never_sent(error: grpc.aio.AioRpcError) -> bool:
 
 
 def _broken(method: Method, words: str) -> tuple[str, tuple[tuple[str, str], ...]]:
-    """Message and trailers for a call that was sent and got no answer: its change may have been made."""
+    """The error message and trailers for a call that was sent but not answered, and so may have taken effect."""
     if method.only_reads or not method.path.startswith("/flota.v1.Control/"):
         return words, ()
     return f"{words}. {Undecided.perhaps}", PERHAPS
@@ -264,7 +264,7 @@ def failing_handler(method: Method, error: FlotaError) -> Handler:
 
 
 class _OnBehalf:
-    """A channel that adds the user on whose behalf it is used to every call."""
+    """A channel wrapper that adds the impersonated user to the metadata of every call."""
 
     def __init__(self, channel: grpc.aio.Channel, caller: Caller | Callable[[], Caller]) -> None:
         self._channel = channel

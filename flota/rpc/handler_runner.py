@@ -40,7 +40,7 @@ _LARGEST = 4 << 20
 _LARGEST_OF = {"RaftTransport": LARGEST_TAKEN, "NodeCalls": LARGEST_TAKEN}
 # Seconds after which a stream that has neither answered nor failed is recorded as successful.
 _STREAM_RESULT_TIMEOUT = 1.0
-# These carry a whole stack, with its secrets and configs.
+# Calls whose request contains a whole stack, including its secrets and configs.
 _LARGE_CALLS = ("/flota.v1.Control/PlanStack", "/flota.v1.Control/ApplyStack")
 
 # Called when a call begins. Returns a function that is called at the call's end with the error text, or "".

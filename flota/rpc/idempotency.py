@@ -95,7 +95,7 @@ async def _explained(path: str, call: Any) -> Any:
 
 
 def _may_be_done(trailers: Any, details: str | None) -> bool:
-    """Whether a call that failed with UNAVAILABLE may have been carried out, or may still be."""
+    """Whether a call that failed with UNAVAILABLE may have taken effect, or may still take effect."""
     if has_trailer(trailers, ANSWERED_KEY):
         return has_trailer(trailers, UNDECIDED_KEY)
     return not (details or "").startswith("failed to connect to all addresses")

@@ -137,7 +137,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
             answer = await here.unary_unary(request, context)
             return encode(handler, answer)
 
-        # Calls that may be retried although they may have been carried out.
+        # These calls are safe to retry even if the first attempt took effect.
         repeatable = method.only_reads or IDEMPOTENCY_KEY in metadata
 
         async def one(request: bytes, context: Any) -> Any:
@@ -207,7 +207,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
                 # Machine-local calls must not be forwarded. A backup, for example, is only for root on this machine.
                 raise PermissionDenied(f"{method.path} cannot be forwarded for another caller")
             if not forwarded or (caller.kind == Kind.CALLER_LOCAL and not caller.address):
-                # Root on another manager has that manager's address.
+                # For a call by root on another manager, use that manager's address.
                 caller = replace(caller, address=host_of_peer(context.peer()))
         if caller.kind != Kind.CALLER_USER:
             try:
@@ -223,7 +223,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         transport = context.auth_context()
         if not (shown := transport.get("x509_pem_cert")):
             raise Unauthenticated("a client certificate is needed")
-        # The client's intermediate certificates: on a server gRPC leaves the client's own one out here.
+        # Only the client's intermediate certificates: on the server side, gRPC omits the leaf from this chain.
         chain = transport.get("x509_pem_cert_chain", [b""])
         text = metadata.get(CALLER_KEY)
         named = None if text is None else Caller.from_metadata(text)

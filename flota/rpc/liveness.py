@@ -29,7 +29,7 @@ def until_gone(connection: socket.socket, timeout_seconds: float) -> None:
                 head = _exactly(connection, 9)
                 payload, kind, flags = _exactly(connection, int.from_bytes(head[:3])), head[3], head[4]
                 if kind == _GOAWAY:
-                    # The server waits for its connections to close.
+                    # Close the connection, because a server that is shutting down waits for its connections to close.
                     return
                 if kind in (SETTINGS, PING) and not flags & ACK:
                     connection.sendall(frame(kind, ACK, 0, payload if kind == PING else b""))

@@ -163,7 +163,8 @@ class OpenStreams:
         end = began + _SLICE
         try:
             while self._pending and time.thread_time() < end:
-                # Reading the thread's clock costs as much as checking a stream, so check several for each reading.
+                # Check several streams per clock reading, because reading the thread's clock costs as much as one
+                # check.
                 for _ in range(min(_AT_ONCE, len(self._pending))):
                     self._check(*self._pending.pop())
         finally:

@@ -48,7 +48,7 @@ class TcpRelay:
         self._is_reset = asyncio.Event()
 
     def receive(self, part: ForwardPart) -> None:
-        """Take a part from the other end. It never waits, so that data does not hold up acknowledgements."""
+        """Receive a part from the peer. Never blocks, so that data cannot delay acknowledgements."""
         if part.reset or len(self._incoming) + len(part.data) > WINDOW:
             self._is_reset.set()
         elif not self._is_reset.is_set():
@@ -64,7 +64,7 @@ class TcpRelay:
             self.receive(ForwardPart(reset=True))
 
     async def parts(self) -> AsyncGenerator[ForwardPart, None]:
-        """The parts for the other end, until both directions have ended or the connection is reset."""
+        """Yield the parts to send to the peer, until both directions are closed or the connection is reset."""
         with suppress(OSError):
             self._connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         copying = asyncio.create_task(self._copy(), name="forwarded connection")

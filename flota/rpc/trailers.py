@@ -25,7 +25,7 @@ def trailers_of(error: FlotaError) -> tuple[tuple[str, str], ...]:
 
 
 def forwarded_trailers(error: grpc.aio.AioRpcError) -> tuple[tuple[str, str], ...]:
-    """The trailers of the server's error, for our own caller."""
+    """The trailers of the server's error that are passed on to the original caller."""
     known = (ANSWERED_KEY, TURNED_AWAY_KEY, UNDECIDED_KEY)
     return tuple((key, "1") for key in known if has_trailer(error.trailing_metadata(), key))
 

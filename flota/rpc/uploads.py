@@ -26,7 +26,7 @@ async def exchange(
                 yield request
         except Exception as error:  # noqa: BLE001 - raised again below
             failures.append(error)
-            # Cancel before the stream ends, so that the server does not take a truncated upload for a complete one.
+            # Cancel before the stream ends, so that the server does not mistake a truncated upload for a complete one.
             call.cancel()
 
     call = method(guarded())

@@ -32,7 +32,7 @@ class Pace:
 
     # Pulling the image, and creating the network and container.
     prepare: float = 1.0
-    # From the start of the program until it is healthy.
+    # Seconds from the program's start until it is healthy.
     start: float = 0.5
     stop: float = 0.5
     # The run time of a job's task.

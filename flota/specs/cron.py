@@ -55,7 +55,7 @@ class Cron:
     # The five classic fields. Seconds are added here, since cronsim drops its daylight saving rules for six fields.
     fields: str = ""
     seconds: tuple[int, ...] = (0,)
-    # `@every`: multiples of this many seconds since 1970, so that neither a deploy nor a new leader shifts them.
+    # The `@every` interval in seconds. It counts from 1970, so that a deploy or a new leader does not shift the runs.
     interval: int = 0
 
     def next_after(self, time: float) -> int | None:

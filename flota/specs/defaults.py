@@ -1,6 +1,6 @@
 """Fills in Docker's defaults for fields of a service's spec that the user omitted. Pure.
 
-So a stored spec shows the effective values, and specs with the same meaning are equal.
+As a result, a stored spec shows the effective values, and equivalent specs compare equal.
 """
 
 import copy

@@ -187,7 +187,7 @@ def _keys(field: FieldDescriptor) -> list[str]:
         return [key] if key == _HERE else key.split(".")
     first, *others = (part.capitalize() for part in field.name.split("_"))
     if _owner(field) == "Mount" and first.lower() in words(Mount.Type):
-        # The options of one type of mount are in an object of their own: volume_lease is VolumeOptions.Lease.
+        # Docker nests the options of each mount type in a separate object: volume_lease is VolumeOptions.Lease.
         return [f"{first}Options", "".join(others)]
     return ["".join([first, *others])]
 

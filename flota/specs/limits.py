@@ -3,7 +3,7 @@
 This module has no imports, so that workers can use it without loading anything else.
 """
 
-# More than any cluster needs; keeps a typing error from filling the managers' memory.
+# More tasks than any cluster needs. The limit keeps a typo from exhausting the managers' memory.
 MAX_TASKS = 1_000_000
 # The default limit on one service's tasks per node. Without it, tasks that reserve no resources would always fit.
 DEFAULT_REPLICAS_PER_NODE = 500

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from flota.v1.notifications_pb2 import Notifier
 
-# For `notify add --on`. Each problem code has one of them (manager/problems/).
+# The topics of `notify add --on`. Each problem code belongs to one topic (manager/problems/).
 TOPICS = ("node", "replicas", "deploy", "run", "backup", "certificate", "disk", "copies", "route", "network", "swarm")
 # Further values of `--on`. ALL selects all TOPICS. DEPLOYED (successful deploys) must be named explicitly.
 ALL, DEPLOYED = "all", "deployed"

@@ -14,7 +14,7 @@ SHARED = "flota.shared-with"
 FINGERPRINT = "flota.stack.fingerprint"
 # Marks a secret from `x-generate`. Neither a deploy nor `stack rm` removes it: data in a volume may depend on it.
 GENERATED = "flota.stack.generated"
-# On the secrets of backup targets: only admins may use them.
+# The label on the secrets of backup targets. Only admins may use such secrets.
 BACKUP_SECRET = "flota.backups"
 
 # A webhook is a config whose record label (flota.v1.stack_records) has this value.

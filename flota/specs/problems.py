@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from flota.v1.problems_pb2 import Problem
 
 NO_LEADER_CODE = "no-leader"
-# The prefix of the codes of protections that an upgraded swarm has not switched on yet.
+# The problem code prefix for protections that an upgraded swarm has not enabled yet.
 PROTECTION = "protection-"
 RESTORE_QUORUM = "start the managers that are down; if most are lost for good: flota swarm init --force-new-cluster"
 # How many problems with the same code and stack are listed before further ones move to the end of their severity.

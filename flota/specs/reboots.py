@@ -24,7 +24,7 @@ def has_booted(node: Node) -> bool:
 
 
 def is_expected_back(node: Node) -> bool:
-    """Whether the node may be unreachable because the leader reboots it."""
+    """Whether the node is expected to be unreachable because the leader is rebooting it."""
     return node.reboot.phase in (NodeReboot.PHASE_REBOOTING, NodeReboot.PHASE_RETURNING)
 
 
@@ -34,7 +34,7 @@ def needs_reboot(node: Node) -> bool:
 
 
 def in_order(nodes: Iterable[Node], last_id: str) -> list[Node]:
-    """Workers first, because a bad kernel does less harm there. Then managers, and the node `last_id` at the end."""
+    """Sort nodes for rebooting: workers first (a bad kernel does less harm on them), then managers, then `last_id`."""
     return sorted(nodes, key=lambda one: (one.id == last_id, one.role == NodeRole.NODE_ROLE_MANAGER, node_name(one)))
 
 

@@ -115,7 +115,7 @@ def all_runs(status: ScheduleStatus) -> list[JobRun]:
     runs: list[JobRun] = []
     for run in [*status.history, *([status.active] if status.HasField("active") else [])]:
         place = len(runs)
-        # A run enters the history when it ends, after the times that were skipped while it ran or was queued.
+        # A run is added to the history when it ends, which is after the entries skipped while it was running or queued.
         while run.state not in _NOT_STARTED and place and _was_passed_over_during(runs[place - 1], run):
             place -= 1
         runs.insert(place, run)

@@ -16,7 +16,7 @@ NOT_ROLLED_BACK = "not rolled back:"
 
 
 class Event(Enum):
-    """What can happen to a release."""
+    """The events that change a release's state."""
 
     PROGRESS = "the services make progress"
     COMMAND = "a release command or job runs"

@@ -45,7 +45,7 @@ _MAX_MERGED = 500
 _NAMING_FIELDS = ("name", "stack", "task", "task_id", "reference")
 # Records per minute for a removed user. A client that keeps retrying must not push other records out of the log.
 _MAX_OF_REMOVED_USER, _MINUTE = 10, 60.0
-# These calls do nothing but set fields, so they are recorded only if a field changes.
+# Calls that only set fields. They are recorded only if a field changes.
 _UPDATES = frozenset(
     ("UpdateService", "UpdateSecret", "UpdateConfig", "SetBackupTarget", "PauseUpdate", "ResumeUpdate", "SuspendStack")
 )
@@ -101,7 +101,7 @@ class Audit(audit_pb2_grpc.AuditServicer):
         self._attempts_since = 0.0
 
     def note(self, method: Method, caller: Caller, request: object) -> Callable[[str], None]:
-        """Record the start of a call; call the returned function with its error, or without one."""
+        """Record the start of a call. Call the returned function with the call's error, or with "" on success."""
         if caller.user and not caller.user_role and not self._admits(caller.user, _MAX_OF_REMOVED_USER):
             return lambda _: None
         # A dry run changes nothing, so it is recorded only if it is refused.

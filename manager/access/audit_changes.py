@@ -57,7 +57,7 @@ FollowSpec.branch FollowSpec.paths FollowSpec.git_secret FollowSpec.age_secret F
 FollowSpec.registry_secret FollowSpec.variables_secret BackupTarget.password_secret BackupTarget.credentials_secret
 """
 PUBLIC_TEXT = frozenset(f"flota.v1.{name}" for name in _PUBLIC_TEXT.split())
-# These are shown without login and query.
+# URL fields, which are shown without credentials and query.
 URLS = frozenset(f"flota.v1.{name}" for name in ("FollowSpec.url", "BackupTarget.url", "ClusterSpec.registry_mirrors"))
 _ENVIRONMENT, _LABELS = "flota.v1.ContainerSpec.env", "flota.v1.Annotations.labels"
 _CREDENTIALS = (
@@ -192,7 +192,7 @@ def _text(field: FieldDescriptor, value: Any) -> str:
     if value is None:
         return ""
     if isinstance(value, Duration | Timestamp):
-        # Not ToJsonString, which refuses values that are out of range.
+        # Avoid ToJsonString, which rejects out-of-range values.
         return f"{value.seconds + value.nanos / 1e9:.15g}s" if isinstance(value, Duration) else str(value.seconds)
     if isinstance(value, bool):
         return str(value).lower()

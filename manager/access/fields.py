@@ -34,7 +34,7 @@ def admin_reason(field: FieldDescriptor) -> str:
 
 
 def has_classified_parts(field: FieldDescriptor) -> bool:
-    """Whether the field holds messages of flota; maps and durations count as single values."""
+    """Whether the field holds flota messages, whose fields are classified too. Maps and durations count as scalars."""
     # A route's resolution is refused as a whole in any spec (specs/rules/routes.py).
     kind = field.message_type if field.name != "resolution" else None
     return kind is not None and kind.full_name.startswith("flota.") and not kind.GetOptions().map_entry
@@ -86,7 +86,7 @@ def _values(message: Message, prefix: str) -> Iterator[tuple[str, object]]:
             yield from _values(value, f"{prefix}{field.name}.")
         else:
             for index, part in enumerate(value):
-                # An empty element has a meaning: an empty route takes the requests of all hosts.
+                # An empty list element is significant: an empty route matches all hosts.
                 yield f"{prefix}{field.name}[{index}]", True
                 yield from _values(part, f"{prefix}{field.name}[{index}].")
 

@@ -1,7 +1,7 @@
-"""Invitations: a secret that lets somebody become a user once, for a short time.
+"""Invitations: short-lived, single-use secrets with which a new user registers.
 
-It has the form of a join token, and the TLS handshake proves it in the same way (rpc/auth/tokens.py), but its holder
-may call only AcceptInvitation. The store keeps the secret's hash and the public half of its authority.
+An invitation has the format of a join token and is proven in the TLS handshake in the same way (rpc/auth/tokens.py).
+Its holder may call only AcceptInvitation. The store keeps the secret's hash and the public part of its authority.
 """
 
 import hashlib

@@ -38,7 +38,7 @@ def stack_of(annotations: Annotations) -> str:
 
 
 def may_change(caller: Caller, stack: str) -> bool:
-    """Whether the caller may change objects of `stack`; empty stands for objects of no stack."""
+    """Whether the caller may change objects of `stack`. An empty name means objects outside any stack."""
     return is_operator(caller) and (not caller.stacks or stack in caller.stacks)
 
 
@@ -130,7 +130,7 @@ def check_annotations_change(
     check_stack(caller, stack_of(annotations), what)
     check_labels_kept(caller, annotations.labels, before.labels if before is not None else {})
     if caller.stacks and before is None:
-        # Otherwise the other stack's next deploy would find its name taken.
+        # Names with another stack's prefix are reserved, or that stack's next deploy would hit a name conflict.
         owner = stack_by_prefix(annotations.name, known_stacks(tx))
         if owner and owner not in caller.stacks:
             raise not_own(caller, f"the name {annotations.name}", owner)

@@ -79,7 +79,7 @@ def _log_options(driver: Driver) -> Iterator[str]:
 
 
 def _is_node_socket(address: str) -> bool:
-    """Whether it is a unix socket, or an address that only the node itself reaches. Names are not looked up."""
+    """Whether the address is a unix socket or reachable only from the node itself. Host names are not resolved."""
     try:
         parts = urlsplit(address if "://" in address else f"tcp://{address}")
         host = (parts.hostname or "").rstrip(".")

@@ -65,7 +65,7 @@ def _displaces(route: HttpRoute, granted: int, other: HttpRoute) -> bool:
     if rank(other) < granted or not (ours.startswith(theirs) or theirs.startswith(ours)):
         return False
     if route.protocol in BY_SERVER_NAME and other.protocol not in BY_SERVER_NAME:
-        # The server name decides first, unless a web route has exactly that host.
+        # A route by TLS server name takes precedence over web routes, except one with exactly the same host.
         return not other.host or other.host.startswith("*")
     if route.HasField("router") and other.HasField("router") and route.protocol not in BY_SERVER_NAME:
         return route.router.priority >= other.router.priority

@@ -44,7 +44,7 @@ from flota.v1.users_pb2 import CreateUserResponse, User, UserRole
 
 _HOUR, _DAY = 3600.0, 86400.0
 _LINK, _CODE = 600.0, 60.0
-# The provider is asked about a user's groups only at a sign-in, so those sessions are short.
+# Session lifetimes. Single sign-on sessions are short, because a user's groups are read only at sign-in.
 _AFTER_LINK, _AFTER_SIGN_ON = 30 * _DAY, 12 * _HOUR
 # The limit on sessions, and on links, per user, since all are stored in the cluster object. The oldest is evicted.
 _MAX_OF_USER = 8
@@ -204,7 +204,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         return session
 
     def _signed_on(self, cluster: Cluster, claims: OpenSessionRequest.Claims) -> User:
-        """The user of these claims, created or changed to have the rights of their groups. Raises PermissionDenied."""
+        """Create or update the user for these claims, with the rights of the user's groups. Raises PermissionDenied."""
         config = cluster.spec.dashboard.sign_on
         if not config.issuer or claims.issuer != config.issuer or not claims.subject:
             raise PermissionDenied("this provider is not the swarm's")

@@ -23,7 +23,7 @@ MAX_KEYS = 10
 
 
 def issue(cluster: Cluster, user: User, csr: bytes, now: float, life: datetime.timedelta | None = None) -> bytes:
-    """PEM of a certificate and its chain; records it in `user`. Raises InvalidArgument, FailedPrecondition."""
+    """Issue a PEM certificate with its chain, and record it in `user`. Raises InvalidArgument, FailedPrecondition."""
     if user.subject:
         raise FailedPrecondition(f"user {user.name} logs in by single sign-on, and gets a certificate only that way")
     chain, end = _sign(cluster, user, csr, now, life or certificate_life(cluster))

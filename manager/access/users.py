@@ -1,4 +1,4 @@
-"""Users of the cluster, people and programs: they are stored in the cluster, and their certificates name them."""
+"""Cluster users (humans and programs). They are kept in the store, and identified by their certificates."""
 
 import asyncio
 import datetime

@@ -78,7 +78,7 @@ class Allocator(WatchLoop):
                 case Node() as node:
                     if _frees_subnets(node, event):
                         self._unblock()
-                    # Tasks on that node no longer reserve their addresses.
+                    # Tasks on a removed or down node no longer reserve their addresses, so retry blocked allocations.
                     if removed or node.status.state == NodeState.NODE_STATE_DOWN:
                         self._unblock()
                 case Cluster() if event.kind == StoreAction.KIND_CREATE:
@@ -111,7 +111,7 @@ class Allocator(WatchLoop):
             if network is not None and network.retired.subnets:
                 self._dirty[network.id] = "network"
 
-    # For tasks that are about to be created.
+    # Called by other loops for tasks that they are about to create.
 
     def is_at_work_on(self, service: Service) -> bool:
         """Whether the service's endpoint is about to be allocated."""

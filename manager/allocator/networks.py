@@ -93,7 +93,9 @@ class Networks:
         self._keep(network)
 
     def allocate(self, network: Network) -> Network:
-        """A copy of the network with subnets and VNI. Raises Exhausted, and Taken when a subnet it asks for is used."""
+        """Return a copy of the network with subnets and VNI. Raises Exhausted, or Taken if a requested subnet is in
+        use.
+        """
         given = copy.deepcopy(network)
         del given.ipam[:]
         for asked in _asked(network):

@@ -101,7 +101,7 @@ class Allocation:
                 )
 
     def grow_network(self, network_id: str) -> Network | None:
-        """A copy of a full network with one more subnet; None if it may have no more. Raises Exhausted."""
+        """Return a copy of a full network with an added subnet, or None if it may not grow. Raises Exhausted."""
         network, cluster = self._tables.networks.get(network_id), next(iter(self._tables.clusters), None)
         return self._choosing().grow(network) if network is not None and may_grow(network, cluster) else None
 
@@ -261,7 +261,7 @@ class Allocation:
         return [(network_id, version) for network_id in networks for version in self._networks.versions(network_id)]
 
     def _has_endpoint(self, service: Service) -> bool:
-        """Whether the service's endpoint is what its spec asks for."""
+        """Whether the service's allocated endpoint matches its spec."""
         if not service.HasField("endpoint") or service.endpoint.spec != service.spec.endpoint:
             return False
         return self._virtual_addresses(service).keys() == set(self._wanted(service))

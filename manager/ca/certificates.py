@@ -28,8 +28,8 @@ NODE_LIFE = datetime.timedelta(days=90)
 MINIMUM_NODE_LIFE = datetime.timedelta(hours=1)
 # Certificates are valid from an hour ago, for clocks that are behind.
 BACKDATE = datetime.timedelta(hours=1)
-# The notBefore of roots, and of certificates of nodes and users. One that was issued while the clock was ahead would
-# otherwise become invalid when the clock is corrected, and its owner could not even ask for another one.
+# The notBefore of root, node and user certificates. With the issue time instead, a certificate issued while the clock
+# was ahead would become invalid after a correction, and its owner could not even renew it.
 EARLIEST = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 # The maximum size of a CSR in bytes. A typical one has about 400.
 LARGEST_REQUEST = 8192

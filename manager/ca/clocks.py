@@ -51,7 +51,7 @@ def _ask(address: str) -> int:
         connection = SSL.Connection(context, raw)
         connection.set_tlsext_host_name(MANAGER_NAME.encode())
         connection.set_connect_state()
-        # The handshake fails because we show no certificate; by then the server has sent its time.
+        # The handshake fails for lack of a client certificate, but only after the server has sent its time.
         with suppress(SSL.Error):
             with_deadline(connection, raw, connection.do_handshake, deadline)
         return int.from_bytes((connection.server_random() or b"")[:_TIME_BYTES])

@@ -92,7 +92,7 @@ class GitSync(ControlBase):
     def _shown(self, stack: api.FollowedStack) -> api.FollowedStack:
         shown = copy.deepcopy(stack)
         shown.owner.serial = ""
-        # These digests cover secrets.
+        # Hide the content digests, because they are computed from secrets too.
         shown.status.ClearField("content")
         shown.status.ClearField("built")
         if shown.status.HasField("run"):

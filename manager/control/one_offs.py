@@ -50,7 +50,7 @@ class OneOffs(ControlBase):
         return CreateTaskResponse(task=shown_task(task))
 
     async def CreateDebugTask(self, request: CreateDebugTaskRequest, context: Any) -> CreateTaskResponse:
-        """Raises what CreateRunTask raises."""
+        """Raises the same errors as CreateRunTask."""
         id = self._id_for(request)
         task = await self._operate(lambda tx, op: tx.tasks.get(id) or create_debug_task(tx, op, request, id))
         return CreateTaskResponse(task=shown_task(task))
@@ -170,7 +170,7 @@ def _new_task(
 
 def _expect_client(task: Task) -> None:
     task.one_off.attached = True
-    # Viewers read logs, and what a user types or prints here may be a secret or a whole database.
+    # Disable logging: viewers can read logs, and this task's input and output may contain secrets or whole databases.
     task.log_driver.CopyFrom(Driver(name=log_drivers.NONE))
 
 
@@ -187,7 +187,7 @@ def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
     for volume in volumes:
         if other := one_offs.waits_for(tasks):
             raise FailedPrecondition(f"volume {volume} has one writer at a time: wait for {other}")
-        # A service that crashes has no running task at times, but the next one may start at any moment.
+        # A crashing service may have no running task right now, but its next task can start at any moment.
         if max_replicas(service.spec) and not is_idle(service):
             raise FailedPrecondition(f"volume {volume} has one writer at a time: first run `flota service stop {name}`")
         if writer := next((one for one in mounting(volume, tasks) if not is_terminal(one)), None):

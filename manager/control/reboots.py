@@ -35,7 +35,7 @@ class RebootCalls(ControlBase):
         return checks.Facts(self._members(), self._open_calls)
 
     async def PlanMaintenance(self, request: PlanMaintenanceRequest, context: Any) -> MaintenancePlan:
-        """What a reboot or a drain would do now. Raises NotFound."""
+        """Return the effects that a reboot or a drain would have now. Raises NotFound."""
         store = await self._fresh()
         node = find(store.nodes, "node", request.node_id)
         if request.drain:

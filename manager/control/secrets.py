@@ -28,7 +28,7 @@ class Secrets(ControlBase):
 
     async def ListSecrets(self, request: api.ListSecretsRequest, context: Any) -> api.ListSecretsResponse:
         """All secrets that fulfil the filters."""
-        # Filtered after redaction: a filter on a hidden label would reveal it.
+        # Filter after redaction, because a filter on a hidden label would reveal its value.
         shown = map(shown_secret, candidates((await self._fresh()).secrets, request.filters))
         return api.ListSecretsResponse(secrets=matching(shown, request.filters))
 

@@ -44,6 +44,6 @@ class Control(
     Watch,
     Events,
 ):
-    """Register it with a gRPC server, and run `run` while this manager leads. ControlBase has the constructor."""
+    """The Control service. Register it with a gRPC server, and run `run` while leading. See ControlBase.__init__."""
 
     name = "control"

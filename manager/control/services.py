@@ -186,7 +186,7 @@ def _keep_replicas(stored: Service, spec: ServiceSpec) -> None:
     if not (old.max_replicas and new.max_replicas):
         return
     if spec.replicated.replicas == replicas_of(stored):
-        # Docker's clients send back the number that they were shown.
+        # Keep the stored replica count, because Docker clients send back the count that they were shown.
         spec.replicated.CopyFrom(stored.spec.replicated)
     elif spec.replicated.replicas != stored.spec.replicated.replicas:
         raise FailedPrecondition(scale_refusal(stored))

@@ -22,7 +22,7 @@ _Request = api.ApplyStackRequest | api.RollbackStackRequest | api.RemoveStackReq
 
 
 class _RunStream:
-    """Lets the loss of leadership end a WatchStackRun."""
+    """A WatchStackRun stream, which is closed when this manager loses leadership."""
 
     def __init__(self, watcher: Watcher) -> None:
         self._watcher = watcher
@@ -56,7 +56,7 @@ class Stacks(ControlBase):
         )
 
     async def PlanStack(self, request: api.PlanStackRequest, context: Any) -> api.PlanStackResponse:
-        """What a deploy or rollback by this caller would do, or why it would be refused."""
+        """Return the plan of a deploy or rollback by this caller, or the reason why it would be refused."""
         with self._operations.begin(current_caller()) as op:
             planned = await make_plan(self._store, op, request.name, request.input)
             try:

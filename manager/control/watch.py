@@ -129,7 +129,7 @@ class Watch(ControlBase):
             existing = _existing(store, selection) if request.include_existing else []
             version = store.index
             self._streams.add(buffer)
-            # Owned by this stream: cancelled and awaited when the stream ends, in whatever way.
+            # The stream owns this task, and cancels and awaits it however the stream ends.
             pump = asyncio.create_task(buffer.fill(watcher, selection))
             try:
                 for message in _sent(request, (_created(thing) for thing in existing)):

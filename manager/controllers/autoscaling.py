@@ -26,7 +26,7 @@ DOWN_AFTER = 300.0
 UP_AFTER = 2.5
 # Load within this share of the target changes nothing.
 _TOLERANCE = 0.1
-# Seconds after its start in which a task's CPU use says nothing about the load.
+# Seconds after a task's start during which its CPU usage is ignored, because it does not reflect the load.
 _WARM_UP = 10.0
 # The minimum number of seconds between two scale-downs. Each removes at most half of the replicas.
 _BETWEEN_STEPS_DOWN = 30.0
@@ -41,7 +41,7 @@ class Load:
     # Requests per second through all reverse proxies, and whether any proxy's report may be missing.
     requests: float
     is_partial: bool
-    # CPUs that a task uses; None without a sample.
+    # Returns a task's CPU usage, or None if there is no sample.
     cpus: Callable[[str], float | None]
 
 

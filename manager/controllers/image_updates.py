@@ -1,7 +1,7 @@
-"""Services that follow their image's tag: a new digest begins an update, and one that fails is rolled back.
+"""Updates services that follow their image's tag. A new digest starts an update; a failed update is rolled back.
 
-Each digest is tried once. A registry is asked once for each image and login, however many services have them. In a
-stack, the services with a release command or canary take a digest before the others that follow the same tag.
+Each digest is tried once. A registry is queried once per image and login, however many services share them. Within a
+stack, services with a release command or canary are updated before the others that follow the same tag.
 """
 
 import copy
@@ -43,7 +43,7 @@ class _Tag(NamedTuple):
 
 
 class Action(Enum):
-    """What to do for a service."""
+    """The next action for a service."""
 
     NOTHING = auto()
     UPDATE = auto()
@@ -94,7 +94,7 @@ def _image(service: Service) -> str:
 
 
 class FollowedImages(KeyedController[_Tag | str]):
-    """A key is a tag to poll, or the id of a service that has to be rolled back or has waited for another one."""
+    """Each key is either a tag to poll, or the id of a service that needs a rollback or waited for another service."""
 
     name = "followed images"
     kinds = ("service",)

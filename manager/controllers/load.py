@@ -43,7 +43,7 @@ _GATHER = 10.0
 class _Measured:
     """In-memory load measurements of one service."""
 
-    # Node → when it reported, and its requests a second.
+    # By node: the time of its last report, and its requests per second.
     rates: dict[str, tuple[float, float]] = field(default_factory=dict)
     recommendations: autoscaling.Recommendations = field(default_factory=autoscaling.Recommendations)
     # Requests of the canary's step that began at `counts.counted_since`.
@@ -60,7 +60,7 @@ class LoadController(LoadServicer, WatchLoop):
     def __init__(self, store: Store, clock: Clock) -> None:
         WatchLoop.__init__(self, store, clock)
         self._services: dict[str, _Measured] = {}
-        # Task → when it was reported, and the CPUs that it used.
+        # By task: the time of its last report, and its CPU usage.
         self._cpus: dict[str, tuple[float, float]] = {}
         # Node → the services in its last report.
         self._reported: dict[str, set[str]] = {}

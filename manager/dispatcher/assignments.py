@@ -330,7 +330,7 @@ class Assignments:
         node = self._tables.nodes.get(task.node_id)
         for peer in peers_of(task, node, self._gets_traffic(task), endpoint or Endpoint(""), self._is_encrypted):
             if endpoint is None:
-                # Its node was removed from the cluster.
+                # The task's node was removed from the cluster.
                 self._drop_peer(peer.network_id, task.id)
                 continue
             peers = self._peers.setdefault(peer.network_id, {})
@@ -420,7 +420,7 @@ class Assignments:
                 for task_id in (task_id for task_id, one in peers.items() if one.peer.node_id == node_id):
                     self._touch_peer(network_id, task_id, Urgency.WITHDRAWN)
 
-    # The mesh: nodes that answer published ports.
+    # The routing mesh: the nodes that serve published ports.
 
     def _set_network(self, network: Network, removed: bool) -> None:
         """Track the ingress network once it has a subnet. Other networks are ignored."""

@@ -121,7 +121,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         return self._term.images.holders if self._term is not None else None
 
     def is_image_lost(self, image_id: str) -> bool:
-        """Whether no node that is up has the image. False while that is uncertain."""
+        """Whether the image is missing from all nodes that are not down. False while that is uncertain."""
         alive = (node.id for node in self._store.nodes if node.status.state != NodeState.NODE_STATE_DOWN)
         return self._term is not None and self._term.images.holders.is_lost(image_id, alive)
 

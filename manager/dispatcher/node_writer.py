@@ -47,7 +47,7 @@ class StatusChange:
     silent_since: float | None = None
     replace_after: float | None = None
     back_by: float | None = None
-    # Whether it is DOWN by a fault of its own.
+    # Whether the node is DOWN through its own failure.
     is_loss: bool = False
 
     @classmethod
@@ -190,7 +190,8 @@ def _move(node: Node, change: StatusChange, now: float) -> None:
         if not is_lost_again(node, now):
             status.losses = 1
         elif node.reboot.phase != NodeReboot.PHASE_REBOOTING:
-            # A reboot that the leader has ordered is not flapping, and the next node's tasks may need this one.
+            # A reboot ordered by the leader does not count as flapping: the next rebooted node's tasks may need this
+            # node.
             status.losses += 1
         status.ClearField("returned_at")
     elif change.state == NodeState.NODE_STATE_READY and status.losses and not status.HasField("returned_at"):

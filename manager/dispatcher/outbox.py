@@ -86,7 +86,7 @@ class Outbox:
         return [task_id for number in done for task_id in self._unconfirmed.pop(number)]
 
     def end(self, error: FlotaError | None) -> None:
-        """End the stream: with `error`, or quietly with None."""
+        """Close the stream, with `error` unless that is None."""
         if not self._ended:
             self._ended, self._error = True, error
             self._wake.set()
@@ -106,7 +106,7 @@ class Outbox:
             self._sent_at = self._time()
 
     def _parts(self) -> Iterator[AssignmentsMessage]:
-        """The complete set, in as many messages as it needs."""
+        """Yield the full assignment set, split into as many messages as needed."""
         changes, self._complete = self._complete, []
         part, size = self._message(AssignmentsMessage.TYPE_COMPLETE), 0
         for change in changes:
@@ -146,7 +146,7 @@ class Outbox:
         return AssignmentsMessage(type=kind, applies_to=before, results_in=self._sequence)
 
     async def _until_due(self) -> bool:
-        """Wait until there is something that may be sent; False when the stream has ended quietly."""
+        """Wait until a message may be sent. Returns False if the stream was closed without an error."""
         while not self._ended:
             delay = self._due - self._time()
             if delay <= 0:

@@ -139,7 +139,7 @@ class Owners:
             self._keys[key] = next((node.id for node in self._nodes.by("tunnel_key", key)), node_id)
         if self._keys[key] == node_id:
             return True
-        # A machine that joined anew may have its former node's keys if it is seen at that node's address.
+        # A machine that rejoined may reuse its former node's keys, if it connects from that node's address.
         owner = self._nodes.get(self._keys[key])
         return seen != "" and owner is not None and _is_down(owner) and owner.status.address == seen
 
@@ -180,7 +180,7 @@ def _shorten(description: NodeDescription) -> None:
         description.ClearField("closed_published_ports")
     left = room - description.ByteSize()
     if sum(volume.ByteSize() + 8 for volume in volumes) > left:
-        # Tasks are placed by volume names; the rest can be asked of the node.
+        # Keep only the volume names, which scheduling needs. Other details can be requested from the node.
         volumes = [Volume(name=volume.name) for volume in volumes]
     for volume in volumes:
         left -= volume.ByteSize() + 8

@@ -1,4 +1,4 @@
-"""One worker's session: its identity, and what wakes and ends the streams that belong to it."""
+"""A worker's session: its identity, and the events that wake and close its streams."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Session:
         self._wake = asyncio.Event()
 
     def end(self, error: FlotaError | None) -> None:
-        """End its streams: with `error`, or quietly with None."""
+        """Close the session's streams, with `error` unless that is None."""
         if self.ended:
             return
         self.ended, self._error = True, error
@@ -54,6 +54,6 @@ class Session:
         return not self.ended
 
     async def notified(self) -> None:
-        """Wait for the next `notify`, or the end."""
+        """Wait for the next `notify`, or until the session ends."""
         await self._wake.wait()
         self._wake.clear()

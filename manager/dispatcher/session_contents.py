@@ -43,7 +43,7 @@ class SessionContents:
         )
 
     def is_outdated(self, sent: SessionMessage, node: Node) -> bool:
-        """Whether something that the worker uses has changed since `sent`. It does not use its node's status."""
+        """Whether any data that the worker uses has changed since `sent`. The node's status does not count."""
         known, cluster = sent.node, self._cluster()
         return (
             known.spec != node.spec

@@ -40,7 +40,7 @@ _MAX_TEXT = 4096
 
 @dataclass(slots=True)
 class _Report:
-    """One call of a worker."""
+    """One status update call from a worker."""
 
     arrived: float
     left: int

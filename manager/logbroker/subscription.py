@@ -318,7 +318,7 @@ class Subscription:
             self._skip_unreachable_nodes()
 
     def _deadline(self, asked: _NodePart) -> float | None:
-        """Until when the subscriber waits for this node; None if it does not."""
+        """The time until which the subscriber waits for this node, or None if it is not waiting."""
         if asked.waiting or asked.warned or asked.part is Part.DONE:
             return None
         if self._follows and not asked.caught_up:

@@ -31,7 +31,8 @@ class StoreGauges(Collector):
     gauges: ClassVar[Sequence[tuple[str, str, Sequence[str]]]]
     # The kinds of objects whose changes cause a new computation.
     kinds: ClassVar[tuple[str, ...]]
-    # Seconds between two computations: at least, and at most while there is a sample (None means no limit).
+    # The minimum and maximum seconds between computations. The maximum applies while there are samples; None disables
+    # it.
     min_interval: ClassVar[float] = 0.0
     max_interval: ClassVar[float | None] = None
 

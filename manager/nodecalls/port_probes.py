@@ -19,7 +19,7 @@ MAX_PORTS = 100
 
 
 def asker_of(target: Node, group: Sequence[Node]) -> Node:
-    """The next node of the group that reaches the target's ports; the target itself if none does."""
+    """Choose the node that probes `target`: the next in `group` that can reach its ports, or else `target` itself."""
     at = [one.id for one in group].index(target.id)
     others = (*group[at + 1 :], *group[:at])
     return next((one for one in others if holds_trials(one) and is_open(target, one)), target)

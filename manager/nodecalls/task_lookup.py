@@ -50,7 +50,7 @@ def running_task(tables: ReadTables, wanted: str) -> Task:
 
 
 def ready_task(tables: ReadTables, wanted: str) -> Task:
-    """As `running_task`, but a service's name means a replica that gets the service's traffic."""
+    """Like `running_task`, but a service name resolves to a replica that receives the service's traffic."""
     service = _service(tables, wanted)
     if service is None:
         return running_task(tables, wanted)

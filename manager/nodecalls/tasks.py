@@ -50,7 +50,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         self._nodes = nodes
 
     async def Exec(self, requests: AsyncIterator[ExecRequest], context: Any) -> AsyncIterator[ExecResponse]:
-        """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition (it does not run), Unavailable."""
+        """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition (task not running), Unavailable."""
         first, caller = await _first("an exec", requests), current_caller()
         task = await self._named(first.start)
         check_entry(self._store.trial(), caller, task, "exec")
@@ -61,7 +61,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
                 yield ExecResponse.FromString(answer)
 
     async def Attach(self, requests: AsyncIterator[AttachRequest], context: Any) -> AsyncIterator[AttachResponse]:
-        """Raises what Exec raises."""
+        """Raises the same errors as Exec."""
         first, caller = await _first("an attach", requests), current_caller()
         task = await self._named(first.start)
         if not is_one_off(task) and not is_admin(caller):
@@ -72,7 +72,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
                 yield AttachResponse.FromString(answer)
 
     async def Forward(self, requests: AsyncIterator[ForwardRequest], context: Any) -> AsyncIterator[ForwardResponse]:
-        """Raises what Exec raises, and Unsupported (its node's release)."""
+        """Raises the same errors as Exec, and Unsupported if the task's node runs too old a release."""
         first = await _first("a forwarded connection", requests)
         task = await self._named(first.start, ready_task)
         check_entry(self._store.trial(), current_caller(), task, "forward")
@@ -84,13 +84,13 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
                 yield ForwardResponse.FromString(answer)
 
     async def SignalTask(self, request: SignalTaskRequest, context: Any) -> SignalTaskResponse:
-        """Raises what Exec raises."""
+        """Raises the same errors as Exec."""
         task = await self._named(request)
         check_own_task(self._store.trial(), current_caller(), task)
         return await self._nodes.ask(task.node_id, f"{_SERVICE}SignalTask", request, SignalTaskResponse)
 
     async def Top(self, request: TopRequest, context: Any) -> TopResponse:
-        """Raises InvalidArgument, NotFound, FailedPrecondition (it does not run), Unavailable (its node)."""
+        """Raises InvalidArgument, NotFound, FailedPrecondition (task not running), Unavailable (node unreachable)."""
         task = await self._named(request)
         return await self._nodes.ask(task.node_id, f"{_SERVICE}Top", request, TopResponse)
 

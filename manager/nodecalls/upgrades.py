@@ -102,7 +102,7 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
         return await self._put(first.node_id, first, parts)
 
     async def CopyPackage(self, request: CopyPackageRequest, context: Any) -> Package:
-        """Raises FailedPrecondition, and what GetPackage and PutPackage raise."""
+        """Raises FailedPrecondition, and the errors of GetPackage and PutPackage."""
         wanted = GetPackageRequest(node_id=request.source_id, version=request.version)
         async with aclosing(self.GetPackage(wanted, context)) as parts:
             first = await anext(parts, PackagePart())

@@ -10,9 +10,9 @@ from flota.v1.types_pb2 import PortConfig
 
 
 def admit_dashboard(tx: Transaction, changed: Cluster, stored: Cluster) -> None:
-    """Keep the secret that clients never see, and end the sessions and rights that the change outdates.
+    """Preserve the stored client secret, and revoke the sessions and rights that the change invalidates.
 
-    Raises FailedPrecondition (ingress network), AlreadyExists (a service has the host or the port).
+    Raises FailedPrecondition (ingress network), AlreadyExists (a service uses the host or the port).
     """
     new, old = changed.spec.dashboard, stored.spec.dashboard
     is_same_client = (new.sign_on.issuer, new.sign_on.client_id) == (old.sign_on.issuer, old.sign_on.client_id)

@@ -1,4 +1,4 @@
-"""Which changes a leader refuses while its disk is full, so that Raft's reserve is left for those that free space."""
+"""Refuses growth while the leader's disk is full, to keep Raft's reserved space for changes that free space."""
 
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import ResourceExhausted

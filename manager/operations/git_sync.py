@@ -63,7 +63,7 @@ def follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec) -> Follo
 
 
 def sync(tx: Transaction, op: Operation, name: str) -> FollowedStack:
-    """Have the leader apply the whole newest commit now. Raises FailedPrecondition, NotFound, PermissionDenied."""
+    """Request an immediate full deploy of the newest commit. Raises FailedPrecondition, NotFound, PermissionDenied."""
     stack = copy.deepcopy(_stored(tx, op, "SyncStack", name))
     if stack.status.suspended:
         raise FailedPrecondition(f"stack {name} is suspended: run `flota stack resume {name}` first")
@@ -75,7 +75,7 @@ def sync(tx: Transaction, op: Operation, name: str) -> FollowedStack:
 
 
 def suspend(tx: Transaction, op: Operation, name: str, suspended: bool) -> FollowedStack:
-    """Suspend the following, or resume it and poll at once. Raises FailedPrecondition, NotFound, PermissionDenied."""
+    """Suspend git sync, or resume it and poll immediately. Raises FailedPrecondition, NotFound, PermissionDenied."""
     stack = copy.deepcopy(_stored(tx, op, "SuspendStack" if suspended else "ResumeStack", name))
     tx.check_feature(features.SUSPENDED_STACKS)
     stack.status.suspended = suspended

@@ -41,10 +41,10 @@ async def pin_all(
     logins: Mapping[str, str],
     fallback: Mapping[str, ServiceSpec],
 ) -> list[str]:
-    """Give each spec its image's digest and platforms; returns a warning for each image that cannot be resolved.
+    """Pin each spec's image to its digest and platforms. Returns a warning for each unresolved image.
 
-    `logins` are by image, for the lookup only. `fallback` has, by service name, the spec whose digest stays when the
-    registry does not answer. Registries that the cluster does not allow are not asked.
+    `logins` holds credentials by image, used only for the lookup. `fallback` maps service names to the spec whose
+    digest is kept if the registry does not answer. Registries that the cluster does not allow are not contacted.
     """
     wanted: dict[tuple[str, str], list[ServiceSpec]] = {}
     for spec in specs:

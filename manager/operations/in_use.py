@@ -37,11 +37,11 @@ NOTIFIER = "notifier"
 
 
 class Use(NamedTuple):
-    """One user of an object. Its name is empty if there is only one of its kind."""
+    """A referrer of an object. The name is empty for a singleton, such as the cluster."""
 
     kind: str
     name: str = ""
-    # The user looks the object up again at each use, so `--force` may remove the object in order to replace it.
+    # The referrer resolves the object at each use, so `--force` may remove the object in order to replace it.
     yields: bool = False
 
 
@@ -124,7 +124,7 @@ def _by_purpose(tx: Transaction, thing: Secret | Config) -> list[Use]:
     purpose = labels.get(PURPOSE)
     if purpose in (USERS, MIDDLEWARES):
         return _of_middlewares(tx, thing)
-    # The managers replace a certificate that they have obtained.
+    # The managers automatically replace a certificate that they obtained themselves.
     if isinstance(thing, Secret) and purpose == CERTIFICATE and ISSUER not in labels:
         return _of_certificate(tx, thing)
     if isinstance(thing, Secret) and purpose == DNS and any(one.spec.acme.dns_command for one in tx.clusters):

@@ -12,7 +12,7 @@ from flota.v1.objects_pb2 import Secret
 
 
 def create(tx: Transaction, op: Operation, name: str, content: bytes, labels: Mapping[str, str]) -> None:
-    """Make a secret of this name, or NAME_2 if that is taken: a user's secret must never get the content."""
+    """Create a secret called NAME, or NAME_2 if NAME is taken, so that a user's secret is never overwritten."""
     names = itertools.chain([name], (f"{name}_{number}" for number in itertools.count(2)))
     secret = Secret(id=new_id())
     secret.spec.annotations.name = next(one for one in names if tx.secrets.by_name(one) is None)
@@ -23,7 +23,7 @@ def create(tx: Transaction, op: Operation, name: str, content: bytes, labels: Ma
 
 
 def update(tx: Transaction, op: Operation, stored: Secret, content: bytes, labels: Mapping[str, str]) -> None:
-    """Give the secret this content and add the labels; nothing is written if it has them already."""
+    """Set the secret's content and add the labels. Writes nothing if neither changes."""
     changed = copy.deepcopy(stored)
     changed.spec.annotations.labels.update(labels)
     changed.spec.data = content
@@ -33,7 +33,7 @@ def update(tx: Transaction, op: Operation, stored: Secret, content: bytes, label
 
 
 def remove_if_unused(tx: Transaction, op: Operation, id: str) -> None:
-    """Remove the secret, unless it is gone, or a service mounts it or is about to."""
+    """Remove the secret, unless it is already removed, or a service mounts it or is about to mount it."""
     stored = tx.secrets.get(id)
     if stored is not None and is_unused(tx, stored, op.claims):
         op.record("RemoveSecret", stored.spec.annotations.name)

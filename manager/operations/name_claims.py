@@ -34,7 +34,7 @@ def claim_names(tx: Transaction, op: Operation, service: Service, stored: Servic
 
 
 def _names(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    """(network, name) for each name that another stack could have, too. STACK_SERVICE is reserved for its stack."""
+    """Yield (network, name) for each name that another stack could also use. STACK_SERVICE names are reserved."""
     name, stack = spec.annotations.name, stack_of(spec.annotations)
     own = "" if stack and name.startswith(f"{stack}_") else name
     for attachment in spec.task.networks:

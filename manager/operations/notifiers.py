@@ -110,9 +110,9 @@ def named(tx: Transaction, name: str) -> Notifier:
 
 
 def former_admin(tx: Transaction, notifier: Notifier) -> str:
-    """The name of the user whose removal or demotion switched the notifier off under release 0.2.0, if any.
+    """The user whose removal or demotion disabled the notifier under release 0.2.0, if any.
 
-    Such a notifier stays off: an upgrade must not resume messages to a URL of somebody who has left.
+    Such a notifier stays disabled: an upgrade must not resume messages to a former user's URL.
     """
     try:
         return "" if is_admin(current_rights(tx, caller_of(notifier.owner))) else notifier.owner.user

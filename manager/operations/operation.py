@@ -34,14 +34,14 @@ class _NeedsLock(Exception):
 
 @dataclass
 class Operations:
-    """What all operations of one manager share. Without `registry` no tag is resolved and no signature is found."""
+    """State shared by all operations of a manager. Without `registry`, tags and signatures are not looked up."""
 
     store: Store
     clock: Clock
     rng: Random
     registry: Registry | None = None
     audit: Audit | None = None
-    # HOST:PORT of each manager: Raft knows them, the store does not.
+    # Returns each manager's HOST:PORT. These addresses are kept by Raft, not in the store.
     manager_addresses: Callable[[], Sequence[str]] = tuple
     # Whether Raft writes to its reserved space; see full_disk.py.
     is_disk_full: Callable[[], bool] = lambda: False
@@ -87,7 +87,7 @@ class Operation:
         return new_id(self.rng)
 
     def next_version(self) -> int:
-        """A spec version larger than all before; the index of the Raft entry is not known yet."""
+        """Return a spec version above all earlier ones. The Raft entry's actual index is not known yet."""
         return self._store.index + 1
 
     def caller_in(self, tx: Transaction) -> Caller:
@@ -128,9 +128,9 @@ class Operation:
         return await pin_all(self._store.trial(), self._shared.registry, specs, logins or {}, fallback or {})
 
     async def commit(self, change: Callable[[Transaction], R]) -> R:
-        """Run `change` in a transaction, together with the audit records of what it does.
+        """Run `change` in a transaction that also contains its audit records.
 
-        Raises what `change` raises, AlreadyExists, OutOfSequence, InvalidArgument (too large), DiskFull.
+        Raises the errors of `change`, AlreadyExists, OutOfSequence, InvalidArgument (too large), DiskFull.
         """
         audit, written = self._shared.audit, False
 

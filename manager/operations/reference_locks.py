@@ -17,7 +17,7 @@ class Claims:
         self._held: Counter[str] = Counter()
 
     def open(self) -> "Claim":
-        """An empty claim; a context manager that releases everything at its end."""
+        """Return an empty claim: a context manager that releases all its references on exit."""
         return Claim(self._held)
 
     def is_held(self, id: str) -> bool:

@@ -5,9 +5,10 @@ from flota.v1.specs_pb2 import ServiceSpec
 
 
 def login_for(spec: ServiceSpec, before: ServiceSpec | None) -> str:
-    """The login that `spec` brings, else the stored one while the image stays with the same registry.
+    """Return the registry login in `spec`, or else the stored login if the image's registry is unchanged.
 
-    Logins are never shown, so a client that reads, changes and writes a spec cannot send the stored one again.
+    Logins are never returned to clients, so a client that reads, edits and writes a spec cannot resend the stored
+    login.
     """
     container = spec.task.container
     if container.registry_auth or before is None:

@@ -88,7 +88,7 @@ def _version_before(revisions: Sequence[ServiceRevision], spec: ServiceSpec) -> 
 
 
 def rollback_warnings(tables: ReadTables, service: Service) -> list[str]:
-    """For a service that just went back to its previous spec: a warning if that only undid a scaling."""
+    """Return a warning if the service's rollback only reverted a change of the replica count."""
     if not service.HasField("previous_spec") or not is_scaling(service.previous_spec, service.spec):
         return []
     history = tables.histories.get(service.id)

@@ -39,7 +39,7 @@ def record_rollback(tx: Transaction, stored: Service, changed: Service) -> None:
 
 
 def rollback_refusal(tx: Transaction, service: Service) -> str:
-    """Why the service cannot go back to its previous spec; empty if it can."""
+    """The reason why the service cannot be rolled back; empty if it can."""
     if not service.HasField("previous_spec"):
         return "it has no previous spec that this swarm allows"
     if has_not_passed(service, service.previous_spec):

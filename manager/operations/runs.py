@@ -28,7 +28,7 @@ _MAX_MESSAGE = 300
 
 
 def follow_spec(tx: Transaction, op: Operation, changed: Service, stored: Service | None) -> None:
-    """Bring the status of `changed` in line with its new spec. It never starts a run. Raises InvalidArgument."""
+    """Update the job status of `changed` to match its new spec. Never starts a run. Raises InvalidArgument."""
     now = op.now()
     if stored is None or not is_scheduled(stored):
         if not asks_for_runs(changed.spec) or not is_supported(tx):
@@ -223,7 +223,7 @@ def run_now(tx: Transaction, op: Operation, reference: str) -> Service:
     if stored.spec.stopped:
         raise FailedPrecondition(f"service {name} is stopped; to start it: flota service start {name}")
     if any(map(is_isolated, tx.clusters)):
-        # The loop that ends a run is suspended.
+        # The controller that would finish the run is suspended.
         raise FailedPrecondition("no scheduled job runs in a drill, or until `flota recover` has finished")
     changed = copy.deepcopy(stored)
     status = changed.schedule_status

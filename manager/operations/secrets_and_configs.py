@@ -47,7 +47,7 @@ from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 from flota.v1.types_pb2 import Annotations, Version
 
 M = TypeVar("M", Secret, Config)
-# These need no quoting in URLs, shells or SQL.
+# Characters that need no quoting in URLs, shells or SQL.
 _GENERATED_CHARACTERS = string.ascii_letters + string.digits
 
 
@@ -76,9 +76,10 @@ CONFIG = Kind("config", Config)
 def create_file(
     tx: Transaction, op: Operation, kind: Kind[M], spec: SecretSpec | ConfigSpec, id: str = "", head_only: bool = False
 ) -> M:
-    """A new secret or config. If `id` exists, this is a retry. `head_only`: a dry run that has no content to check.
+    """Create a secret or config. If `id` already exists, the call is a retry and returns that object.
 
-    Raises InvalidArgument, PermissionDenied, AlreadyExists.
+    `head_only` marks a dry run that has no content to validate. Raises InvalidArgument, PermissionDenied,
+    AlreadyExists.
     """
     if id and (existing := kind.view(tx).get(id)) is not None:
         return existing

@@ -120,7 +120,7 @@ def update_service(
     if as_given := _storable(tx, as_given):
         changed.as_given = as_given
         changed.repeated_spec_version.CopyFrom(stored.spec_version)
-    # Compared again: pinning a signed image may have led to the stored spec.
+    # Compare again, because pinning a signed image may have made the spec equal to the stored one.
     if changed.spec == stored.spec and not update_status.is_paused(stored):
         if not as_given:
             return stored
@@ -243,7 +243,7 @@ def move_barrier(tx: Transaction, service: Service, barrier: "Gate.Stage.ValueTy
 
 
 def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Service) -> None:
-    # A sleeping service wakes, so that the user sees at once whether the change works.
+    # Wake a sleeping service, so that the user sees immediately whether the change works.
     changed.ClearField("asleep_since")
     changed.ClearField("repeated_spec_version")
     keep_scale(changed, stored)

@@ -29,7 +29,7 @@ Fetch = Callable[[str, str], Awaitable[GetSignaturesResponse]]
 
 
 class Wanted(NamedTuple):
-    """An image, and the keys of which one must have signed it."""
+    """An image, and the trusted keys. One of the keys must have signed the image."""
 
     image: str
     keys: tuple[bytes, ...]
@@ -50,9 +50,10 @@ class Unproven(FailedPrecondition):
 
 
 def check_signed(tx: Transaction, spec: ServiceSpec, proofs: Proofs, before: ServiceSpec | None = None) -> None:
-    """Pin each image that needs a signature, also of mounts and steps, to the digest that has one. Raises Unproven.
+    """Pin each image that needs a signature, including those of mounts and steps, to a signed digest.
 
-    Images that a service had `before` may stay where they are, so that it can be scaled and repaired.
+    Images that the service already had in `before` are exempt, so that it can still be scaled and repaired. Raises
+    Unproven.
     """
     cluster, container = next(iter(tx.clusters), None), spec.task.container
     if cluster is None or not cluster.spec.required_signatures:

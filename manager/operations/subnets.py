@@ -88,7 +88,7 @@ def _set_pools(cluster: Cluster, change: SubnetChange) -> None:
 
 
 def _ingress_subnet(tx: Transaction, text: str, ingress: Network | None) -> IPv4Network:
-    """The subnet, if the ingress network can have it. Raises InvalidArgument, FailedPrecondition."""
+    """Parse and validate a subnet for the ingress network. Raises InvalidArgument, FailedPrecondition."""
 
     def refusal(why: str) -> InvalidArgument:
         return InvalidArgument.of("ingress subnet", text, why)

@@ -49,7 +49,7 @@ class Evaluator:
         self._services = _PerObject[Service]([rule.check for rule in catalogue.SERVICE_RULES])
         self._nodes = _PerObject[Node]([rule.check for rule in catalogue.NODE_RULES])
         self._swarm: dict[SwarmRule, list[Finding]] = {}
-        # For each swarm rule: when it last ran, and how many events of its kinds there had been.
+        # For each swarm rule: the time of its last run, and the count of relevant events at that time.
         self._last_run: dict[SwarmRule, tuple[float, int]] = {}
         self._events = Counter[str]()
         self._changed_nodes: set[str] = set()

@@ -1,4 +1,4 @@
-"""The leader's loop that keeps the list of problems, and stores those that last."""
+"""The leader's loop that maintains the problem list, and stores problems that persist."""
 
 import asyncio
 import math
@@ -65,7 +65,7 @@ class _State:
 
 
 class Problems(WatchLoop):
-    """Keeps the list while it runs. On a manager that does not lead, `current` evaluates all rules on demand."""
+    """Maintains the problem list on the leader. On other managers, `current` evaluates all rules on demand."""
 
     name = "problems"
     kinds = tuple(word for word in KINDS if word != "audit_page")
@@ -84,7 +84,7 @@ class Problems(WatchLoop):
         return self._state.list if self._changes is not None else None
 
     async def current(self) -> ProblemList:
-        """The list. In a large swarm it may be a few seconds old, so that frequent callers cannot load the leader."""
+        """Return the problem list. In a large swarm it may be a few seconds old, to limit the load on the leader."""
         if not self.catch_up():
             return await _State(self._store).refresh(self._view())
         if (latest := self.latest) is not None and self._pause() > 1 and not self._state.records_changed:

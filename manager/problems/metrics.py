@@ -28,7 +28,7 @@ class ProblemMetrics(Collector):
             for one in (latest.problems if latest is not None else ())
         )
         if latest is not None:
-            # A series without labels distinguishes an empty list from a leader that has none.
+            # Export a series without labels, to distinguish "no problems" from "no problem list yet".
             family.add_metric((), 0)
         for labels, count in counts.items():
             family.add_metric(labels, count)

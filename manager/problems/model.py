@@ -83,18 +83,18 @@ class Undecided:
 
 @dataclass(frozen=True)
 class Code:
-    """One kind of problem. Its name is public: never rename or reuse it."""
+    """A kind of problem. The code's name is public: never rename or reuse it."""
 
     name: str
     topic: str
     # The usual severity; `meaning` says when a rule chooses another one.
     severity: "Problem.Severity.ValueType"
-    # For the reference page, in Markdown: when the problem is listed, and what to do about it.
+    # Markdown for the reference page: when the problem is listed, and how to fix it.
     meaning: str
     remedy: str
-    # Seconds for which the condition must hold before it is listed.
+    # Seconds for which the condition must hold before the problem is listed.
     grace: float = 0.0
-    # Further seconds for which it is listed as pending.
+    # Seconds after `grace` during which the problem is listed as pending.
     delay: float = 0.0
     admin_only: bool = False
     # Whether the id omits the code. Notifiers of release 0.2.0 have stored their alerts under such ids.
@@ -148,14 +148,14 @@ SwarmCheck = Callable[[View], Findings | AsyncFindings]
 
 @dataclass(frozen=True)
 class ServiceRule:
-    """Runs for a service when it, one of its tasks or one of their nodes changes, and in the periodic sweep."""
+    """A per-service rule. Runs when the service, its tasks or their nodes change, and in the periodic sweep."""
 
     check: Callable[[View, Service], Findings]
 
 
 @dataclass(frozen=True)
 class NodeRule:
-    """Runs for a node when it changes, and in the periodic sweep."""
+    """A per-node rule. Runs when the node changes, and in the periodic sweep."""
 
     check: Callable[[View, Node], Findings]
 

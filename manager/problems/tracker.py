@@ -54,7 +54,7 @@ class _Entry:
 
 
 class Tracker:
-    """The problems that one leader follows. `records` are those in the store."""
+    """Tracks problems during one leader's term. `records` are the stored problems."""
 
     def __init__(self, records: Iterable[Problem]) -> None:
         # A later release may have stored codes that this one cannot evaluate.
@@ -108,7 +108,7 @@ class Tracker:
 
 
 def record_of(problem: Problem, since: float) -> Problem:
-    """A copy of what the rule found, with its start time."""
+    """Return a copy of the problem with its start time set."""
     record = copy.deepcopy(problem)
     record.since.CopyFrom(timestamp(since))
     record.pending = False

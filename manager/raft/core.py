@@ -222,7 +222,7 @@ class Raft:
         return self.role is Role.LEADER and self.log.term(self.log.applied) == self.term
 
     def probes(self, id: int) -> bool:
-        """Whether this leader does not know yet where that member's log ends."""
+        """Whether the leader is still probing for the end of this member's log."""
         progress = self.progress.get(id)
         return progress is not None and progress.state is ProgressState.PROBE
 
@@ -458,7 +458,7 @@ class Raft:
         self._configuration_changed()
         # Changes of the membership from earlier terms may still be uncommitted.
         self._conf_change_index = self.log.last_index
-        # An entry of our own term makes earlier ones committable (3.6.2) and reads possible (6.4).
+        # An entry in the leader's own term makes earlier entries committable (3.6.2) and reads possible (6.4).
         self._append_entry(Entry(type=Entry.TYPE_NORMAL))
         self._broadcast_append()
 
@@ -469,7 +469,7 @@ class Raft:
             self._transfer_timeouts += 1
             if not self._transferee_answered or self._transfer_timeouts >= _SLOW_TRANSFER:
                 self.transferee = NO_MEMBER
-            # Check-quorum: a leader that cannot reach a majority must not go on (6.2).
+            # Check-quorum: a leader that cannot reach a majority must step down (6.2).
             present = [id for id, progress in self.progress.items() if progress.active or id == self.id]
             if not has_quorum(self.conf, present):
                 self._become_follower(self.term, NO_MEMBER)
@@ -519,7 +519,8 @@ class Raft:
             if id != self.id and membership.may_vote(self.conf, id):
                 self._send(id, kind, term=term, index=index, log_term=log_term, context=context)
         if pre:
-            # A real candidate's own vote must be on disk first: `advance` counts it.
+            # In a real election (not a pre-vote), the candidate's own vote must be on disk first, so `advance` counts
+            # it.
             self._count_vote(self.id, True)
 
     def _count_vote(self, id: int, granted: bool) -> None:
@@ -815,7 +816,7 @@ class Raft:
         for id in set(self.progress) - set(members):
             del self.progress[id]
         if not membership.may_vote(self.conf, self.id):
-            # Removed (or made a learner): the change is committed, others can go on without us (4.2.2).
+            # This member was removed or made a learner. The change is committed, so the leader can step down (4.2.2).
             self._become_follower(self.term, NO_MEMBER)
             return
         if self.transferee not in members:

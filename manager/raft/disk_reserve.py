@@ -25,7 +25,7 @@ class Reserve:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._step = 0
-        # The offset up to which the file has blocks.
+        # The offset up to which the file's blocks are allocated.
         self._end = 0
 
     def refill(self, size: int) -> bool:

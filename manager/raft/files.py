@@ -1,4 +1,4 @@
-"""Makes reads of a log file return what is on the disk, not what a failed sync left in the page cache."""
+"""Makes reads of a log file return the data on disk, not data that a failed sync left in the page cache."""
 
 import os
 from pathlib import Path

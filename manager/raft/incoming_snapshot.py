@@ -40,7 +40,7 @@ class IncomingSnapshot:
         self._draft.write(piece)
 
     async def finish(self) -> None:
-        """The snapshot is complete: sync it to the disk. Raises OSError."""
+        """Sync the completed snapshot to disk. Raises OSError."""
         await self._do(lambda: self.draft.finish())
 
     async def _do(self, call: Callable[[], None]) -> None:

@@ -39,7 +39,7 @@ class LogWriter:
     ) -> None:
         """`hard_state` is the state already on disk.
 
-        `changed` is called when `trouble` changes, and `refused` when a write fails.
+        `changed` is called when the `trouble` attribute changes, and `refused` when a write fails.
         """
         self._storage, self._persisted, self._metrics = storage, hard_state, metrics
         self._changed, self._refused = changed, refused

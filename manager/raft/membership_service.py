@@ -65,7 +65,7 @@ class GroupChanges:
         """
         self._raft, self._member, self._transport, self._quorum = raft, member, transport, quorum
         self._propose, self._read_barrier, self._is_leader, self._send = propose, read_barrier, is_leader, send
-        # Set when there is a learner to be made a voter.
+        # Set when a learner is waiting to be promoted to voter.
         self._joined = asyncio.Event()
         # Set when a message arrives from any member. None while nobody is waiting.
         self._heard: asyncio.Event | None = None
@@ -172,7 +172,7 @@ class GroupChanges:
         return best
 
     async def join(self, node_id: str, address: str, raft_id: int) -> RaftJoinResponse:
-        """Add a member as a learner, after calling it back. Raises a FlotaError."""
+        """Check that a joining manager is reachable, then add it as a learner. Raises a FlotaError."""
         if self._raft.role is not Role.LEADER:
             raise NotLeader(self._quorum.leader_address)
         answered = await self._transport.check(address)

@@ -53,7 +53,7 @@ from flota.v1.types_pb2 import Peer
 
 _log = structlog.get_logger("raft")
 _T = TypeVar("_T")
-# Seconds: a leader whose sync takes longer stops its heartbeats, so that the others elect another one.
+# Seconds. If a disk sync takes longer, the leader stops its heartbeats, so that a new leader is elected.
 _DISK_TIMEOUT = 2.0
 # Seconds between attempts to refill the reserve, and between transfers of leadership because the disk is full.
 _REFILL_INTERVAL = 0.5
@@ -91,7 +91,7 @@ class RaftNode:
         self._snapshots = Snapshotter(
             raft, storage, state_machine, transport, self._disk, metrics, lambda: self.config, self._wake.set
         )
-        # The keys that files are sealed with, and their renewal.
+        # The keys that encrypt the files, and the function that rotates them.
         self.keys, self.renew_keys = storage.keys, self._snapshots.renew_keys
         self._sender = Sender(transport, self._snapshots.send, raft.probes)
         self.quorum = QuorumWatch(raft, transport, self._disk, config)
@@ -186,14 +186,14 @@ class RaftNode:
         transport.attach(node)
         transport.set_peers(conf.members)
         if list(conf.voters) == [member.raft_id] and not conf.voters_outgoing:
-            # A single member has no others to wait for, so it does not wait for the next tick either.
+            # The only voter can campaign immediately, without waiting for the next tick.
             raft.campaign()
             node._wake.set()
         node._main = essential(node._run(), "the Raft member")
         return node
 
     async def stop(self) -> None:
-        """Transfer leadership if we have it, then stop. Nothing that was acknowledged is lost."""
+        """Transfer leadership if this member leads, then stop. No acknowledged write is lost."""
         if self.is_leader and len(self.raft.conf.voters) > 1:
             try:
                 await self.transfer_leadership()
@@ -256,12 +256,12 @@ class RaftNode:
 
     @property
     def leader_address(self) -> str:
-        """Address of the leader; empty when we know of none."""
+        """The leader's address; empty if no leader is known."""
         return self.quorum.leader_address
 
     @property
     def members(self) -> list[MemberStatus]:
-        """The group as we see it."""
+        """The status of all members, as seen by this member."""
         return self.quorum.members
 
     @property
@@ -281,7 +281,7 @@ class RaftNode:
 
     @property
     def trouble(self) -> RaftError | None:
-        """Why nothing can be committed at the moment; None when it may work soon."""
+        """The error that currently prevents commits; None if a commit may succeed soon."""
         return self.quorum.error() if self.quorum.cannot_commit else None
 
     async def watch_quorum(self) -> AsyncIterator[bool]:
@@ -360,16 +360,16 @@ class RaftNode:
     # Requests of the rest of the manager.
 
     async def propose(self, data: bytes) -> object:
-        """Commit `data`; returns what the state machine's `apply` returned for it here.
+        """Commit `data`, and return the result of the local state machine's `apply`.
 
-        Raises NotLeader, NoQuorum, TooMuchInFlight; ProposalDropped when it may still be committed later.
+        Raises NotLeader, NoQuorum, TooMuchInFlight, or ProposalDropped if the entry may still be committed later.
         """
         return await self._commit(
             lambda id: self._proposals.add(Entry(type=Entry.TYPE_NORMAL, data=data, proposal_id=id))
         )
 
     async def propose_conf_change(self, change: ConfChange) -> ConfState:
-        """Commit a change of the group; returns the new configuration. Raises MembershipRefused too."""
+        """Commit a membership change and return the new configuration. Raises like `propose`, and MembershipRefused."""
 
         def propose(id: int) -> None:
             try:
@@ -459,7 +459,7 @@ class RaftNode:
     # Callbacks from the transport (transport_service.Receiver).
 
     def receive(self, messages: Iterable[RaftMessage]) -> None:
-        """Feed the core. A removed member ignores what others still send to it."""
+        """Pass messages to the Raft core. A removed member ignores all messages."""
         if self.removed.is_set():
             return
         self._set_clock()
@@ -494,7 +494,7 @@ class RaftNode:
         return self._snapshots.begin(message)
 
     def receive_snapshot(self, message: RaftMessage, arrival: IncomingSnapshot) -> None:
-        """A snapshot has arrived completely."""
+        """Handle a completely received snapshot."""
         self._snapshots.arrived(message.snapshot, arrival)
         self.receive([message])
 

@@ -74,7 +74,7 @@ class Progress:
         return news
 
     def make_room(self) -> None:
-        """The follower is alive, but the window is full of appends that may all have been lost: allow one more."""
+        """Allow one more append when the follower is alive but its window is full of possibly lost appends."""
         while self.state is ProgressState.REPLICATE and self.inflight and self.blocked():
             self._drop_oldest_inflight()
 

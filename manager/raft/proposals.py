@@ -36,7 +36,7 @@ class Proposals:
         self._queue.append(entry)
 
     def take(self) -> list[Entry]:
-        """The next batch, without entries whose callers got an error: those must not be committed."""
+        """Return the next batch. Entries whose callers already got an error are dropped, so that they never commit."""
         entries, self._queue = [entry for entry in self._queue if self._future_of(entry) is not None], []
         return entries
 

@@ -44,13 +44,13 @@ class QuorumWatch:
 
     @property
     def leader_address(self) -> str:
-        """Address of the leader; empty when we know of none."""
+        """The leader's address; empty if no leader is known."""
         leader = membership.find(self._raft.conf, self._raft.leader)
         return leader.address if leader is not None else ""
 
     @property
     def members(self) -> list[MemberStatus]:
-        """The group as we see it."""
+        """The status of all members, as seen by this member."""
         return [self._status_of(member) for member in self._raft.conf.members]
 
     def _status_of(self, member: Member) -> MemberStatus:

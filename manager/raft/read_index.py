@@ -79,7 +79,7 @@ class ReadIndex:
         return {id for id, newest in self._answered.items() if newest >= round}
 
     def confirmed(self, conf: ConfState, own_id: int) -> list[WaitingRead]:
-        """Reads that may be served, because a quorum (to which we belong) has answered their round."""
+        """Return the reads that may be served, because a quorum (counting this member) answered their heartbeat."""
         newest = committed_index(conf, lambda id: self.round if id == own_id else self._answered.get(id, 0))
         while self._sent and self._sent[0][0] <= newest:
             self.confirmed_at = self._sent.popleft()[1]

@@ -75,7 +75,7 @@ class SnapshotDraft:
         write_all(self._descriptor, encode_record(self._number, sealed))
 
     def finish(self) -> None:
-        """The state is complete: sync it to the disk. Raises OSError."""
+        """Sync the completed draft to disk. Raises OSError."""
         assert self._descriptor is not None
         if self._gathered:
             self._write_next(bytes(self._gathered))

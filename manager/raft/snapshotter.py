@@ -180,7 +180,7 @@ class Snapshotter:
         if meta.index <= log.snapshot.index:
             return
         log.took_snapshot(meta)
-        # A follower that is being sent a snapshot needs the entries after it next: keep them.
+        # Keep the entries that a follower will need after the snapshot that it is receiving.
         sending = (one for one in self._raft.progress.values() if one.state is ProgressState.SNAPSHOT)
         config = self._config()
         surplus = max(meta.index - config.keep_entries, log.index_before_last(config.keep_bytes, meta.index))

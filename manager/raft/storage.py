@@ -70,7 +70,7 @@ class Storage:
         self._hard_state = HardState()
         # The index of a snapshot that has voided all existing records, which the next record must state. 0 if none.
         self._restored = 0
-        # Whether the disk was too full to refill the reserve (disk_reserve.py), so that records use it up.
+        # Whether the disk was too full to refill the reserve (disk_reserve.py), so that new records consume it.
         self.is_on_reserve = False
 
     @classmethod
@@ -176,7 +176,7 @@ class Storage:
         self._segments.append(segment)
 
     def _join(self, loaded: Loaded) -> None:
-        """Make snapshot, entries and hard state agree, whatever was written last before a crash."""
+        """Reconcile the snapshot, the entries and the hard state, whichever was written last before a crash."""
         meta, entries = loaded.snapshot, loaded.entries
         if entries and entries[0].index > meta.index + 1:
             raise StorageCorrupt(

@@ -46,7 +46,7 @@ _MAX_PAUSE = 1.5
 # Seconds between two keepalives on an idle stream, at most.
 _KEEPALIVE = 0.2
 _CONNECT = 2.0
-# Seconds for calling back a joining manager; SwarmKit's value.
+# Timeout in seconds for the connectivity check to a joining manager, as in SwarmKit.
 _CALL_BACK = 5.0
 # The timeout in seconds for checking an address that may no longer belong to a manager.
 _ASK = 1.5
@@ -193,7 +193,7 @@ class RaftTransport:
         self._connect()
 
     def redirect(self, raft_id: int, address: str) -> None:
-        """Reach a member at this address, until the configuration has another one for it."""
+        """Use this address for a member until the configuration changes the member's address."""
         if raft_id in self._members:
             self._found[raft_id] = address
             self._connect()
@@ -259,7 +259,7 @@ class RaftTransport:
                     await call.done_writing()
                     await call
                 except asyncio.InvalidStateError:
-                    # The call ended before all was written: its status says why.
+                    # The call ended before everything was written. Awaiting it raises the reason.
                     await call
                     raise
                 finally:

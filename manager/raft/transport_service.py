@@ -56,7 +56,7 @@ class Receiver(Protocol):
         """Return the destination for a snapshot that is starting to arrive."""
 
     def receive_snapshot(self, message: RaftMessage, arrival: IncomingSnapshot) -> None:
-        """A whole snapshot arrived, and is on the disk; the member owns it from now on."""
+        """Take ownership of a snapshot that has been fully received and written to disk."""
 
     def mark_removed(self, reason: str) -> None:
         """Called when another member reports that this member was removed."""

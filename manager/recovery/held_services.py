@@ -18,7 +18,7 @@ from flota.v1.types_pb2 import TaskState
 
 
 def release(tx: Transaction, service_id: str, missing_images: Collection[str], now: float, rng: Random) -> None:
-    """Remove the service's hold, or record what it still waits for."""
+    """Release the held service, or record what it is still waiting for."""
     stored, cluster = tx.services.get(service_id), next(iter(tx.clusters))
     if stored is None or not stored.HasField("recovery_hold"):
         return

@@ -20,7 +20,7 @@ Renames = Mapping[Constraint, str]
 def replace_nodes(tx: Transaction, op: Operation, replacements: Mapping[str, str]) -> Renames:
     """Replace lost nodes, given by id. Raises NotFound, FailedPrecondition.
 
-    All are replaced at once, because one's replacement may have the hostname of another lost node.
+    All nodes are replaced at once, because a replacement node may have the hostname of a different lost node.
     """
     stored = next(iter(tx.clusters))
     cluster, replaced = copy.deepcopy(stored), []

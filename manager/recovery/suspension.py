@@ -8,7 +8,7 @@ from flota.manager.store import Store, WatchClosed
 from flota.specs.recovery import is_isolated
 from flota.v1.objects_pb2 import Cluster
 
-# Seconds. The same time that a service may lack replicas before it raises an alarm.
+# Seconds. Equal to the time for which a service may lack replicas before it raises an alarm.
 ALARM_DELAY = 60.0
 
 

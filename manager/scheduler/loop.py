@@ -76,7 +76,7 @@ class Scheduler(WatchLoop):
         self._affinities = Affinities(self._nodes)
         self._successions = Successions(self._nodes, self._tables)
         self._kept = SlotReservations(self._nodes, self._tables)
-        # Tasks to place now, and tasks for which there was no node; by id, oldest first.
+        # The tasks to place now, and the tasks for which no node was found. Both are by id, oldest first.
         self._waiting: dict[str, Task] = {}
         self._stuck: dict[str, Task] = {}
         self._capacity_seen = 0
@@ -304,13 +304,13 @@ class Scheduler(WatchLoop):
         """Place a task on its predecessor's node if it fits there, ignoring node pressure. Return whether it was
         placed.
         """
-        # After a failover or a failed move, the task's place is its volume's new home.
+        # After a failover or a failed move, the task must run on its volume's new home node.
         forced = (one for one in homes.homes_of(task, self._tables) if one.HasField("promoted") or one.move.returning)
         info = self._nodes.nodes.get(next((home.node_id for home in forced), task.former_node_id))
         if info is None or task.moves:
             return False
         has_reservation = self._has_reservation_on(task, info.id)
-        # A task that has crashed and fits nowhere else need not wait for the reboot of its node.
+        # A crashed task that fits on no other node need not wait for its node's reboot.
         is_active = info.node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
         before_reboot = is_active and info.node.reboot.phase == NodeReboot.PHASE_MOVING
         if not (has_reservation or task.room_after or info.node.description.pressures or before_reboot):
@@ -350,7 +350,7 @@ class Scheduler(WatchLoop):
     def _avoided_by(self, task: Task) -> frozenset[str]:
         return avoided_by(task, self._nodes, self._tables, self._clock.now())
 
-    # For tasks that are about to be created.
+    # Called by other loops for tasks that they are about to create.
 
     def assign_new(self, new: Iterable[Task], replaced: Iterable[Task]) -> dict[str, Node]:
         """Assign nodes, in place, to tasks that are not stored yet. Return the node of each assigned task by task id.

@@ -25,7 +25,8 @@ from flota.v1.platforms import platform_fits
 from flota.v1.task_states import is_one_off, is_presumed_lost
 from flota.v1.types_pb2 import GenericResource, NodeAvailability, NodeState, NodeTunnels, TaskState
 
-# Seconds a failure counts, and how many make a node the last choice (SwarmKit's monitorFailures and maxFailures).
+# How long a failure counts, in seconds, and how many failures make a node the last choice (SwarmKit's monitorFailures
+# and maxFailures).
 FAILURES_COUNT_FOR = 300.0
 TOO_MANY_FAILURES = 5
 
@@ -183,7 +184,7 @@ class NodeSet:
         return info.id != self._oldest[1]
 
     def last_choice(self, demand: Demand, now: float) -> set[str]:
-        """The nodes that get such a task only if no other can take it."""
+        """The nodes that get a task with this demand only if no other node can take it."""
         found, nodes = self.flapping(now), self.nodes
         if demand.plain_networks:
             found |= self._sides.last_choice(lambda one: nodes[one].active, lambda one: self.is_cut_off(nodes[one]))
@@ -434,7 +435,7 @@ def fullness(info: NodeInfo) -> float:
 
 
 def statically_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
-    """Whether a node passes the filters that do not depend on what runs there."""
+    """Whether a node passes the filters that do not depend on its running tasks."""
     return (
         info.ready
         and info.id not in nodes.set_aside

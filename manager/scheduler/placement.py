@@ -32,7 +32,7 @@ from flota.manager.scheduler.nodes import (
 from flota.specs.limits import DEFAULT_REPLICAS_PER_NODE
 from flota.v1.types_pb2 import GenericResource
 
-# The fields of a rank, from its lowest bit.
+# The bit fields of a rank, starting from the lowest bit.
 _PLACE_BITS = 20
 _ACTIVE = 1 << _PLACE_BITS
 _ACTIVE_BITS = 24

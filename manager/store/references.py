@@ -21,7 +21,7 @@ SECRET_NAME, CONFIG_NAME = "secret name", "config name"
 # The host of a route, which refers to the certificates that are valid for it.
 HOST = "host"
 
-# By the kind's word: the path of each field, and what it refers to.
+# By kind name: the path of each referring field, and the type of object that it refers to.
 FIELDS: Mapping[str, Mapping[str, str]] = {
     "service": {
         "spec.task.container.secrets.secret_id": SECRET,

@@ -64,17 +64,17 @@ class Kind:
     # Returns an object's name, for kinds with unique names.
     name: Callable[[Any], str] | None = None
     indices: dict[str, Keys] = field(default_factory=dict)
-    # The keys of all indices at once, in their order, for kinds where a special function pays off.
+    # An optional function that computes the keys of all indices at once, in order, where that is faster.
     keys: Callable[[Any], list[Iterable[Hashable]]] | None = None
     # Writing such an object is refused until all managers support this feature.
     feature: features.Feature | None = None
-    # The name that users know it by, if that is not the unique one.
+    # Returns the name shown to users, if it differs from the unique name.
     display_name: Callable[[Any], str] | None = None
     labels: Callable[[Any], Mapping[str, str]] | None = None
     # Summarizes a change for `flota events`, under the type `event_type` or else `word`.
     summary: Callable[[Any, summaries.Change], summaries.Summary] | None = None
     event_type: str = ""
-    # Every user may read it through Control.Watch; access/redaction.py removes confidential fields.
+    # Whether every user may read this kind through Control.Watch. access/redaction.py removes confidential fields.
     watchable: bool = False
 
 
@@ -362,7 +362,7 @@ _WORDS: dict[type[Any], str] = {kind.message: kind.word for kind in KINDS.values
 
 
 def word_of(thing: StoreObject) -> str:
-    """The kind's word for an object: "task" for a Task."""
+    """Return the name of an object's kind: "task" for a Task."""
     return _WORDS[type(thing)]
 
 

@@ -128,7 +128,7 @@ class Store:
 
     @property
     def cluster(self) -> Cluster | None:
-        """The one cluster object, once there is one."""
+        """The cluster object; None before the swarm is initialized."""
         return next(iter(self.clusters), None)
 
     @property
@@ -137,7 +137,7 @@ class Store:
         return self._index
 
     def use(self, proposer: Proposer) -> None:
-        """Set what replicates transactions to the other managers. Needed before the first `update`."""
+        """Set the proposer that replicates transactions to the other managers. Call this before the first `update`."""
         self._proposer = proposer
 
     async def catch_up(self) -> None:
@@ -159,7 +159,8 @@ class Store:
         if self._proposer is None:
             raise StoreError("this store has no way to commit anything yet")
         refusal: Conflict | None = None
-        # Whether the tables are known to hold what was committed before the call. A successful commit proves it.
+        # Whether the tables are known to include everything committed before this call. A successful commit proves
+        # that.
         current = False
         for _ in range(_ATTEMPTS):
             transaction, index = self.trial(), self._index
@@ -354,7 +355,7 @@ class Store:
 
 
 def _opened(envelope: Object) -> tuple[str, Any]:
-    """The object in an envelope, and its kind's word. Raises ValueError when there is none."""
+    """Return the kind name and the object in an envelope. Raises ValueError if the envelope has no object."""
     word = envelope.WhichOneof("kind")
     return (word, getattr(envelope, word)) if word is not None else opened(envelope)
 

@@ -38,7 +38,7 @@ _REPORTED_STATES = {
 
 
 class Change(NamedTuple):
-    """What a summary function knows besides the object's new state."""
+    """The context that a summary function gets in addition to the object's new state."""
 
     # create, update or remove.
     action: str

@@ -132,7 +132,7 @@ class Transaction:
         self.actions[word, thing.id] = StoreAction(kind=StoreAction.KIND_REMOVE, object=wrap(_key_only(thing)))
 
     def require(self, thing: StoreObject) -> None:
-        """Make this transaction fail if `thing` has changed or gone when it is applied."""
+        """Make this transaction fail if `thing` has been changed or removed by the time it is applied."""
         key = (word_of(thing), thing.id)
         if key not in self.actions:
             self.actions[key] = StoreAction(kind=StoreAction.KIND_REQUIRE, object=wrap(_key_only(thing)))

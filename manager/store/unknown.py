@@ -12,7 +12,7 @@ _BYTES = 2
 
 
 def opened(envelope: Object) -> tuple[str, ObjectHead]:
-    """The word of an unknown kind, and the object. Raises ValueError for an envelope with nothing in it."""
+    """Return the kind name and header of an object of unknown kind. Raises ValueError for an empty envelope."""
     for field in UnknownFieldSet(envelope):  # type: ignore[attr-defined]  # the stubs do not know
         if field.wire_type == _BYTES:
             return f"#{field.field_number}", ObjectHead.FromString(field.data)

@@ -16,7 +16,7 @@ from flota.manager.store.packed_events import PackedEvents, Packer
 
 # The number of events kept as messages. Older ones are serialized.
 _UNPACKED = 200
-# Bytes of the transactions that are kept as messages, and of the packed ones. A config alone may have a megabyte.
+# Byte limits for the retained transactions, unpacked and packed. A single config may be a megabyte.
 _MAX_UNPACKED_BYTES, _MAX_PACKED_BYTES = 4 << 20, 32 << 20
 
 
@@ -25,7 +25,7 @@ class WatchClosed(Exception):
 
 
 class Watcher:
-    """An open watch; use it as a context manager, iterate to wait."""
+    """An open watch. Use it as a context manager, and iterate over it to wait for events."""
 
     def __init__(self, hub: "WatchHub", words: frozenset[str]) -> None:
         self._hub = hub

@@ -1,4 +1,4 @@
-"""Where the only writer of a volume with driver options may go. Such a volume has no home. Pure.
+"""Placement rules for the only writer of a volume with driver options. Such a volume has no home. Pure.
 
 See docs/reference/volumes.md.
 """

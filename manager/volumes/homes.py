@@ -396,7 +396,7 @@ def claim(tx: Transaction, task: Task, node: Node) -> bool:
         elif home is None:
             write(tx, _new_home(name, tx, task.id), node, writers)
         else:
-            # Only a writer moves a home.
+            # Only a writer can change a volume's home.
             tx.require(home)
     return True
 
@@ -424,7 +424,7 @@ def _binds_elsewhere(home: VolumeHome, service: Service, node: Node, tables: Rea
 
 
 def settle(tx: Transaction, name: str, writer: str, node: Node, salt: str) -> None:
-    """Record that the service `writer` has its data on `node`. Other writers keep the home that they have."""
+    """Record that the service `writer` has its data on `node`. Other writers keep their current homes."""
     own = own_home(name, writer, tx)
     if own is not None and own.node_id == node.id:
         return
@@ -458,7 +458,7 @@ def first_home(name: str, node: Node, tables: ReadTables) -> VolumeHome:
 
 
 def lost_home(name: str, writer: str, state: VolumeCopy, tables: ReadTables) -> VolumeHome:
-    """A home on no node, from which a forgotten copy can be promoted; not stored yet."""
+    """Build an unstored home without a node, from which a forgotten copy can be promoted."""
     home = _new_home(name, tables, "")
     home.node_id, home.hostname, home.epoch = "lost", "a lost node", state.epoch
     home.writers.append(writer)

@@ -18,14 +18,17 @@ class Cause(Enum):
     SWAPPED = auto()
     ONLY_COPY = auto()
     ONLY_BACKUP = auto()
-    # A backup target has not been searched yet, or cannot be.
+    # A backup target has not been searched yet, or cannot be searched.
     SEARCHING = auto()
     SEARCH_FAILED = auto()
 
 
 @dataclass(frozen=True)
 class Wait:
-    """`places` are hostnames or backup targets. `remedies` are pairs of a purpose and its command, if it has one."""
+    """Why a task waits for its volume. `places` are hostnames or backup targets.
+
+    `remedies` are pairs of a purpose and an optional command.
+    """
 
     cause: Cause
     volume: str

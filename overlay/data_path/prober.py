@@ -84,7 +84,7 @@ class _SuspectPath:
 
 
 class DataPathProber:
-    """Owned by one Network; the worker runs it while the node is in a swarm."""
+    """Probes the data path. Owned by one Network; the worker runs it while the node is in a swarm."""
 
     def __init__(
         self,
@@ -255,7 +255,7 @@ class DataPathProber:
                     suspect.target = _Target(other, version)
                 else:
                     del self._paths[node_id]
-        # A lossy path makes balancers lose probes too, and it is the more precise finding.
+        # Prefer reporting a lossy path: it also makes balancers lose probes, and is the more precise finding.
         has_lossy_path = any(suspect.history.is_lossy for suspect in self._paths.values())
         self._balancers = {
             balancer: history

@@ -14,7 +14,7 @@ MAX_NODES, MAX_NETWORKS, MAX_EXTRA_NETWORKS = 128, 6, 6
 # A sample with few nodes is padded to this many paths by probing the same nodes on other networks.
 MIN_PATHS = 24
 
-# One task for each network and node.
+# By network and node: one task to probe.
 Paths = Mapping[str, Mapping[str, NetworkPeer]]
 
 

@@ -31,7 +31,7 @@ T = TypeVar("T")
 _MAX_CHANGED = 256
 # The claim time of a task whose service no longer has the name. It sorts after all real claims.
 _GIVEN_UP = 1 << 64
-# The stacks whose records count; None = all.
+# The stacks whose DNS records are visible; None means all.
 Stacks = Container[str] | None
 
 

@@ -19,7 +19,7 @@ from flota.overlay.dns.upstream import HostConfiguration, Upstream
 ADDRESS = "127.0.0.11"
 # The listening port, which is above the ephemeral range. balance.base_rules redirects port 53 to it.
 PORT = 61053
-# Queries read from a socket before other tasks get their turn.
+# The number of queries to read from one socket before serving other tasks.
 _BURST = 32
 _IDLE = 10.0
 _CONNECTIONS = 64

@@ -187,7 +187,7 @@ class Upstream:
                 if not answered.done():
                     answered.set_exception(error)
                 return
-            # A connected socket receives only from the server; a wrong identifier is a late or forged answer.
+            # A connected socket receives only from the server, so a wrong query id indicates a late or forged answer.
             if len(data) >= 12 and data[:2] == query[:2] and not answered.done():
                 answered.set_result(data)
 

@@ -74,7 +74,7 @@ def parse(data: bytes) -> Question:
         raise refusal from None
     end = offset + 5
     limit, edns = PLAIN_SIZE, False
-    # OPT, if it is there, is almost always the only additional record: root name, type, size.
+    # An OPT record is almost always the only additional record. It begins with the root name, its type and the size.
     if additionals and len(data) >= end + 5 and data[end] == 0 and data[end + 1 : end + 3] == b"\x00\x29":
         edns = True
         limit = min(max(PLAIN_SIZE, int.from_bytes(data[end + 3 : end + 5], "big")), _LARGEST_UDP)

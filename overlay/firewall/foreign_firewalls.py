@@ -72,7 +72,7 @@ def rules_to_add(listing: str) -> str:
 
 
 def rules_to_remove(listing: str) -> str:
-    """Commands that remove our exceptions; "" if there are none. Pure."""
+    """Return the commands that remove flota's exceptions, or "" if there are none. Pure."""
     return _to_remove(listing, "FORWARD", CHAIN) + _to_remove(listing, "INPUT", _INPUT_CHAIN)
 
 

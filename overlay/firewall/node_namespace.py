@@ -35,7 +35,7 @@ class NodeNamespace:
         # The VXLAN identifiers of this node's networks, and the VTEPs that may send frames for them.
         self._known: tuple[Set[int], Set[str]] = (frozenset(), frozenset())
         self._lookalikes: Set[str] | None = None
-        # Our rules as the kernel lists them.
+        # flota's rules as the kernel lists them.
         self._listing = ""
 
     def make(self) -> None:

@@ -48,7 +48,7 @@ def _accepts(allowed: Iterable[str]) -> Iterable[str]:
     for family, listed in (("ip", ipv4), ("ip6", ipv6)):
         if listed:
             yield f"{family} saddr {{ {listed} }} accept"
-            # Other nodes see this node's tasks under its address, so they count as that address here, too.
+            # Other nodes see this node's tasks under the node's address, so treat local tasks the same way.
             yield f'iifname "{UPLINK_PREFIX}*" {family} daddr {{ {listed} }} accept'
 
 

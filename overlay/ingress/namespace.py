@@ -1,6 +1,6 @@
-"""The ingress network's own namespace, as a place where programs of the node listen and connect to tasks.
+"""Lets the node's programs listen and connect to tasks inside the ingress network's namespace.
 
-The reverse proxy runs there, and probes of the ingress network start there.
+The reverse proxy and the probes of the ingress network run in that namespace.
 """
 
 import os

@@ -30,7 +30,7 @@ class Readiness:
         return self._ready
 
     def is_avoided(self, place: Place) -> bool:
-        """Whether a task is passed on as not ready because it does not answer."""
+        """Whether a task is reported as not ready because it does not answer probes."""
         return place in self._withheld and place in self._suspected
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:

@@ -53,7 +53,7 @@ class Balancer:
             namespace = task_namespace(self._run_directory, task_id)
             tables = await self._threads.inside(namespace, lambda: libnftables.load("list tables ip6"))
             loaded.has_ipv6 = "table ip6 flota" in tables
-            # One at a time: the library would look for the first in what it read for the last.
+            # List one table per call. In a combined call, libnftables caches only the last table and misses the first.
             for listed in ("list table ip flota", *(["list table ip6 flota"] if loaded.has_ipv6 else [])):
                 listing = await self._threads.inside(namespace, partial(libnftables.load, listed))
                 addresses, rows = balance.loaded(listing)

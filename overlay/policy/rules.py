@@ -49,7 +49,7 @@ def rules(service_id: str, allow_from: Sequence[str], peers: Sequence[NetworkPee
         'iifname "lo" accept',
         # Neighbour discovery, errors, and the nodes' probes.
         "meta l4proto { icmp, icmpv6 } accept",
-        # Published ports and the reverse proxy: nothing else comes from the gateway.
+        # Accept frames from the gateway, which carries only published ports and the reverse proxy.
         f"@ll,48,16 0x{NODE_MAC_PREFIX.hex()} accept",
         *(f"{match} ct mark set {mark} accept" for match in admitted),
         *(

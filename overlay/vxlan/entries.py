@@ -36,7 +36,7 @@ class Entries:
         # The last state that `program` applied.
         self._done: Forwarding | None = None
         self._subnets: tuple[str, ...] = ()
-        # The marks of entry nodes, their neighbour entries, and what both were computed from.
+        # The entry nodes' marks and neighbour entries, and the inputs that they were computed from.
         self._marks: dict[int, str] = {}
         self._hops: dict[str, str] = {}
         self._marked: tuple[object, ...] = ()

@@ -143,14 +143,14 @@ class Segments:
             attachments.remember(old, self._run_directory)
             self._remove_unused()
             raise
-        # No new packets take these interfaces: the default routes already lead elsewhere.
+        # No new packets use these interfaces, because the default routes already point elsewhere.
         self._unplug(old, gone)
         self._attached[new.id] = set(networks)
         attachments.remember(new, self._run_directory)
         self._remove_unused()
 
     def _unplug(self, task: Task, networks: Set[str]) -> None:
-        """Take an attached task off some of its networks."""
+        """Disconnect an attached task from some of its networks."""
         for network_id in networks & self._segments.keys():
             self._segments[network_id].unplug(task.id, wait=True)
         in_lan = [one for one in task.networks if one.network_id in networks - self._segments.keys()]

@@ -108,7 +108,7 @@ class WanDevice:
         node.send(prefix_route(index, _single(to), own) for to, own in sources.items() if source_toward(to) != own)
 
     def _set_up(self, version: int) -> None:
-        # A relay sends packets out of the device that they came in by.
+        # A relay forwards packets through the same device that received them.
         namespaces.set_sysctl(f"ipv4.conf.{self.name}.accept_redirects", "0")
         namespaces.set_sysctl(f"ipv4.conf.{self.name}.send_redirects", "0")
         namespaces.set_sysctl(f"ipv6.conf.{self.name}.disable_ipv6", "0" if version == 6 else "1")

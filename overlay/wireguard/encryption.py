@@ -78,7 +78,7 @@ class Encryption:
         self._confirmed = frozenset(key.public_key for key in keys)
 
     async def newest_is_known(self) -> bool:
-        """Whether the managers, and all nodes with a session, have our newest key."""
+        """Whether the managers and all nodes with a session have this node's newest key."""
         if self._tunnels.keys.newest.public not in self._confirmed:
             return False
         return await self._kernel.call(self._tunnels.newest_is_known)

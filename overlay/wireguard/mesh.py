@@ -187,7 +187,7 @@ class Tunnels:
         return {key for key, when in self._handshakes(sending).items() if when}
 
     def newest_is_known(self) -> bool:
-        """Whether all nodes with a session have our newest key. Raises KernelRefused."""
+        """Whether all nodes with a session have this node's newest key. Raises KernelRefused."""
         if not self.is_up:
             return True
         old, new = self._handshakes(self.keys.keys[0]), self._handshakes(self.keys.newest)
@@ -302,8 +302,8 @@ class Tunnels:
 
 
 def _device_mtu(address: str, underlay: int) -> int:
-    """Large enough for VXLAN with a packet of 1280 bytes, over any underlay: WireGuard's packets are fragmented then.
+    """Return an MTU that fits a 1280-byte packet plus VXLAN, even if WireGuard's packets must then be fragmented.
 
-    The MTU of other networks keeps their packets in one piece.
+    Other networks have an MTU that avoids fragmentation.
     """
     return max(tunnel_mtu(underlay, version_of(address)), SMALLEST_MTU_IPV6 + VXLAN_OVERHEAD[6])

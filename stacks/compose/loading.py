@@ -53,7 +53,7 @@ class Project:
     unset: dict[str, Place] = field(default_factory=dict)
     # A line for each ignored item.
     passed_over: list[str] = field(default_factory=list)
-    # The services that no profile enables, unfinished. Other services may be built on their images.
+    # The services that no profile enables, not finalized. Other services may be built from their images.
     disabled: dict[str, Map] = field(default_factory=dict)
 
     @property

@@ -111,7 +111,7 @@ def _explained(tree: Map, error: Any) -> Iterable[ComposeError]:
             yield _error(tree, [*path, key], _unknown_key(path, key, error))
         return
     if "propertyNames" in error.absolute_schema_path:
-        # The key itself is invalid: `instance` is the key.
+        # The error is about a key, so `instance` is that key.
         path.append(error.instance)
     yield _error(tree, path, _message(error))
 

@@ -67,7 +67,7 @@ class Build:
     shm_size_bytes: int = 0
     # All services that run the image, including those that only name it.
     services: tuple[str, ...] = ()
-    # Name of a context → the service whose newly built image it is.
+    # Maps a context name to the service whose newly built image serves as that context.
     service_contexts: Mapping[str, str] = field(default_factory=dict)
     # The services with built images that `depends_on` leads to, directly or through other services.
     depends_on: tuple[str, ...] = ()
@@ -120,7 +120,7 @@ def _add_disabled_bases(services: Map, used: list[str], disabled: Mapping[str, M
 
 
 def ambiguous_images(services: Map) -> set[str]:
-    """Return the image names that services give to different builds."""
+    """Return the image names that several services use for different builds."""
     builds = {(one["image"], repr(one["build"])) for one in services.values() if "build" in one and one.get("image")}
     return {image for image, count in Counter(image for image, _ in builds).items() if count > 1}
 

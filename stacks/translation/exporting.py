@@ -100,7 +100,7 @@ class _Files:
         self._plain: dict[str, str] = {}
 
     def _name(self, section: str, name: str) -> str:
-        """A version's name in the file: the plain one, unless another version is in use, too."""
+        """A version's name in the exported file: the unversioned name, unless another version is also in use."""
         config = self._configs.get(name) if section == "configs" else None
         plain = name_of(config) if config is not None else name
         return plain if self._plain.setdefault(plain, name) == name else name

@@ -21,7 +21,7 @@ def gpu_count(service: Map, deploy: Map, spot: Spot) -> int:
 
 
 def overridden_gpus(service: Mapping[str, Any]) -> str:
-    """A key whose request for GPUs is overridden by another one; empty if there is none."""
+    """The key whose GPU request is overridden by another key; empty if there is none."""
     reservations = service.get("deploy", {}).get("resources", {}).get("reservations", {})
     generic = reservations.get("generic_resources", ())
     in_devices = any(map(is_gpu, reservations.get("devices", ())))

@@ -19,7 +19,7 @@ from flota.v1.types_pb2 import (
     PortConfig,
 )
 
-# Common in files, but without effect: tasks are spread evenly over nodes anyway.
+# These preferences are common in Compose files but have no effect, because tasks are spread over nodes anyway.
 SPREAD_OVER_NODES = ("node.id", "node.hostname")
 
 
@@ -28,7 +28,7 @@ def set_deploy(spec: ServiceSpec, service: Map, spot: Spot) -> None:
     deploy: Map = service.get("deploy", Map(spot.place))
     _set_mode(spec, deploy, spot.of(service, "deploy"))
     resources = spec.task.resources
-    # Earlier releases wrote these even when empty. Without them the spec would differ, and tasks would be replaced.
+    # Earlier releases wrote these messages even when empty. Omitting them would change the spec and replace the tasks.
     for part in (resources.limits, resources.reservations, spec.task.restart, spec.task.placement, spec.endpoint):
         part.SetInParent()
     generic, gpus = resources.reservations.generic, gpu_count(service, deploy, spot)

@@ -193,7 +193,7 @@ def _mount_path(tree: Map, path: list[str | int]) -> list[str | int]:
 
 
 def _covers_nested(words: str) -> bool:
-    """Whether an error text also applies to all fields below its own."""
+    """Whether an error text also applies to the nested fields of its field."""
     return words == "{allowed}"
 
 

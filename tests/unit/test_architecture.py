@@ -1,4 +1,4 @@
-"""The structure that docs/architecture.md promises: packages import downwards only, and every list of them agrees."""
+"""Checks the structure in docs/architecture.md: packages import only lower layers, and all package lists agree."""
 
 import ast
 import functools

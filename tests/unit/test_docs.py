@@ -32,7 +32,7 @@ every_document = pytest.mark.parametrize("document", DOCUMENTS, ids=page_name)
 def test_named_files_exist(document: Path) -> None:
     """`a/b.py` may abbreviate any path with that suffix."""
     named = re.findall(r"`([\w./-]+\.(?:py|proto|sh))`", document.read_text())
-    # The tutorial's reader writes files of their own, each introduced by its name.
+    # Skip the files that the tutorial tells the reader to create. Each is introduced by its name.
     named = set(named) - set(re.findall(r"^`(\S+)`:\n```", document.read_text(), re.MULTILINE))
     assert [name for name in named if not any(path.endswith(f"/{name}") for path in SOURCES)] == []
 

@@ -77,7 +77,7 @@ def test_the_install_script_waits_for_an_apt_that_is_busy(tmp_path: Path, refusa
 
 
 def test_the_package_leaves_forwarding_to_the_worker() -> None:
-    """The worker limits forwarding to flota's networks only where it has turned it on (overlay/firewall/router.py)."""
+    """The worker restricts forwarding to flota's networks only if it enabled it itself (overlay/firewall/router.py)."""
     texts = [text for path, text in installation.wanted_files(Path("flota")) if path.parent.name == "sysctl.d"]
     assert texts
     assert [line for text in texts for line in text.splitlines() if re.match(r"net\..*forward", line)] == []

@@ -29,7 +29,7 @@ def test_a_removed_network_leaves_no_entries(make, complete: bool) -> None:
     model.apply([AssignmentChange(**item) for item in _ADDED], False)
     assert tables_naming([model], _IDS)
     removals = [AssignmentChange(action=AssignmentChange.ACTION_REMOVE, **item) for item in _REMOVED]
-    # A removal may name what the node does not have.
+    # Removing an object that the node does not have must be harmless.
     for _ in range(2):
         model.apply([] if complete else removals, complete)
         assert not tables_naming([model], _IDS)

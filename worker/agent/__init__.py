@@ -1,1 +1,1 @@
-"""The worker's side of the cluster: its session with a manager, assignments in, status reports out."""
+"""The worker's side of the cluster: the manager session, which receives assignments and sends status reports."""

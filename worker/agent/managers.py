@@ -1,10 +1,10 @@
 """Selects the managers to connect to, with timeouts and backoff. Pure.
 
-Every session message brings the list of managers. One that failed goes to the end of the list; a successful session
-resets the backoff. Backoff is exponential with jitter, so that a cluster's workers do not reconnect all at once. The
-address that worked last is kept even if managers do not list it: this node may not reach the listed ones. The
-addresses through which the node joined come last: it may know only one manager, which was gone
-before it sent the others.
+Every session message contains the list of managers. A manager that failed moves to the end of the list, and a
+successful session resets the backoff. Backoff is exponential with jitter, so that workers do not all reconnect at once.
+
+The last working address is kept even if the managers do not list it, because the listed addresses may be unreachable
+from this node. The join addresses are tried last. They help if the only known manager failed before it sent the list.
 """
 
 from collections.abc import Iterable

@@ -160,7 +160,7 @@ class Membership:
         try:
             await self._keep_sessions()
         finally:
-            # Tasks outlive a membership when the node's address changes, and must not wait for its session.
+            # When the node's address changes, its tasks outlive this membership. They must not wait for its session.
             self._connected = False
             await cancel(*self._retired)
 
@@ -296,7 +296,7 @@ class Membership:
                 _log.exception("applying assignments failed with an internal error", by=type(taker).__name__)
                 conditions.report(Code.COMPONENT_FAILING, subject, reason(error))
             else:
-                # Only a complete set makes up for changes that were missed.
+                # Only a full assignment set recovers from missed changes.
                 if assigned.complete:
                     conditions.clear(Code.COMPONENT_FAILING, subject)
 
@@ -357,8 +357,8 @@ class Membership:
 
     def _ended(self, serving: asyncio.Task[None]) -> None:
         self._retired.discard(serving)
-        # gRPC closes a connection only when its call objects are freed. Those of failed calls are in reference cycles
-        # with their exceptions, and an idle worker allocates too little to start the collector.
+        # gRPC closes a connection only when its call objects are freed. Failed calls are in reference cycles with their
+        # exceptions, and an idle worker allocates too little to trigger garbage collection.
         serving.get_loop().call_later(_COLLECT_AFTER, gc.collect)
         if not serving.cancelled() and (defect := serving.exception()) is not None:
             _log.error("calls on a former connection failed with an internal error", defect=repr(defect))
@@ -376,7 +376,7 @@ class Membership:
             with suppress(FileNotFoundError):
                 self._identity.reload()
             if self._identity.root_pem != reported_root and self._identity.certificate_pem == link.certificate_pem:
-                # Only the root has changed, which the description reports to managers.
+                # Only the root CA has changed. The node's description reports it to the managers.
                 reported_root = self._identity.root_pem
                 self._description.refresh()
 

@@ -40,7 +40,7 @@ class ReportStream:
         self._ended: FlotaError | None = None
 
     async def run(self) -> None:
-        """Ends only by raising a FlotaError, which all pending `ask` calls raise, too."""
+        """Run until a FlotaError is raised. All pending `ask` calls raise the same error."""
         try:
             async for answer in messages(self._call, SESSION_ENDED):
                 asked = self._asked.get(answer.number)

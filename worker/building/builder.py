@@ -41,7 +41,7 @@ from flota.worker.images.store import ImageStore
 from flota.worker.runtime import mounts
 from flota.worker.runtime.runtime import Runtime
 
-# As in BuildKit.
+# The limits for secret names and sizes are BuildKit's.
 _NAME, _LARGEST_SECRET = re.compile(r"[A-Za-z0-9._:-]{1,200}"), 500 << 10
 _ULIMIT = re.compile(r"([a-z]+)=(-?\d{1,18})(?::(-?\d{1,18}))?")
 _NO_CHECKS = "the directive `check` has no effect: flota does not run Docker's build checks"

@@ -1,8 +1,8 @@
-"""The directories of `RUN --mount=type=cache`, which last from build to build.
+"""The directories of `RUN --mount=type=cache`, which persist between builds.
 
     STATE/builds/cache/mounts/KEY-N/data    N counts the copies that `sharing=private` needs
 
-The time of KEY-N is that of its last use.
+The modification time of KEY-N is the time of its last use.
 """
 
 import asyncio

@@ -41,7 +41,7 @@ def timestamp(seconds: float) -> str:
 
 @dataclass
 class Draft:
-    """An unfinished image. `config` has the names of the OCI image specification."""
+    """An image under construction. `config` uses the field names of the OCI image specification."""
 
     snapshot: Snapshot
     # The platform and the author.

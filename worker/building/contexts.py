@@ -231,7 +231,7 @@ def _text(name: str, data: bytes) -> str:
 
 
 def _delete(context: Path, ignored: Ignored) -> None:
-    # Excluded directories stay if an exception keeps something in them.
+    # An excluded directory is kept if a `!` pattern re-includes something in it.
     doubtful = []
     waiting = os.listdir(context)
     while waiting:

@@ -58,7 +58,7 @@ def make_directories(root: Path, name: str, owner: Owner | None, mode: int = 0o7
 
 
 def copy_parents(image: Path, root: Path, sources: Iterable[Source], destination: str) -> None:
-    """Create in the empty `root` the image's directories that a copy only passes through, with their attributes.
+    """Copy the image's parent directories of the destination, with their attributes, into the empty `root`.
 
     Otherwise the layer of `COPY --link` would replace their owners and modes.
     """

@@ -42,7 +42,7 @@ _KILLED = 137
 
 @dataclass(frozen=True)
 class _Run:
-    """A RUN with its variables replaced. `mounts` lacks the secrets and agents that the client does not have."""
+    """A RUN instruction with variables expanded. `mounts` omits secrets and agents that the client did not provide."""
 
     command: list[str]
     # A heredoc with #!: its name and content.
@@ -270,7 +270,7 @@ async def forwarded_agent(agent: str, directory: Path, mount: RunMount) -> Async
         conversations.add(task)
         task.add_done_callback(conversations.discard)
 
-    # The path of a socket has at most 107 bytes.
+    # Use a short path via a descriptor, because a socket path is limited to 107 bytes.
     short = os.open(directory, os.O_PATH | os.O_CLOEXEC)
     try:
         server = await asyncio.start_unix_server(begin, f"/proc/self/fd/{short}/agent")

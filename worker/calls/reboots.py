@@ -83,7 +83,7 @@ class RebootServicer(NodeRebootsServicer):
             done = await programs.run(self._command, timeout=_COMMAND_TIMEOUT)
         except OSError as error:
             return error.strerror or str(error) or "it did not end"
-        # A signal may come from the shutdown itself.
+        # Death by signal is not an error, because the shutdown itself may have sent the signal.
         return done.last_error if done.code > 0 else ""
 
     async def stop(self) -> None:

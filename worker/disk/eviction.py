@@ -1,8 +1,8 @@
 """Decides which task to evict from a disk that is nearly full. Pure; sizes are either all bytes or all inodes.
 
-A task is evicted only if writable layers are the cause: they make up at least half of what is used, or of what was
-added since an earlier measurement. Otherwise a volume, a log or something outside flota fills the disk, and an eviction
-would stop an innocent task without solving anything.
+A task is evicted only if writable layers are the cause, that is, at least half of the used space, or half of the growth
+since an earlier measurement. Otherwise a volume, a log or something outside flota fills the disk, and an eviction would
+stop a task without helping.
 """
 
 from collections.abc import Collection, Iterable, Mapping

@@ -91,7 +91,7 @@ def deleted_sizes(pids: Iterable[int]) -> Iterator[int]:
                 with suppress(OSError):
                     if not os.readlink(descriptor.path).endswith(" (deleted)"):
                         continue
-                    # The mount is checked first: a file elsewhere may be in memory, or on a server that hangs.
+                    # Check the mount first: a file on another mount may be in memory, or on a server that hangs.
                     roots = _OVERLAY_ROOT.findall((process / "mountinfo").read_bytes()) if roots is None else roots
                     mount = _MOUNT_ID.search((process / "fdinfo" / descriptor.name).read_bytes())
                     if mount is None or mount[1] not in roots:

@@ -107,7 +107,7 @@ class Adding:
             loaded = []
             for image in found:
                 described = await self.store(replace(image, unproven=frozenset(range(len(image.layers)))))
-                # Report only the names in the archive, not others that the image has here.
+                # Report only the names from the archive, not the image's other local names.
                 del described.references[:]
                 described.references.extend(name.familiar for name in image.names)
                 loaded.append(described)

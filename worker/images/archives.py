@@ -157,7 +157,7 @@ def choose(descriptors: Sequence[Mapping[str, Any]], platform: MachinePlatform, 
         if preference is not None and (best is None or preference > best[0]):
             best = preference, descriptor
     if best is None and len(descriptors) == 1 and not descriptors[0].get("platform"):
-        # The field is optional; the configuration says what the image is for.
+        # The platform field is optional. The image's configuration determines its platform.
         return descriptors[0]
     if best is None:
         there = sorted({_platform_name(one) for one in descriptors})

@@ -134,7 +134,7 @@ class ImageCalls(EventSource):
             yield PushImageMessage(digest=digest, reference=reference)
 
     async def SaveImage(self, request: SaveImageRequest, context: Any) -> AsyncIterator[SaveImageMessage]:
-        """Raises ImageNotFound, FailedPrecondition (its archive is lost)."""
+        """Raises ImageNotFound, FailedPrecondition (the image's original tar cannot be recreated)."""
         async for part in self.image_store.save(list(request.references)):
             yield SaveImageMessage(data=part)
 

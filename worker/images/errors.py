@@ -1,4 +1,4 @@
-"""Errors of the image store, as they go over the wire (flota.rpc.errors)."""
+"""Errors of the image store. They are flota.rpc.errors types, so RPC clients receive them."""
 
 import errno
 from collections.abc import Iterator

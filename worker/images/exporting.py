@@ -69,7 +69,7 @@ class Exporting:
             if record.pulled and record.manifest:
                 await self._index.change(index.with_image(image_id, known, {}))
                 return
-            # With the manifest, the next push knows the layers' digests without recreating them.
+            # Keep the manifest, so that the next push knows the layers' digests without recreating the layers.
             known = replace(known, manifest=pushed.digest)
             image = FoundImage(
                 self._index.configuration(image_id),

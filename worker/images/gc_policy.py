@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from flota.v1.image_references import ImageReference
 from flota.worker.images.index import ImageRecord, Index
 
-# Seconds for which an image stays even when the disk is full: a task may be about to use it.
+# Seconds for which a recent image is kept even when the disk is full, because a task may be about to use it.
 MOMENT = 120.0
 # Only this many of a repository's most recently used images get that grace period: deploys can be frequent.
 NEWER = 10

@@ -85,7 +85,7 @@ class Layers:
         self._records: dict[str, LayerRecord] = {}
         # Reference counts of callers that are about to use a layer.
         self._pinned: Counter[str] = Counter()
-        # Pinned layers that are private although the catalogue does not have them yet.
+        # Pinned layers that are private but not yet in the catalogue.
         self._private: set[str] = set()
         self._unpacking: dict[str, asyncio.Future[None]] = {}
         self._limiter = FairLimiter(_AT_ONCE)
@@ -214,7 +214,7 @@ class Layers:
             if chain_id not in self._records:
                 async with self._limiter.slot():
                     unpacking = self._record(chain_id, self._threads, diff_id, _tar_of(image.layers[number]), lowers)
-                    # A thread cannot be interrupted, and its result must be recorded.
+                    # Wait even if cancelled: the thread cannot be interrupted, and its result must be recorded.
                     await to_the_end(unpacking)
             elif number in image.unproven and self.is_private(chain_id):
                 async with self._limiter.slot():
@@ -323,7 +323,7 @@ class Layers:
 async def _names(below: _Below) -> list[str]:
     """Return the directory names of the lower layers. Waiting for the last suffices, because it waits for the rest."""
     if below:
-        # Unlike awaiting the task, this does not pass a cancellation on to it.
+        # Unlike awaiting the task directly, asyncio.wait does not propagate a cancellation to it.
         await asyncio.wait([below[-1]])
     return [one.result() for one in below]
 

@@ -31,7 +31,7 @@ from flota.worker.images.saving import CONFIG
 from flota.worker.images.sources import REGISTRY_LIMIT, Sources
 
 _log = structlog.get_logger("images")
-# Seconds that a task waits for the registry that its image came from.
+# Seconds that a task waits for its image's registry.
 _REFRESH_LIMIT = 10.0
 # An unreachable registry is skipped for a second plus ten times the duration of the attempt, for a minute at most.
 _SHORTEST_PAUSE, _PAUSE_FACTOR, _MAX_PAUSE = 1.0, 10, 60.0
@@ -99,7 +99,8 @@ class PullPolicy:
             found = self._index.catalogue.find(reference).image
             if reference.startswith("sha256:") or self._runs(found):
                 return found
-            # The stored image is for another platform. If the registry has no better one, it may still run, emulated.
+            # The stored image is for another platform. If the registry has no matching image, it may still run under
+            # emulation.
             with suppress(FlotaError):
                 return await self._sources.pull(reference, await credentials())
             return found

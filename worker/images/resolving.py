@@ -23,7 +23,7 @@ _INDEX = "application/vnd.oci.image.index.v1+json"
 _UNKNOWN = "unknown"
 _MAX_INDEXES = 32
 
-# An entry of an index, and the indexes that lead to it.
+# An index entry, and the chain of indexes through which it was reached.
 _Entry = tuple[Mapping[str, Any], list[Manifest]]
 
 

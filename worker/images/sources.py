@@ -60,7 +60,7 @@ class Sources:
             if isinstance(error, RegistryBlocked) or (isinstance(error, PullRefused) and not auth):
                 # This refusal is not caused by expired credentials, so do not bypass it through other nodes.
                 raise
-            # Other nodes may have the registry's image.
+            # Other nodes may have the same image as the registry.
             with suppress(FlotaError):
                 if (copied := await self._from_nodes(reference, auth, registry_is_away=True)) is not None:
                     return copied

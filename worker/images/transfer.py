@@ -31,7 +31,7 @@ from flota.worker.images.registry.partial_blobs import PartialBlobs
 _AT_ONCE = 4
 # In seconds: the interval of progress checks, and the time without progress until a node condition is reported.
 _STALL_POLL_INTERVAL, _STALL_TIMEOUT = 2.0, 30.0
-# Seconds for which the condition outlasts a failed attempt, so that it continues through a task's retries.
+# Seconds for which the stall condition stays listed after a failed attempt, so that it persists across retries.
 _STALL_TTL = 15.0
 
 Store = Callable[[FoundImage], Coroutine[Any, Any, str]]
@@ -88,7 +88,7 @@ class Transfers:
                 keep = True
                 raise
             except (Unavailable, PullRefused, asyncio.CancelledError):
-                # A retry resumes from the partial layers; after other errors they are useless.
+                # Keep the partial layers, so that a retry can resume. After other errors they are useless.
                 keep = True
                 raise
             finally:

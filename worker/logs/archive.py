@@ -52,7 +52,7 @@ class Archive:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._logs: dict[str, ArchivedLog] = {}
-        # When each log was archived, on the monotonic clock, so that a step of the wall clock expires none.
+        # When each log was archived. The times are monotonic, so that a wall clock step does not expire logs.
         self._archived_at: dict[str, int] = {}
         self._is_loaded = False
         # Maximum age (ns) and size (bytes). None until a manager sends them, because they may exceed the defaults.

@@ -16,7 +16,7 @@ class LogCalls:
 
     async def PurgeLogs(self, request: PurgeNodeLogsRequest, context: Any) -> PurgeLogsResponse:
         """Raises OSError."""
-        # Counted first: a task that is archived meanwhile is then counted, deleted, or both, but never missed.
+        # Count live logs first. A task that is archived meanwhile is then counted, deleted, or both, but never missed.
         named = (log for log in self.live_logs() if log.origin is not None and log.origin.is_named_by(request.selector))
         live = sum(log.path.exists() for log in named)
         stacks = frozenset(request.only_stacks)

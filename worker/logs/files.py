@@ -55,7 +55,8 @@ class LogFile:
         self._first = first
         # The timestamps of earlier parts of the first line, which are read only for the filter.
         self._skipped: set[int] = set()
-        # The timestamp of the entry before the tail, and how many entries before the tail have it.
+        # The timestamp of the last entry before the tail, and the number of entries before the tail with that
+        # timestamp.
         self.before_tail = (0, 0)
         self._streams = frozenset(streams)
         self._parser = parser or Parser()

@@ -98,7 +98,7 @@ class RestoreTestServicer:
         space.require(scratch, _WHAT, sum(sizes))
         data = {}
         for number, backup in enumerate(backups):
-            # Without restic's cache, which may still have files that the target has lost.
+            # Bypass restic's cache, which may still hold files that the target has lost.
             repository, place = Repository(backup.repository), scratch / str(number)
             place.mkdir()
             try:

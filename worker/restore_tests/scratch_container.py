@@ -39,7 +39,7 @@ class Trial:
 
     def __init__(self, id: str, request: RunTestRequest, runtime: Runtime, parts: TaskDependencies) -> None:
         self._id, self._request, self._runtime = id, request, runtime
-        # The node may have no task of the service, and so lack its secrets.
+        # Use separate secret files: the node has the service's secrets only if it runs one of its tasks.
         payloads = SecretFiles()
         changes = [AssignmentChange(secret=secret) for secret in request.secrets]
         payloads.apply([*changes, *(AssignmentChange(config=config) for config in request.configs)], complete=True)
@@ -110,7 +110,7 @@ class Trial:
         )
 
     async def _while_it_runs(self, check: Check | None) -> float:
-        """Run the checks, but give up when the service exits."""
+        """Run the checks, and abort them if the service exits."""
         checks = asyncio.create_task(self._check(check), name=f"checks of {self._id}")
         exit = asyncio.create_task(self._runtime.wait(self._id), name=f"exit of {self._id}")
         try:

@@ -143,7 +143,7 @@ def process(container: Container, account: Account, command: list[str], machine:
     }
     if profile:
         result["apparmorProfile"] = profile
-    # Set even if 0: containers must not inherit the daemon's value, which protects it from being killed.
+    # Set the score even if it is 0, so that containers do not inherit the daemon's protection from the OOM killer.
     ranked = max(oom_order.first_score(container.task.spec), machine.lowest_oom_score)
     result["oomScoreAdj"] = spec.oom_score_adj if spec.oom_score_adj < 0 else ranked
     return result

@@ -56,7 +56,7 @@ def free(proc: Path = Path("/proc")) -> bool:
 
 
 def _set(options: Set[str]) -> None:
-    # This mounts nothing, but like a mount it replaces the tree's options: those not repeated here are cleared.
+    # This mounts nothing, but it replaces the hierarchy's mount options: any option not repeated here is cleared.
     descriptor = _call(_SYS_FSOPEN, b"cgroup2", _FSOPEN_CLOEXEC)
     try:
         for option in sorted(options):

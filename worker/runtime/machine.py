@@ -29,7 +29,7 @@ class Machine:
     """The features of this machine. `ceilings` caps ulimits if this process may not raise its own hard limits."""
 
     cgroup_parent: str
-    # cgroup v2 everywhere; otherwise one directory per v1 hierarchy.
+    # True for pure cgroup v2. Otherwise each v1 hierarchy has its own directory.
     unified_cgroups: bool
     swap_accounting: bool
     # Path of the minimal init program; empty if none is installed.
@@ -38,7 +38,7 @@ class Machine:
     ceilings: Mapping[str, int]
     # Whether the kernel filters system calls.
     seccomp: bool
-    # Whether the kernel has AppArmor, and our profile (apparmor.py) is loaded.
+    # Whether the kernel supports AppArmor, and flota's profile (apparmor.py) is loaded.
     apparmor: bool = False
     apparmor_profile: bool = False
     # The online CPUs and memory nodes, in the kernel's list format.

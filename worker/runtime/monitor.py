@@ -91,7 +91,7 @@ async def launch(order: Order, conmon: str, program: Program, place: Place, limi
                 pass_fds=(reports.writer, start.reader),
                 start_new_session=True,
                 umask=0o022,  # for files that the runtime creates in the container
-                # The terminal's socket is made in TMPDIR, and a socket's path has 107 bytes at most.
+                # The terminal's socket is created in TMPDIR, and a socket path is limited to 107 bytes.
                 env={
                     "PATH": os.environ.get("PATH") or _DEFAULT_PATH,
                     "TMPDIR": ".",
@@ -178,7 +178,7 @@ class Pipe:
         return self
 
     def close_writer(self) -> None:
-        """Close our writing end; child processes keep the one they inherited."""
+        """Close this process's write end. Child processes keep their inherited copies."""
         os.close(self.writer)
         self.writer = -1
 
@@ -245,7 +245,7 @@ class Monitored:
 
     def _on_end(self) -> None:
         with suppress(ChildProcessError):
-            # The monitor is our child only if this worker started it.
+            # The monitor is a child of this process only if this worker started it.
             os.waitpid(self.record.monitor, os.WNOHANG)
         self._set_exit()
 

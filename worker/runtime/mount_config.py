@@ -66,7 +66,7 @@ def bind(mount: Mount) -> HostMount:
 
 @cache
 def _can_set_all() -> bool:
-    """Whether the kernel has mount_setattr(2), which makes a whole tree of mounts read-only at once."""
+    """Whether the kernel has mount_setattr(2), which makes a tree of mounts read-only recursively."""
     release = [int(number) for number in re.findall(r"\d+", os.uname().release)[:2]]
     return tuple(release) >= (5, 12)
 

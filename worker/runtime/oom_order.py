@@ -9,7 +9,7 @@ leak.
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.specs_pb2 import TaskSpec
 
-# By whether the container exceeds its reservation, and whether it is a volume's only writer.
+# OOM scores, keyed by (exceeds its reservation, is a volume's only writer).
 _SCORES = {(True, False): 1000, (True, True): 550, (False, False): 50, (False, True): 0}
 
 

@@ -70,7 +70,7 @@ class Freezer:
             raise
 
     async def _stopped(self, container_id: str) -> None:
-        """Wait until all processes are frozen: on v2 crun only requests it."""
+        """Wait until all processes are frozen. On cgroup v2, crun only requests the freeze."""
         try:
             async with asyncio.timeout(_STOP_LIMIT):
                 while True:

@@ -18,7 +18,7 @@ _NEW_NAMESPACES = 0x7E020000
 # Blocked socket families. AF_ALG (the kernel's ciphers) has had privilege escalation bugs. AF_VSOCK bypasses network
 # namespaces and reaches the host of a virtual machine.
 _AF_ALG, _AF_VSOCK = 38, 40
-# Allowed execution domains: Linux, 32-bit, with an old release number, both; and the query for the current one.
+# Allowed personality(2) values: Linux, 32-bit, old release number, both combined, and the query value.
 _PERSONALITIES = (0x0, 0x8, 0x20000, 0x20008, 0xFFFFFFFF)
 _ARCHITECTURES = {
     "x86_64": ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"],

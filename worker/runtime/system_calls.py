@@ -73,7 +73,7 @@ timer_create timer_delete timer_getoverrun timer_gettime timer_gettime64 timer_s
 
 ORDINARY = frozenset(" ".join((_FILES, _WAITING, _MEMORY, _PROCESSES, _ACCOUNTS, _COMMUNICATION, _MACHINE)).split())
 
-# Only on one architecture.
+# System calls that exist on only one architecture.
 OF_ARCHITECTURE = {
     "x86_64": frozenset({"arch_prctl", "modify_ldt"}),
     "aarch64": frozenset(

@@ -1,4 +1,4 @@
-"""Runs archive.py in a container's root, and connects its input and output with the caller."""
+"""Runs archive.py in a container's root, and connects its input and output to the caller."""
 
 import sys
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""One index of all containers: tasks' and standalone ones."""
+"""A single index of all containers, both task containers and standalone containers."""
 
 from flota.base.notifier import Notifier
 from flota.rpc.errors import NotFound

@@ -55,7 +55,7 @@ class Containers:
 
     @property
     def ids(self) -> set[str]:
-        """The ids of all stored containers, before `start`; including those with unreadable records."""
+        """The ids of all stored containers, including those with unreadable records. For use before `start`."""
         return {*self._remembered, *self._records.unreadable}
 
     @property

@@ -101,7 +101,7 @@ class NetworkAttachments:
                     self._leave(task)
 
     def use(self, container_id: str) -> None:
-        """The container is attached to its networks: publish its names there."""
+        """Publish the container's DNS names on the networks that it is attached to."""
         for task in self._of(container_id):
             self._report_status(task, TaskState.TASK_STATE_RUNNING, "attached")
 
@@ -144,7 +144,7 @@ class NetworkAttachments:
 
     def _report_status(self, task: Task, state: "TaskState.ValueType", message: str, *, unready: bool = False) -> None:
         status = TaskStatus(state=state, message=message)
-        # Marked as unhealthy: peers keep its addresses, DNS drops it.
+        # Mark the container as unhealthy, so that peers keep its addresses but DNS omits it.
         status.container.unhealthy = unready
         status.timestamp.FromNanoseconds(wall_time_ns())
         self._report(task.id, status)

@@ -90,7 +90,7 @@ class Wiring:
         await cancel(*self._calls)
 
     async def _finish(self, change: Coroutine[Any, Any, None]) -> None:
-        """A change that has begun is completed even if its caller cancels."""
+        """Run a network change to completion, even if the caller is cancelled."""
         work = asyncio.create_task(change, name=f"container {self._task.id}: networks")
         self._calls.add(work)
         work.add_done_callback(self._calls.discard)

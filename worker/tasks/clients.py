@@ -9,7 +9,10 @@ ABANDONED_AFTER = 60.0
 
 
 class Clients:
-    """Between `watch` and `close`, `abandoned` is called when no client has been attached for ABANDONED_AFTER."""
+    """Tracks a task's attached clients.
+
+    Between `watch` and `close`, `abandoned` is called when no client has been attached for ABANDONED_AFTER.
+    """
 
     def __init__(self, abandoned: Callable[[], None]) -> None:
         # Set when the first client attaches, which lets the program start.

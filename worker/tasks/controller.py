@@ -83,7 +83,7 @@ _ATTEMPTS = 10
 _MAX_PAUSE = 20.0
 # Seconds between attempts of a task that waits for a volume's storage. It retries indefinitely.
 _STORAGE_POLL_INTERVAL = 5.0
-# Seconds between checks of a predecessor that has not ended.
+# Seconds between checks of whether the task's predecessor has stopped.
 _POLL_INTERVAL = 0.05
 # Errors with a message for users; the permanent ones among them; and the subclasses of those that are worth a retry.
 _FAULTS = (ContainerError, OverlayError, FlotaError)
@@ -316,7 +316,7 @@ class Controller:
             await self._teardown.leave_networks()
             if await self._parts.managers_take_over(self.id, self.status, 0.0):
                 break
-            # When the managers return, they must not prefer this task to a working replacement.
+            # Report it as not ready, so that returning managers do not prefer this task to a working replacement.
             self._observe(RUNNING, "ended while no manager answers: waiting to restart", outcome.error, unready=True)
             if await self._parts.managers_take_over(self.id, self.status, due - now()):
                 break
@@ -534,7 +534,7 @@ class Controller:
 
 
 def _runs_at_most_once(task: Task) -> bool:
-    """Whether it is a job's task or a release command that must not be restarted."""
+    """Whether the task is a job task or a release command that must not be restarted."""
     is_job = task.desired_state == TaskState.TASK_STATE_COMPLETE
     return is_job and task.spec.restart.condition == RestartPolicy.CONDITION_NONE
 

@@ -158,11 +158,11 @@ class TaskDependencies:
     # Archives the log of a task whose files are about to be deleted. Never raises.
     archive_log: Callable[[Task, TaskStatus], Awaitable[None]] = _no_archive
     endings: Endings = field(default_factory=Endings)
-    # The overlay serves attachments in their order of arrival, so a stack's backlog has to wait here.
+    # The overlay serves attachments in FIFO order, so a stack's backlog must wait in this fair queue instead.
     attachments: FairLimiter = field(default_factory=lambda: FairLimiter(_MAX_ATTACHMENTS, _MAX_STACK_ATTACHMENTS))
     # None for standalone containers.
     leases: Leases | None = None
-    # None where no task has an HTTP or TCP health check.
+    # May be None if no task has an HTTP or TCP health check.
     dialer: Dialer | None = None
     # Without it, tasks neither report their ports nor wait until they listen.
     listeners: Listeners | None = None

@@ -85,7 +85,7 @@ class Check:
 
     @classmethod
     def of(cls, config: HealthConfig) -> "Check | None":
-        """None if the config has no check. Raises BadContainer."""
+        """Build the check from a config; None if the config has no check. Raises BadContainer."""
         port, path = parse_http_target(config.http) if config.http else (config.tcp, "")
         kind, *words = config.test or ["NONE"]
         command: tuple[str, ...]

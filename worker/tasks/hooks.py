@@ -1,7 +1,7 @@
 """Runs a task's lifecycle hooks, as the Compose Specification defines them.
 
-A step of `pre_start` is a container of its own, in the network namespace and with the volumes of the task's container,
-which exists but has not started. `post_start` and `pre_stop` are commands in that container.
+Each `pre_start` step runs in a separate container. It shares the network namespace and volumes of the task's container,
+which exists but has not started. `post_start` and `pre_stop` are commands in the task's container.
 """
 
 import asyncio

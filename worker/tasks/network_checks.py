@@ -1,6 +1,7 @@
-"""HTTP and TCP health checks, which the worker makes from inside a task's network namespace.
+"""HTTP and TCP health checks, which the worker runs from inside a task's network namespace.
 
-They go to the task's own address: a program that listens only on 127.0.0.1 serves nobody, and must not pass.
+Checks connect to the task's address, not to loopback: a program that listens only on 127.0.0.1 is unreachable for
+clients, and must fail the check.
 """
 
 import asyncio

@@ -32,9 +32,8 @@ async def prepare_with_steps(
 ) -> tuple[PreparedTask, list[Container]]:
     """Create the task's container (for `volume_data`, see Container). After a failure the caller must clean up.
 
-    The containers of `steps` are only described, and their images are provided.
-    Raises ContainerError, OverlayError, FlotaError. A retry does not help after some of them, such as BadContainer,
-    BadAddress and ImageNotFound.
+    For `steps`, the images are fetched and the containers are configured but not created. Raises ContainerError,
+    OverlayError, FlotaError. Some errors are permanent, such as BadContainer, BadAddress and ImageNotFound.
     """
     parts.containers.warm_up()
     wanted = expanded(task, parts.node)

@@ -49,7 +49,7 @@ class LocalRestarts:
         return f"restarted {times} by its node while no manager answered, last after: {outcome.error or 'exit code 0'}"
 
     def describe(self, status: TaskStatus) -> None:
-        """Write the first end and the restarts into a new status."""
+        """Record the first exit and the restart count in a new status."""
         status.container.local_restarts = len(self)
         if self._first_end:
             status.container.first_ended_at.FromNanoseconds(round(self._first_end * 1e9))

@@ -35,7 +35,7 @@ ENDINGS = frozenset({SHUTDOWN, TaskState.TASK_STATE_REMOVE})
 class Work(Enum):
     """The work to do in a state."""
 
-    # Nothing: the state is only reported.
+    # No work: the state is only reported.
     PASS = auto()
     # Get the image, attach the networks, create the container.
     PREPARE = auto()

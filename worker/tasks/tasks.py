@@ -228,10 +228,10 @@ class Tasks:
         )
 
     def _predecessor(self, successor: Controller) -> Controller | None:
-        """Return a local task that must keep `successor` from starting.
+        """Return a local task that must block the start of `successor`, if any.
 
-        That is an unwanted task of the same slot that still runs, one that has completed the same job, or a stopping
-        writer of the same volumes. A start-first or waking task waits only if it has writable mounts.
+        Blocking tasks are: an unwanted task of the same slot that still runs, a task that has completed the same job,
+        or a stopping writer of the same volumes. A start-first or waking task waits only if it has writable mounts.
         """
         task = successor.task
         writes = written_mounts(task.spec.container.mounts)

@@ -34,7 +34,7 @@ def expanded(task: Task, node: NodeFacts) -> Task:
     result.CopyFrom(task)
     container = result.spec.container
     if not container.hostname:
-        # As in Docker: the beginning of the container's id, or the node's hostname on the network host.
+        # As in Docker, use the container id's prefix, or the node's hostname when on the host network.
         on_host = container.uts == "host" or any(attachment.network_id == HOST for attachment in task.networks)
         container.hostname = node.hostname if on_host else container_id(task.id)[:12]
     # In a standalone container {{…}} is literal text, often another program's template.
@@ -96,7 +96,7 @@ def with_secrets(assigned: Task, task: Task, node: NodeFacts, payloads: SecretFi
 
 
 def _text(target: str, content: bytes) -> str:
-    """A secret as part of a variable: without the final newline that `echo` and editors add."""
+    """Decode a secret for use in a variable, removing the final newline that `echo` and editors add."""
     try:
         return content.decode().removesuffix("\n")
     except UnicodeDecodeError:

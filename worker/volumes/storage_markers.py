@@ -95,7 +95,7 @@ def note_seeded(directory: Path) -> None:
 
 
 def has_only_seed(directory: Path) -> bool:
-    """Whether a reader's image has filled the volume, and no writer has had it since. Does not access the storage."""
+    """Whether a reader's image seeded the volume, and no writer has used it since. Does not access the storage."""
     return (directory / _SEEDED).exists() and not recorded(directory).generation
 
 

@@ -1,4 +1,4 @@
-"""One restic repository. A snapshot's host is the swarm's id; its tags have the other fields of BackupSnapshot."""
+"""A restic repository. Each snapshot stores the swarm id as its host, and the other BackupSnapshot fields as tags."""
 
 import asyncio
 import copy
@@ -22,7 +22,7 @@ from flota.v1.specs_pb2 import BackupPlan
 # Seconds. restic itself retries for minutes where a bucket's name is wrong.
 _OPEN_TIMEOUT = 60.0
 _STALL_TIMEOUT = 900.0
-# For commands that report no progress.
+# Timeout in seconds for commands that report no progress.
 _LONG_TIMEOUT = 24 * 3600.0
 # restic renews its lock every five minutes, but considers another host's lock stale only after thirty.
 _LOCK_TIMEOUT = timedelta(minutes=6)
@@ -87,7 +87,7 @@ class Repository:
                 return
             is_abandoned = await self._are_abandoned(locks, lost_hosts)
         except ResticError:
-            # A lock that has vanished meanwhile had a running owner.
+            # The lock was removed in the meantime, so its owner was still running.
             is_abandoned = False
         await self._run(["unlock", *(["--remove-all"] if is_abandoned else [])], _OPEN_TIMEOUT)
 
@@ -217,9 +217,10 @@ class Repository:
             made.error = "; ".join(filter(None, [f"the backup is written, but {failure}: {error}", made.error]))
 
     async def damage(self) -> str:
-        """Read back all data, and return what is wrong with it; empty if nothing is. The caller prevents other jobs."""
+        """Verify all data and return the error, or "" if it is intact. The caller must prevent concurrent jobs."""
         try:
-            # The check of the structure finds a missing file at once; reading it is retried for most of a minute.
+            # Check the structure first: that detects a missing file immediately, whereas reading the data retries for
+            # almost a minute.
             for amount in ([], ["--read-data"]):
                 await self._run(["--no-lock", "check", "--quiet", *amount], _LONG_TIMEOUT)
         except ResticError as error:

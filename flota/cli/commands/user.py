@@ -208,7 +208,7 @@ def _end(user: User) -> str:
 
 
 def docker_context(name: str, place: Path, address: str) -> str:
-    """The command that connects the user's docker to this machine; `address` is empty if that API is not served."""
+    """The command that points the user's Docker CLI at this machine. `address` is empty if the API is disabled."""
     missing = ""
     if not address:
         address, missing = "MANAGER:2376", " (on managers with flota daemon --docker-listen 0.0.0.0:2376)"

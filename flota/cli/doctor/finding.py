@@ -16,7 +16,7 @@ class Finding:
     area: str
     verdict: Verdict
     what: str
-    # What to do, when something is wrong.
+    # The suggested fix, if the check failed.
     advice: str = ""
     # False if the check could not be run.
     tried: bool = True

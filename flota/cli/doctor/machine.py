@@ -110,7 +110,7 @@ def versions(machine: Machine) -> Iterator[Finding]:
 
 
 _NETDEV_CHAIN = "add table netdev try; add chain netdev try try { type filter hook ingress device lo priority 0; }"
-# Name of the feature, test command, whether it is required, and the fix.
+# Each entry: feature name, test command, whether the feature is required, and the fix.
 _TRIALS: tuple[tuple[str, Sequence[str], bool, str], ...] = (
     ("namespaces", ("unshare", "-n", "-m", "-u", "-i", "true"), True, "run as root, on a kernel with namespaces"),
     ("bridges", ("unshare", "-n", "ip", "link", "add", "try0", "type", "bridge"), True, "modprobe bridge"),
@@ -281,7 +281,7 @@ def ports(machine: Machine) -> Iterator[Finding]:
             # VXLAN in the kernel: several programs can share its port.
             continue
         if by and "\0-m\0flota.worker\0" in machine.read(f"/proc/{by.split()[-1]}/cmdline"):
-            # The worker serves its metrics outside a swarm too.
+            # The worker listens on the metrics port even when the node is not in a swarm.
             continue
         fine = False
         yield warning("ports", f"{port}/{protocol} taken by {by or 'another program'}", advice)

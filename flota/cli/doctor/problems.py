@@ -17,7 +17,7 @@ from flota.v1.types_pb2 import NodeRole, NodeState
 if TYPE_CHECKING:
     from flota.cli.session import Session
 
-# The area of a finding, by the first word of the problem's code. Other codes have their topic as the area.
+# Maps the first word of a problem code to a report area. Other codes use their topic as the area.
 _AREAS = {
     "node": "nodes",
     "manager": "managers",
@@ -53,6 +53,6 @@ def finding_of(problem: Problem) -> Finding:
 def _verdict(problem: Problem) -> Verdict:
     if is_advice(problem):
         return "ok"
-    # Every service lacks tasks while it starts.
+    # A service that is still starting is expected to have missing tasks.
     is_expected = problem.HasField("acknowledgement") or (problem.pending and problem.kind == "service")
     return "failure" if severity_word(problem) == "critical" and not is_expected else "warning"

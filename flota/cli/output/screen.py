@@ -17,7 +17,7 @@ _COLOUR = re.compile("(\x1b\\[[0-9;]{0,12}m)")
 
 
 def shown(text: str) -> str:
-    """Text without control sequences; colours stay."""
+    """Return the text with control sequences neutralized. Colours are kept."""
     if text.isascii() and text.replace("\n", "").isprintable():
         return text
     from flota.v1.plain_text import plain

@@ -54,7 +54,7 @@ class Wanted:
     files: Mapping[str, PackageFile] = field(default_factory=dict)
     advertise_address: str = ""
     labels: Mapping[str, str] = field(default_factory=dict)
-    # For a new swarm.
+    # The name of the context to create for a new swarm.
     context_name: str = ""
     address_pools: Sequence[str] = ()
 

@@ -89,7 +89,7 @@ def joining_obstacles(facts: Facts, is_manager: bool, managers: Sequence[str]) -
 
 
 def blocked_managers(facts: Facts, is_manager: bool, managers: Sequence[str]) -> list[str]:
-    """The managers that the machine needs and cannot connect to, although it has their IP version."""
+    """The managers that the machine needs but cannot reach, although it supports their IP version."""
     return [
         one for one in _unreachable_required_managers(facts, is_manager, managers) if not _lacks_version(facts, one)
     ]

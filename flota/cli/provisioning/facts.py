@@ -28,13 +28,13 @@ class Facts:
     free_bytes: int | None = None
     listening: frozenset[tuple[str, int]] = frozenset()
     interfaces: frozenset[str] = frozenset()
-    # The address at which ssh reached it, as the machine sees it.
+    # The machine's local address of the SSH connection.
     ssh_address: str = ""
     # (interface, address) pairs that other machines may be able to reach. Empty without iproute2.
     addresses: Sequence[tuple[str, str]] = ()
     # The (interface, IP version) of each default route.
     default_routes: frozenset[tuple[str, int]] = frozenset()
-    # The address ranges that it has addresses in or routes to.
+    # The address ranges of the machine's interfaces and routes.
     ranges: Sequence[Range] = ()
     # The (host, port) of each manager that the machine can connect to.
     reaches: frozenset[tuple[str, str]] = frozenset()

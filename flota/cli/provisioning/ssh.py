@@ -27,7 +27,7 @@ _TIMEOUT = 120.0
 _OPTIONS = (
     # The shared connection expires if this command is killed. A machine may respond slowly during an installation.
     "ControlMaster=auto", "ControlPersist=600", "ConnectTimeout=20", "ServerAliveInterval=20",
-    # A user may have configured these for interactive sessions.
+    # Disable forwardings that the user may have configured for interactive sessions.
     "ClearAllForwardings=yes", "ForwardAgent=no",
 )  # fmt: skip
 # Marks the start of a command's output, because a login script may print anything before it.
@@ -54,7 +54,7 @@ class Machine:
 
     def __init__(self, destination: str, control_path: Path) -> None:
         self.destination = destination
-        # The address and port at which ssh reached it, as the machine sees them.
+        # The machine's local address and port of the SSH connection.
         self.address = self.port = ""
         self._options = (*_OPTIONS, f"ControlPath={control_path}")
         self._sudo: tuple[str, ...] = ()
@@ -114,7 +114,7 @@ class Machine:
 
     async def _call(self, argv: Sequence[str], given: bytes, limit: float, interactive: bool) -> str:
         command = ssh_command(self.destination, (*self._options, *(() if interactive else ("BatchMode=yes",))))
-        # Files, not pipes: the shared connection's process may keep them open.
+        # Use files instead of pipes, because the SSH control master may keep its output open.
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             try:
                 process = await asyncio.create_subprocess_exec(  # noqa: TID251 - base.programs needs Linux
@@ -179,7 +179,7 @@ async def connected(
     All are first tried in parallel without prompts. On a terminal, those that need a prompt are then retried one at a
     time, unless another machine has failed permanently. `context` is the destination that later commands log in to.
     """
-    # A socket's path has at most 104 bytes, and a Mac's TMPDIR takes half of that.
+    # Use /tmp: a socket path is limited to 104 bytes, and TMPDIR on macOS takes up half of them.
     with tempfile.TemporaryDirectory(prefix="flota-", dir="/tmp") as folder:
         machines = [Machine(destination, Path(folder, str(n))) for n, destination in enumerate(destinations)]
 

@@ -12,7 +12,7 @@ from flota.client.addresses import SSH, machines_of
 from flota.client.errors import Conflict
 from flota.client.session import Session
 
-# For `node rm --uninstall`.
+# The node label with the SSH destination, which `node rm --uninstall` uses.
 DESTINATION_LABEL = "flota.ssh"
 
 

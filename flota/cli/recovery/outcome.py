@@ -22,11 +22,11 @@ _POLL_INTERVAL = 1.0
 
 
 class Outcome:
-    """The verdict on each service. One that fails does not end the wait for the others."""
+    """Tracks whether each recovered service runs. After one service fails, the wait for the others continues."""
 
     def __init__(self, recovery: Recovery, stall_timeout: float | None) -> None:
         self.running: set[str] = set()
-        # By name: why the service does not run.
+        # Failure reasons by service name.
         self.failed: dict[str, str] = {}
         self.skipped: dict[str, str] = {}
         self._recovery, self._stall_timeout = recovery, stall_timeout
@@ -95,7 +95,10 @@ class Outcome:
                 self.running.add(name)
 
     def _unused_data(self, convergence: Convergence, nodes: Mapping[str, Node]) -> str:
-        """A volume that several tasks write to binds none of them to its node, so all may have started elsewhere."""
+        """Detect a restored volume that no task uses.
+
+        A volume with several writers does not pin tasks to its node, so all of them may have started on other nodes.
+        """
         service = convergence.service
         busy = {one.node_id for one in convergence.tasks.values() if one.status.state == TaskState.TASK_STATE_RUNNING}
         for volume in self._recovery.volumes if busy and not is_job(service) else ():

@@ -1,4 +1,4 @@
-"""Makes the plan of a recovery from a target, and prints it."""
+"""Plans a recovery from a backup target, and prints the plan."""
 
 import copy
 import io

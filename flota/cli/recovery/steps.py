@@ -1,4 +1,4 @@
-"""The steps of a recovery once the swarm's state is restored. Each skips what an earlier run has done."""
+"""The recovery steps that follow restoring the swarm's state. Each step skips work that an earlier run completed."""
 
 import asyncio
 import copy
@@ -101,7 +101,7 @@ async def choose_again(
 
 
 async def load_images(session: Session, access: BackupRepository, recovery: Recovery) -> dict[str, str]:
-    """Load the backup's images on this node, from which the others get them. Returns the failures by reference."""
+    """Load the backup's images on this node; other nodes fetch them from here. Returns errors by image reference."""
     present = (await session.agent.ListImages(ListImagesRequest())).images
     failures: dict[str, str] = {}
     for snapshot_id in dict.fromkeys(one.snapshot_id for one in recovery.images):

@@ -23,7 +23,7 @@ class Contents:
 
     swarm: list[BackupSnapshot]
     volumes: dict[str, list[BackupSnapshot]] = field(default_factory=dict)
-    # By volume: why its repository cannot be read.
+    # Repository read errors by volume name.
     errors: dict[str, str] = field(default_factory=dict)
 
     def snapshots(self) -> Iterator[BackupSnapshot]:

@@ -43,7 +43,7 @@ def spec_of_flags(image: str, arguments: Sequence[str], flags: Mapping[str, Any]
 def changed_spec(
     old: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[str, str], warn: Warn = _ignore
 ) -> ServiceSpec:
-    """`old` with the flags' changes. Raises BadFlag. `network_ids` maps names of networks to their ids."""
+    """Return a copy of `old` with the flags applied. `network_ids` maps network names to ids. Raises BadFlag."""
     spec = copy.deepcopy(old)
     _change_count(spec, flags)
     _change(spec, flags, network_ids, warn)

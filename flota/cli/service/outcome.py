@@ -96,7 +96,7 @@ async def change(
     history = await options.history(session, request.service_id)
     answer = await session.control.UpdateService(request)
     options.tell(answer.service, shown, [*warnings, *answer.warnings])
-    # A rollback to a version that has yet to pass its gate is an update, and may be rolled back itself.
+    # A rollback to a version that has not yet passed its gate counts as an update, and can itself be rolled back.
     await options.wait(session, [answer.service], history, rollback_wanted and not answer.service.gate.stage)
 
 

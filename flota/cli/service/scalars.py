@@ -77,5 +77,5 @@ def read_flag(name: str, read: Callable[[Any], Any], value: Any) -> Any:
     except BadValue as error:
         raise BadFlag(error.of(f"--{name.replace('_', '-')}")) from None
     except ValueError:
-        # Protobuf raises it for a number that does not fit a field.
+        # Protobuf raises this error for a number that is out of range for its field.
         raise BadFlag(f"invalid --{name.replace('_', '-')} {value}: the number is too large or too small") from None

@@ -37,7 +37,7 @@ async def wait_until_empty(session: Session, node: Node, limit: float | None) ->
 
 
 async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emptying: Awaitable[None]) -> None:
-    """Wait for `emptying`, and for the volumes that leave the node; `shown` has a line for each that has not."""
+    """Wait for `emptying` and for the node's volumes to move away. `shown` gets a line for each remaining volume."""
     waiting = asyncio.ensure_future(emptying)
     try:
         while True:
@@ -59,7 +59,7 @@ async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emp
 
 
 async def _volumes(session: Session, node: Node) -> tuple[dict[str, str], bool]:
-    """A line for each volume that has yet to leave, and whether any of them can."""
+    """Return a line for each volume that is still on the node, and whether any of these volumes can move."""
     import grpc
 
     from flota.cli.volumes.moves import activity

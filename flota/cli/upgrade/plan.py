@@ -233,7 +233,7 @@ class Plan:
         others = [other for other in nodes.values() if is_manager(other) and other.id != node.id]
         there = sum(not absent(other) for other in others)
         needed = (len(others) + 1) // 2 + 1
-        # With two managers, quorum needs both; the best moment is when both are healthy.
+        # With two managers, quorum needs both, so it is enough that the other manager is healthy.
         if there >= min(needed, len(others)):
             return ""
         return f"only {there} of the other {len(others)} managers are healthy, and {needed} are needed for a quorum"

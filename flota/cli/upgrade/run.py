@@ -35,7 +35,7 @@ _PAUSE = 1.0
 
 
 class Stopped(CommandFailed):
-    """A node has not recovered; the nodes after it are unchanged."""
+    """A node did not recover from its upgrade. The remaining nodes were not upgraded."""
 
     def __init__(self, node: Node, why: str) -> None:
         super().__init__(f"stopped at node {name_of(node)}: {why}")

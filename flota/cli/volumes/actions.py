@@ -59,7 +59,7 @@ async def of_all_nodes(session: Session) -> list[Placed]:
 
 
 async def asked_of(session: Session, reported: Iterable[Placed], sizes: bool, name: str = "") -> list[Placed]:
-    """The same volumes with details from their nodes; only those called `name`, if given.
+    """Fetch details of the `reported` volumes from their nodes. If `name` is given, only volumes with that name.
 
     If a node does not answer, its last report is used, with a warning.
     """
@@ -116,9 +116,9 @@ async def create(session: Session, node: str, request: CreateVolumeRequest) -> s
 
 
 async def remove(session: Session, node: str, name: str, force: bool) -> None:
-    """Remove a volume of `node`; if that is empty, this node's, or else the only one with that name.
+    """Remove a volume from `node`. Without `node`, remove the local volume, or else the only one with that name.
 
-    `force`: a missing volume is no error. Raises CommandFailed.
+    With `force`, a missing volume is not an error. Raises CommandFailed.
     """
     import grpc
 

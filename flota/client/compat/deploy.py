@@ -92,7 +92,7 @@ async def remove(session: Session, name: str, detach: bool, reporter: Reporter) 
 async def _plan(
     session: Session, stack: Stack, options: Options, keep_objects: bool
 ) -> tuple[Plan, list[StackChange], tuple[str, str, str] | None]:
-    """The plan, its changes, and the kind, name and reason of the first that the managers would refuse."""
+    """Return the plan, its changes, and the first change that the managers would refuse, as (kind, name, reason)."""
     for spec in stack.services:
         await fit_to_managers(session.control, spec)
     there = await inventory(session, stack.name)
@@ -120,7 +120,7 @@ async def _plan(
 async def first_refusal(
     session: Session, stack: str, changes: Sequence[StackChange], versions: dict[str, int]
 ) -> tuple[str, str, str] | None:
-    """Ask the managers; `versions` are those of the services, by id."""
+    """Return the first change that the managers would refuse, if any. `versions` maps service ids to versions."""
     request = api.CheckChangesRequest()
     for change in changes:
         if change.action == planned.CREATE or (change.kind == "service" and change.action in planned.WRITES):
@@ -136,7 +136,7 @@ async def first_refusal(
         if error.code() == grpc.StatusCode.UNAVAILABLE:
             raise
         if is_unimplemented(error) and details.startswith("Method not found"):
-            # Managers of an older release cannot check: they refuse when the part is created.
+            # Older managers do not support this check. They reject an invalid object only when it is created.
             return None
         if (match := _REFUSAL.fullmatch(details)) is None:
             return "stack", stack, details
@@ -159,7 +159,7 @@ def _request(change: StackChange, version: int = 0) -> Any:
 class _Executor:
     def __init__(self, session: Session, name: str, reporter: Reporter, stall_timeout: float | None) -> None:
         self._session, self._name, self._reporter, self._stall_timeout = session, name, reporter, stall_timeout
-        # The services after their change, by name; the ids of those that were created, and created or changed.
+        # The deployed services by name, the ids of created services, and the ids of created or changed services.
         self._deployed: dict[str, Service] = {}
         self._created: set[str] = set()
         self._changed: set[str] = set()

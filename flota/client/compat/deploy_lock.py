@@ -77,9 +77,9 @@ class DeployLock:
                 return
 
     async def _watch(self, other: Config) -> Config | None:
-        """Follow another holder's lock.
+        """Watch a lock that another process holds.
 
-        Returns None once it is released, or its last state when that is LEASE_SECONDS old.
+        Returns None once the lock is released, or the lock's config once it has not been renewed for LEASE_SECONDS.
         """
         from flota.client.watch import Selector, View, watch_until
 
@@ -163,8 +163,8 @@ class DeployLock:
                 heard = loop.time()
             except grpc.aio.AioRpcError as error:
                 if is_unimplemented(error):
-                    # Managers of an older version cannot renew it, but then no other process can take the lock over,
-                    # either.
+                    # Older managers do not support renewing the lock. They also do not let another process take it
+                    # over.
                     await loop.create_future()
                 if error.code() != grpc.StatusCode.UNAVAILABLE or loop.time() - heard > LEASE_SECONDS:
                     return

@@ -15,7 +15,9 @@ _COMMANDS = {
 
 
 def from_earlier_release(answer: ListProblemsResponse) -> list[Problem]:
-    """The problems of release 0.2.0, which has neither codes nor severities, and a note that some may be missing."""
+    """Convert the problem list of release 0.2.0, which has no codes or severities. Adds a note that it may be
+    incomplete.
+    """
     found = [
         Problem(
             id=f"{one.topic}/{one.subject}",

@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 
 async def wait_until_gone(session: Session, service_ids: list[str], stopped_is_enough: bool) -> None:
-    """Return when no task of these services is left (or, if that is enough, none that has not stopped).
+    """Wait until all tasks of these services are removed, or with `stopped_is_enough` at least stopped.
 
-    Tasks on nodes that are down are not waited for: those may never come back.
+    Tasks on nodes that are down are ignored, because those nodes may never return.
     """
     is_down: dict[str, bool] = {}
 

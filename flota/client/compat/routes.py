@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 async def fit_to_managers(control: ControlAsyncStub, spec: ServiceSpec) -> None:
-    """Simplify newer routes, which an earlier leader would accept and then answer with 403. Raises Refused."""
+    """Simplify routes that an older leader would accept but then serve with HTTP 403. Raises Refused."""
     if not any(map(earlier_releases.needs_level, spec.routes)):
         return
     cluster = (await control.GetCluster(GetClusterRequest())).cluster

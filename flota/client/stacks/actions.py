@@ -207,7 +207,7 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
         if "@" in container.image or stack.build_of(spec) is None:
             to_resolve.append(spec)
             continue
-        # Only a plan has images that are not built yet.
+        # Images can be unbuilt only when planning, not when deploying.
         if name in existing and existing[name].spec.annotations.labels.get(IMAGE) == container.image:
             container.image = existing[name].spec.task.container.image
             warnings.append(f"service {name}: a plan builds nothing, so it does not show whether the image changes")

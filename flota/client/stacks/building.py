@@ -1,6 +1,6 @@
-"""Runs the builds of a stack in order, and gives each service the id of the image that was built for it.
+"""Runs the builds of a stack in dependency order, and sets each service's image to the id that was built.
 
-No built image is looked up by name afterwards, because a concurrent deploy may have given the name to another image.
+A built image is never looked up by name, because a concurrent deploy may have moved the name to another image.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Built:
 
 
 async def run_builds(stack: Stack, run: Runner, swarm: Swarm) -> Built:
-    """Run each build for its architectures: after those that it needs, and independent ones in parallel.
+    """Run each build for its architectures, after its dependencies. Independent builds run in parallel.
 
     The first failure of a required build cancels the others and is raised. Also raises ComposeError, ClientError.
     """

@@ -1,4 +1,4 @@
-"""Submits a run to the leader, and follows it to its end, also across a change of leader."""
+"""Submits a stack run to the leader and follows it until it finishes, even across a leader change."""
 
 from __future__ import annotations
 

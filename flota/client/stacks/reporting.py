@@ -27,7 +27,7 @@ class Options:
     detach: bool = False
     # A wait fails after this many seconds without progress; None = never.
     stall_timeout: float | None = 600.0
-    # For the history: where the stack came from.
+    # The stack's origin, as recorded in its history.
     source: str = ""
     # The digest of the plan that the user reviewed. Any other plan is refused.
     plan_digest: str = ""
@@ -43,7 +43,7 @@ class Reporter:
         self.accepted = False
         # The services that are not deployed yet.
         self.pending: list[str] = []
-        # All changes to services are made, and the run waits for them to converge.
+        # True once all service changes are applied and the run is waiting for convergence.
         self.converging = False
         self.changed = False
         # A line for each object that could not be removed.

@@ -45,8 +45,8 @@ _GRACE = 10
 _EXIT_REPORT_TIMEOUT = 2.0
 # The grace period for `docker stop -t -1`: effectively unlimited.
 _FOR_EVER = 10 * 365 * 86400
-# Seconds for which the exit status of an auto-removed container is kept: some clients (dockerode, scripts) wait for a
-# container only after they have started it, when it may already be gone.
+# Seconds to keep the exit status of an auto-removed container. Some clients (dockerode, scripts) wait for a container
+# only after starting it, when it may already have been removed.
 _REMEMBERED = 60.0
 _UNTIL = {
     "": WaitContainerRequest.UNTIL_STOPPED,

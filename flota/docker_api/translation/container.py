@@ -65,7 +65,7 @@ def status(local: Local) -> str:
 
 
 def exists(task: Task) -> bool:
-    """Whether a service's task has, or had, a container."""
+    """Whether a container was ever created for a service's task."""
     return task.status.state >= _STATES.TASK_STATE_READY and task.status.state != _STATES.TASK_STATE_REJECTED
 
 

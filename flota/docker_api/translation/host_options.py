@@ -1,4 +1,4 @@
-"""The parts of a container's HostConfig that services do not have → HostOptions. Pure."""
+"""Converts the HostConfig fields that only standalone containers have to HostOptions. Pure."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def swarm_header(info: InfoResponse) -> str:
 
 
 def swarm_of(info: InfoResponse) -> Json:
-    """The Swarm section, from this machine's own data."""
+    """The Swarm section of /info, built from local data only."""
     return {
         "NodeID": info.node_id,
         "NodeAddr": info.node_address,

@@ -71,10 +71,10 @@ class CertificateAuthenticator:
         return caller
 
     def now(self, caller: Caller) -> Caller:
-        """The current identity and role of a caller that was authenticated before, or that another manager names.
+        """Return the current identity and role of a caller that was authenticated earlier or forwarded by a manager.
 
-        Raises PermissionDenied for a removed node. The signature is not verified again: open calls continue when the
-        root is rotated.
+        Raises PermissionDenied for a removed node. The signature is not verified again, so that open calls survive a
+        root rotation.
         """
         return _with_current_role(caller, self._trust())[0] if caller.node_id or caller.user else caller
 

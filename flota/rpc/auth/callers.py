@@ -49,7 +49,7 @@ class Caller:
 
     @classmethod
     def from_metadata(cls, text: str) -> "Caller":
-        """Read what `to_metadata` wrote. Raises Unauthenticated."""
+        """Parse the output of `to_metadata`. Raises Unauthenticated."""
         try:
             kind, role, node_id, *rest = text.split(" ")
             user, serial = (rest.pop(1), rest.pop(1)) if len(rest) == 3 else ("", "")

@@ -27,7 +27,7 @@ USER_OU = "swarm-user"
 # The OU of the certificate with which a manager serves users outside gRPC.
 SERVER_OU = "swarm-server"
 _CERTIFICATE = "cert.pem"
-# In the order in which they are replaced.
+# The identity's files, in the order in which they are replaced.
 _FILES = ("root.pem", "key.pem", _CERTIFICATE)
 
 
@@ -129,7 +129,7 @@ def shown_in(tls: "SSLObject | SSLSocket") -> Shown:
     parts: Any = certificate.get("subject", ())
     subject = {key: value for part in parts for key, value in part}
     unit, name = subject.get("organizationalUnitName", ""), subject.get("commonName", "")
-    # A user's later certificates name the user's serial in their subject.
+    # A user's renewed certificates carry the user's serial number in their subject.
     return Shown(unit, name, subject.get("serialNumber") or f"{int(str(certificate['serialNumber']), 16):x}")
 
 

@@ -1,4 +1,4 @@
-"""The unlock key as users get it: SWMKEY-1- and the base64 of 32 bytes without padding (Docker's form)."""
+"""The unlock key in Docker's text format: SWMKEY-1- followed by 32 bytes in base64 without padding."""
 
 import base64
 import binascii

@@ -1,1 +1,1 @@
-"""Workarounds that use grpcio's private API; pyproject.toml bounds its version for their sake."""
+"""Workarounds that use grpcio's private API. They are the reason why pyproject.toml limits grpcio's version."""

@@ -59,7 +59,7 @@ class AcceptingServer(Server):
         ]
 
     async def stop(self, grace: float | None) -> None:
-        """Accept no more calls, and end those that run after `grace` seconds."""
+        """Stop accepting calls, and cancel those that are still running after `grace` seconds."""
         await super().stop(grace)
         # Stopping the server has ended the accept loops' pending requests.
         await asyncio.gather(*self._accepting)

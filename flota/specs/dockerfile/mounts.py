@@ -24,7 +24,7 @@ _SHARING = ("shared", "private", "locked")
 
 @dataclass(frozen=True)
 class RunMount:
-    """A mount with its defaults filled in. `origin` is its `from`; `target` may be empty for a secret or an agent."""
+    """A `RUN --mount` with defaults applied. `origin` is the `from` option. Secrets and agents may lack a `target`."""
 
     type: str
     target: str

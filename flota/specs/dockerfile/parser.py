@@ -193,7 +193,7 @@ def _directives(lines: list[str], first: int = 1) -> dict[str, str]:
 
 
 def is_standard_syntax(image: str) -> bool:
-    """Whether the frontend in a `# syntax=` is Docker's own, of whatever version or mirror."""
+    """Whether a `# syntax=` directive names Docker's standard frontend, in any version or from any mirror."""
     return _STANDARD_SYNTAX.fullmatch(image.partition(" ")[0]) is not None
 
 

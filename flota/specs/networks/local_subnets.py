@@ -26,7 +26,7 @@ Span = tuple[int, int]
 
 @dataclass(frozen=True)
 class Source:
-    """Where the subnets come from: the pools that a user has named, or else Docker's ranges."""
+    """The address pools for subnets: the pools that the user configured, or else Docker's default ranges."""
 
     pools: Pools | None = None
 

@@ -5,7 +5,7 @@ from flota.v1.specs_pb2 import ContainerSpec
 
 
 def can_filter(container: ContainerSpec) -> bool:
-    """Whether a container may drop, redirect or accept probes: with firewall rules of its own, or by a sysctl."""
+    """Whether a container can drop, redirect or accept probes, through its own firewall rules or a sysctl."""
     # TCP Fast Open can be set to accept the padding of a SYN as data.
     by_sysctl = any("icmp_echo_ignore" in name or "tcp_fastopen" in name for name in container.sysctls)
     return by_sysctl or has_net_admin(container)

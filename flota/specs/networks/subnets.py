@@ -104,7 +104,7 @@ def subnets_of(network: Network) -> list[Range]:
 
 
 def in_use(networks: Iterable[Network], nodes: Iterable[Node]) -> list[Range]:
-    """Everything that a new subnet has to avoid."""
+    """The address ranges that a new subnet must not overlap."""
     ours = (one for network in networks for one in (*subnets_of(network), *parsed(network.retired.subnets)))
     return collapsed((*ours, *(one for node in nodes for one in (*ranges_of(node), *bridges_of(node)))))
 
@@ -124,7 +124,7 @@ def overlap(subnets: Iterable[Range], ranges: Collection[Range]) -> tuple[Range,
 
 @dataclass(frozen=True)
 class Collision:
-    """A subnet of a network overlaps a range that some nodes have an address in or a route to."""
+    """An overlap between a network's subnet and a range that some nodes use for an address or a route."""
 
     network: Network
     subnet: Range

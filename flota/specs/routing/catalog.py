@@ -201,7 +201,7 @@ class Catalog:
         if own is not None and name in own.kinds.get(kind, ()):
             return Definition(own.kinds[kind][name], Scope(user.stack, user.limits))
         found = [one for one in self._labels.values() if name in one.kinds.get(kind, ())]
-        # Services of no stack offer their middlewares to all.
+        # Middlewares of services outside any stack are available to all services.
         offered = [one for one in found if not one.source.stack or scope.reaches("middleware", name, one.source)]
         usable = [one for one in offered if self._may_use(user, one.source)]
         nearest = [one for one in usable if user.stack and one.source.stack == user.stack] or usable

@@ -173,7 +173,7 @@ def _check_dns(dns: DnsConfig) -> None:
         if not is_address(server):
             raise SpecError.of(("nameservers", index), "DNS server", server, "an IP address is needed")
     for index, domain in enumerate(dns.search):
-        # A single dot is the root: no search domains.
+        # A single dot is the DNS root, and means "no search domains".
         if domain != "." and not is_domain(domain):
             raise SpecError.of(("search", index), "DNS search domain", domain, "a domain name is needed")
     for index, option in enumerate(dns.options):

@@ -4,7 +4,7 @@ from flota.specs.errors import SpecError, within
 from flota.specs.rules.names import check_annotations, check_object_name, check_template_driver
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 
-# Content must have fewer bytes; SwarmKit's limits.
+# Exclusive size limits in bytes, as in SwarmKit.
 TOO_LARGE = {"secret": 500 << 10, "config": 1000 << 10}
 # Characters of a generated secret.
 MIN_GENERATED, DEFAULT_GENERATED, MAX_GENERATED = 8, 32, 1024

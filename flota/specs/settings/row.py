@@ -16,11 +16,11 @@ class Setting(NamedTuple):
     # The flag's value as --help shows it: SIZE, DURATION, or the choices as `a|b`. Empty for a boolean flag.
     value: str = ""
     help: str = ""
-    # The path of its key in a Compose service, or in an entry of the service's `volumes`.
+    # The path of the setting's key in a Compose service, or in an entry of the service's `volumes`.
     key: str = ""
-    # Its line in `inspect --pretty`: `Label` or `Section/Label`.
+    # The setting's line in `inspect --pretty`: `Label` or `Section/Label`.
     label: str = ""
-    # The name of its parser in values.py, unless `value` selects it.
+    # The name of the setting's parser in values.py, unless `value` selects the parser.
     syntax: str = ""
     # The value that applies when none is given. Exports omit it.
     default: str = ""
@@ -28,7 +28,7 @@ class Setting(NamedTuple):
     allowed: tuple[int, int] | None = None
     # The setting's name in errors. Defaults to the flag's name.
     title: str = ""
-    # Its name in the HostConfig of Docker's containers: `docker run` and `docker inspect`.
+    # The setting's name in Docker's HostConfig, for `docker run` and `docker inspect`.
     host_config: str = ""
     # The flag can be repeated. `service update` then has --NAME-add and --NAME-rm.
     repeated: bool = False

@@ -70,7 +70,7 @@ def routes_of_labels(spec: ServiceSpec, exposed: Iterable[int] = ()) -> Labels:
 
 
 def web_port(spec: ServiceSpec) -> PortConfig | None:
-    """Port 80 or 443, if the service publishes it, as a real Traefik does."""
+    """The service's published port 80 or 443, if any. A Traefik service publishes these ports."""
     ports = (port for port in spec.endpoint.ports if port.protocol == PortConfig.PROTOCOL_TCP)
     return min((port for port in ports if port.published_port in PORTS), key=lambda p: p.publish_mode, default=None)
 

@@ -36,7 +36,7 @@ def remark(status: BackupStatus) -> str:
 
 
 def time_taken(test: RestoreTest) -> str:
-    """How long the last test that passed took to make its service ready, rounded up to seconds."""
+    """The time that the last successful restore test took until its service was ready, rounded up to seconds."""
     return format_duration(-(-nanoseconds_of(test.duration) // NANO) * NANO)
 
 

@@ -13,7 +13,7 @@ from flota.rpc.errors import InvalidArgument
 
 # Prefix of the names of the cluster's own authorities for internal domains.
 INTERNAL = "flota internal CA"
-# Seconds. A certificate with a shorter life is renewed at half of it, which leaves more time for retries.
+# Seconds. A certificate with a shorter lifetime is renewed halfway through, which leaves more time for retries.
 _SHORT_LIFE = 10 * 86400.0
 # OpenSSL refuses shorter keys.
 _LEAST_RSA_BITS = 2048
@@ -30,7 +30,7 @@ class Facts:
     issuer: str = ""
     # The certificate's ARI identifier (RFC 9773, 4.1). Empty if the certificate has no authority key identifier.
     ari_id: str = ""
-    # When its ACME server advises to renew it.
+    # The renewal time that the ACME server suggests (ARI).
     advised_at: float | None = None
 
     @property
@@ -40,14 +40,14 @@ class Facts:
 
     @property
     def renew_at(self) -> float:
-        """When to renew it. Advice to wait until the last tenth of its life is not followed."""
+        """The renewal time. A suggested time within the last tenth of the lifetime is ignored."""
         if self.advised_at is not None and self.advised_at <= self.end - self.life / 10:
             return self.advised_at
         return self.begin + self.life * (1 / 2 if self.life < _SHORT_LIFE else 2 / 3)
 
     @property
     def is_internal(self) -> bool:
-        """Whether the cluster's own authority signed it."""
+        """Whether the cluster's internal CA signed the certificate."""
         return self.issuer.startswith(f"CN={INTERNAL}")
 
     def covers(self, host: str) -> bool:

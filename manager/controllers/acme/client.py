@@ -131,7 +131,7 @@ def log_in(acme: client.ClientV2, job: Job) -> messages.RegistrationResource:
 
 
 def set_contact(acme: client.ClientV2, account: messages.RegistrationResource, email: str) -> None:
-    """Give the account this address, or none (RFC 8555, 7.3.2)."""
+    """Set the account's contact email, or clear it if `email` is empty (RFC 8555, 7.3.2)."""
     contact = (f"mailto:{email}",) if email else ()
     if tuple(account.body.contact) != contact:
         _post(acme, account.uri, messages.UpdateRegistration(contact=contact))
@@ -143,7 +143,7 @@ def _post(acme: client.ClientV2, url: str, body: JSONDeSerializable | None) -> r
 
 
 def request_for(host: str) -> tuple[bytes, str]:
-    """A request for a certificate, and the new key it is for; both PEM."""
+    """Return a certificate signing request for `host` and its new private key, both as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     names = x509.SubjectAlternativeName([x509.DNSName(host)])
     request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).add_extension(names, critical=False)
@@ -208,7 +208,7 @@ def validate(
 
 
 def fetch(acme: client.ClientV2, network: Network, job: Job) -> None:
-    """Obtain the certificate. Raises what the libraries raise."""
+    """Obtain the certificate. Exceptions from the ACME libraries propagate."""
     request, key = request_for(job["host"])
     placed = place_order(acme, network, job, request)
     for authorization in placed.authorizations:
@@ -254,7 +254,7 @@ def advise(acme: client.ClientV2, network: Network, ari_id: str) -> None:
 
 
 def reason_of(error: BaseException) -> str:
-    """The operating system's error at the root of what the libraries raised; "" if there is none."""
+    """Return the OS error that caused a library exception, or "" if there is none."""
     below: object = error
     while isinstance(below, BaseException):
         if isinstance(below, OSError) and below.strerror:

@@ -84,7 +84,7 @@ async def update_contact(secrets: records.Secrets, settings: Settings) -> None:
 
 
 async def advice(settings: Settings, ari_ids: list[str]) -> dict[str, Message]:
-    """The client's messages by certificate; some are missing after a failure."""
+    """Fetch renewal information (ARI) by certificate id. After a failure, some ids are missing from the result."""
     found = {}
     job = {"server": settings.server, "server_root": settings.server_root, "advice": ari_ids}
     try:

@@ -37,7 +37,7 @@ _log = structlog.get_logger("acme")
 _SERVER, _CONTACT = "@server", "@contact"
 # The source label for a certificate that an earlier release obtained from an unknown server.
 _UNKNOWN = "unknown"
-# Seconds: the longest sleep, as the wall clock may jump; and the wait after a request for advice has failed.
+# In seconds: the maximum sleep (the wall clock may jump), and the retry delay after a failed ARI request.
 _MAX_SLEEP, _ADVICE_RETRY = 600.0, 3600.0
 # Certificates per renewal information job, limited so that orders need not wait long.
 _ADVICE_BATCH = 50
@@ -92,7 +92,7 @@ class CertificateLoop:
         self._secrets = records.Secrets(operations, Caller(Kind.CALLER_MANAGER, node_id=node_id))
         # A cache of parsed certificates, keyed by PEM content.
         self._facts: dict[bytes, Facts | None] = {}
-        # When to ask for advice again, by the certificates' ARI ids. A new leader asks at once.
+        # The time of the next renewal information (ARI) request, by ARI id. A new leader requests it immediately.
         self._checks: dict[str, float] = {}
 
     async def run(self) -> None:
@@ -111,7 +111,7 @@ class CertificateLoop:
                             await asyncio.sleep(self._store.services.count("routed", True) / _ROUTES_PER_SECOND)
 
     async def _round(self) -> float | None:
-        """Take one step; returns the seconds until the next one is due, if any."""
+        """Run one iteration. Returns the seconds until the next is due, if any."""
         view = await self._view()
         if view is None:
             return None
@@ -234,14 +234,14 @@ class CertificateLoop:
         return min([*wakes, *self._checks.values()], default=None), None
 
     async def _unless_changed(self, settings: Settings, job: Coroutine[Any, Any, None]) -> None:
-        """Run the job, but give it up when the settings change."""
+        """Run the job, and cancel it if the settings change."""
 
         async def until_changed() -> None:
             while settings_of(self._store) == settings:
                 with suppress(WatchClosed), self._store.watch("secret", "cluster") as changes:
                     await changes.next()
 
-        # No task group: it would wrap the store's errors, which the leader's supervision tells apart.
+        # A task group would wrap the store's errors, whose types the leader's supervisor must distinguish.
         tasks = asyncio.create_task(job), asyncio.create_task(until_changed())
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -310,7 +310,7 @@ class CertificateLoop:
 
 
 def _obsolete(view: _View) -> list[Stored]:
-    """Managed certificates that will not be renewed: another one serves their host, or they have expired unused."""
+    """Managed certificates that will not be renewed, because they are superseded or have expired unused."""
     now = view.now
     due = [
         one for one in view.certificates if one.is_managed and not (view.is_current(one) and now < one.facts.renew_at)

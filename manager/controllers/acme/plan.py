@@ -98,7 +98,7 @@ def time_in_window(ari_id: str, start: float, end: float) -> float:
 
 
 def next_check(now: float, retry_after: float) -> float:
-    """When to ask for advice again; `retry_after` is 0 if the server has not said."""
+    """The time of the next ARI request. `retry_after` is 0 if the server sent no Retry-After."""
     return now + min(max(retry_after or _USUAL_CHECK, _EARLIEST_CHECK), _LATEST_CHECK)
 
 

@@ -33,7 +33,7 @@ class Settings:
 
     @property
     def source(self) -> str:
-        """Where certificates come from; those of another source are replaced."""
+        """Identifies the certificate source. Certificates from a different source are replaced."""
         return f"{self.server} {_digest(''.join(self.server_root.split()), self.profile)}"
 
     @property

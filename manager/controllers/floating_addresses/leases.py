@@ -124,7 +124,7 @@ class Grants:
         return fit and now < self._free_at(one) and not fairer
 
     def _free_at(self, one: FloatingAddress) -> float:
-        """When the address is free, if its lease is not renewed from now on."""
+        """The time at which the address becomes free, unless its lease is renewed."""
         if _key(one) in self._released:
             return 0.0
         return self._confirmed.get(_key(one), self._began) + LEASE + MARGIN

@@ -42,7 +42,10 @@ class Leadership(Protocol):
 
     @property
     def leaderless_seconds(self) -> float:
-        """Seconds before its election in which no other leader can have passed a read barrier to renew a lease."""
+        """The seconds before this leader's election during which no other leader can have renewed a lease.
+
+        Renewing a lease requires passing a read barrier.
+        """
         ...
 
 
@@ -77,7 +80,7 @@ class FloatingAddresses(FloatingAddressesServicer):
         grants, cluster, caller = self._grants, self._store.cluster, current_caller().node_id
         leadership = self._leadership()
         term = leadership.led_term if leadership is not None else None
-        # A deposed leader must not renew a lease, because its successor would not know of the renewal.
+        # A deposed leader must not renew a lease, because the new leader would not know of the renewal.
         if grants is None or cluster is None or term is None or term != self._term:
             raise Unavailable("this manager does not manage floating addresses (yet): try again")
         own = [one for one in cluster.floating_addresses if one.node_id == caller]

@@ -27,7 +27,7 @@ from flota.v1.local_pb2 import AgentStatusRequest, AgentStatusResponse, BuildIma
 from flota.v1.platforms import architecture_in, architecture_of
 from flota.v1.types_pb2 import NodeRole, ResourceRequirements
 
-# Bytes of unreserved memory that a build needs, and beyond which more does not make a node a better choice.
+# Unreserved memory in bytes: the minimum for a build, and the amount above which nodes rank equally.
 _MIN_MEMORY, _AMPLE_MEMORY = 128 << 20, 2 << 30
 _ONE_CPU, _MAX_PROCESSES = 10**9, 4096
 # Seconds between searches for a node, and until the search fails.
@@ -64,7 +64,7 @@ def choose(
 
 
 def limits_on(info: NodeInfo) -> ResourceRequirements:
-    """A build may use what no task has reserved, and at least one CPU."""
+    """A build's resource limits: the node's unreserved resources, but at least one CPU."""
     resources = ResourceRequirements(pids_limit=_MAX_PROCESSES)
     resources.limits.memory_bytes, resources.limits.nano_cpus = info.memory, max(info.cpu, _ONE_CPU)
     return resources

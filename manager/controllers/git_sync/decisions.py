@@ -25,7 +25,7 @@ _MAX_DRIFT, _MAX_TEXT = 20, 1000
 
 
 class Step(Enum):
-    """What to do for a stack."""
+    """The next action for a followed stack."""
 
     WAIT = auto()
     POLL = auto()
@@ -55,7 +55,7 @@ def polls(status: FollowStatus, run: StackRun | None) -> bool:
 
 
 def reported(status: FollowStatus, run: StackRun) -> FollowStatus:
-    """The status with the state of its unfinished release."""
+    """Return a copy of the status, updated with the state of the unfinished release."""
     changed = copy.deepcopy(status)
     is_shown = run.release.state in (Release.STATE_HELD, Release.STATE_ROLLING_BACK)
     changed.run.state = run.release.state if is_shown else Release.STATE_UNSPECIFIED
@@ -88,7 +88,8 @@ def is_to_deploy(status: FollowStatus, head: str, *, has_lost_image: bool = Fals
 def may_rebuild(status: FollowStatus, head: str) -> bool:
     """Whether a lost image may be rebuilt from the running commit, because the branch's newest commit has failed.
 
-    Not while services keep values of failed commits: deploying the running one could downgrade a database.
+    False while services still have settings from failed commits: redeploying the running commit could downgrade a
+    database.
     """
     is_whole = bool(status.commit and status.drift_checked) and not status.mixed
     return head == status.failed_commit and is_whole and not (status.run.id or status.outdated or status.applies_all)

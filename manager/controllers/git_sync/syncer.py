@@ -1,6 +1,7 @@
 """Syncs one followed stack: polls its branch, deploys each new commit as a release, and detects drift.
 
-A deploy is stored as decided before its run is accepted, so a new leader finds the run, or knows that there is none.
+The decision to deploy is stored before the run is accepted, so a new leader either finds the run or knows that none
+exists.
 """
 
 import asyncio
@@ -63,7 +64,7 @@ class StackSyncer:
         id: str,
         first: float,
     ) -> None:
-        """`is_lost` tells whether no node has an image id any longer. `first` is the Unix time of the first poll."""
+        """`is_lost` returns whether no node has a given image id. `first` is the Unix time of the first poll."""
         self._is_lost = is_lost
         self._operations, self._store, self._clock = operations, operations.store, operations.clock
         self._repositories, self._followers, self._id = repositories, followers, id
@@ -75,7 +76,7 @@ class StackSyncer:
         self._reading_for: FollowedStack | None = None
         # The number of consecutive builds cancelled by newer commits, and an event that wakes their watcher.
         self._ended_builds, self._recheck = 0, asyncio.Event()
-        # The lost images for which this leader has deployed a rebuild. If that has failed, it is not repeated.
+        # Lost images for which this leader has already deployed a rebuild. A failed rebuild is not retried.
         self._rebuilt: set[str] = set()
 
     def poll_within(self, delay: float) -> None:
@@ -84,7 +85,7 @@ class StackSyncer:
         self._recheck.set()
 
     def is_reading_in_vain(self) -> bool:
-        """Whether a commit is being read for a source that has changed or is suspended. Call it after each change."""
+        """Whether the commit being read is obsolete: its source changed or was suspended. Call on each change."""
         self._recheck.set()
         try:
             return self._reading_for is not None and self._stored(self._reading_for).status.suspended
@@ -92,7 +93,7 @@ class StackSyncer:
             return True
 
     async def step(self, stack: FollowedStack) -> float | None:
-        """Take the next step. Returns the seconds until the one after it, or None to wait for the store to change.
+        """Take the next step. Returns the seconds until the following step, or None to wait for a store change.
 
         Raises transient errors, which the caller retries with backoff.
         """
@@ -298,7 +299,7 @@ class StackSyncer:
             changed = _with_run(commits.after_reading(status, read) if compares else status, run, outdated=False)
             # Clear the failure, so that a force push back to the failed commit supersedes this commit.
             changed.failed_commit = changed.failure = ""
-            # A `stack sync` that came while the commit was read still has to be served.
+            # Preserve a `stack sync` request that arrived while the commit was being read.
             changed.content, changed.applies_all = content, status.applies_all and not stack.status.applies_all
             return changed
 
@@ -429,7 +430,7 @@ class StackSyncer:
             live = {one.spec.annotations.name: declared_form(self._store, one.spec) for one in services}
             rolled_back = await asyncio.to_thread(commits.still_different, since, live, since.rolled_back)
             mixed = await asyncio.to_thread(commits.still_different, since, live, since.unfinished)
-            # A paused update is not undone, but the change that began it is shown.
+            # Do not undo a paused update, but still report the change that started it as drift.
             paused, since = tuple(since.paused), replace(since, paused=())
         try:
             given = DeployInput(revision=status.revision)

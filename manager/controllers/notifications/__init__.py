@@ -1,1 +1,1 @@
-"""Notifications: `conditions` finds what is wrong, `decide` what to say, `delivery` sends it, `loop` drives them."""
+"""Notifications: `conditions` finds problems, `decide` creates notices, `delivery` sends them, `loop` runs all."""

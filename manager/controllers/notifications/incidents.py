@@ -42,7 +42,10 @@ def send_event(url: str, asset: apprise.AppriseAsset, incident: str, kind: str, 
 
 
 def _close_by_alias(service: Any, endpoints: dict[str, str], alias: str, note: str) -> bool:
-    """Apprise closes only alerts that it remembers on disk; for any other it sends nothing and reports success."""
+    """Close an alert through the API directly.
+
+    Apprise closes only alerts that it has recorded on disk. For other alerts it sends nothing and reports success.
+    """
     url = f"{endpoints[service.region_name]}/{quote(alias, safe='')}/close"
     accepted, _ = service._fetch(requests.post, url, {"source": "flota", "note": note}, {"identifierType": "alias"})
     return bool(accepted)

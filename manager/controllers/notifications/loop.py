@@ -59,7 +59,7 @@ class Notifications(_ForEachNotifier):
     def __init__(self, store: Store, clock: Clock, problems: Problems) -> None:
         super().__init__(store, clock)
         self._problems = problems
-        # None until this leader has a list. An empty one would resolve every alert.
+        # None until this leader has computed the conditions. An empty mapping would resolve every alert.
         self._conditions: dict[str, Condition] | None = None
 
     async def run(self) -> None:

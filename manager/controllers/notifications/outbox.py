@@ -123,7 +123,7 @@ def _incident(cluster_id: str, key: str) -> str:
 
 
 def message_of(notifier: Notifier, cluster_id: str) -> Message:
-    """The next message of a notifier that has one."""
+    """Build the notifier's next message. The notifier must have one pending."""
     if is_heartbeat(notifier):
         return HEARTBEAT_MESSAGE
     if not is_pager(notifier):
@@ -180,7 +180,7 @@ def messages_for_test(notifier: Notifier) -> list[Message]:
 
 
 def without_backoff(stored: Notifier) -> Notifier:
-    """Make the next attempt due now. The failures count until that attempt succeeds."""
+    """Make the next attempt due now. The failure count is kept until that attempt succeeds."""
     notifier = copy.deepcopy(stored)
     notifier.ClearField("failed_at")
     return notifier

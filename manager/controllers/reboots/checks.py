@@ -80,7 +80,7 @@ def _takes_part(member: MemberStatus) -> bool:
 
 
 def refusal(node: Node, tables: ReadTables, facts: Facts) -> str:
-    """Why the node cannot be rebooted, however long the leader waits; empty if it can."""
+    """Return an obstacle to rebooting the node that waiting would not resolve; empty if there is none."""
     if node.status.state == NodeState.NODE_STATE_DOWN:
         return "it is down"
     if not features.supports(node, features.REBOOTS):
@@ -177,9 +177,9 @@ def ready_tasks(service: Service, tables: ReadTables) -> list[Task]:
 
 
 def ready_counts(node: Node, tables: ReadTables, now: float) -> dict[str, int]:
-    """For each service on the node: the ready tasks that it must have again after the reboot.
+    """Return, for each service on the node, how many tasks must be ready again after the reboot.
 
-    Of a global service only the node's own task counts.
+    For a global service, only the task on this node counts.
     """
     counts = {}
     for service in _services_on(node, tables):
@@ -197,7 +197,7 @@ def _counted(service: Service, node: Node, tables: ReadTables) -> list[Task]:
 
 
 def missing_tasks(node: Node, tables: ReadTables) -> str:
-    """A service that has fewer ready tasks than before, unless a user wants it so; empty if there is none."""
+    """Describe a service with fewer ready tasks than before the reboot, except by a user's change; empty if none."""
     for service_id, before in sorted(node.reboot.ready_before.items()):
         service = tables.services.get(service_id)
         if service is None or is_idle(service):

@@ -27,13 +27,14 @@ from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot, RebootRequest, Reb
 
 _log = structlog.get_logger("reboots")
 _QUEUE = "queue"
-# Seconds between two checks of the current node. Tasks change too often to be watched, and Raft has no events.
+# Seconds between checks of the current node. Polling is used because tasks change too often to watch, and Raft emits no
+# events.
 _POLL_INTERVAL = 1.0
 # The longer interval for checks that run the scheduler, or when a change is unlikely.
 _SLOW_POLL_INTERVAL = 5.0
 # The longest wait in seconds before the wall clock is read again, since it may be stepped.
 _MAX_WINDOW_DELAY = 60.0
-# Seconds to wait for the node's reboot command. A repeated call goes on waiting for the same run.
+# Seconds to wait for the node's reboot command. A retried call waits for the same command instead of rerunning it.
 _CALL_TIMEOUT = 5.0
 
 

@@ -71,7 +71,7 @@ def _harm(plan: MaintenancePlan, node: Node, tables: ReadTables, unattended: boo
 
 
 def _is_dispensable(task: PlannedTask, service: Service, node: Node, tables: ReadTables) -> bool:
-    """Whether the task comes back, and its service works meanwhile."""
+    """Whether the task will be restarted, and its service stays available in the meantime."""
     if task.outcome == _STOPS or task.volumes:
         return False
     return any(one.node_id != node.id for one in checks.ready_tasks(service, tables))

@@ -17,19 +17,19 @@ _MAX_BYTES = 1_000_000
 
 
 def current(tables: ReadTables) -> Node | None:
-    """The node whose turn it is, or whose reboot has failed."""
+    """The node that is being rebooted, or whose reboot has failed."""
     phases = range(NodeReboot.PHASE_CHECKING, NodeReboot.PHASE_FAILED + 1)
     return next((node for phase in phases for node in tables.nodes.by("reboot", phase)), None)
 
 
 def waiting(tables: ReadTables) -> list[Node]:
-    """The nodes whose turn has not come, in their order."""
+    """The nodes that are still queued, in queue order."""
     nodes = tables.nodes.by("reboot", NodeReboot.PHASE_QUEUED)
     return sorted(nodes, key=lambda node: (node.reboot.request, node.reboot.position, node.id))
 
 
 def first_batch(nodes: Iterable[Node]) -> list[Node]:
-    """As many of the first nodes as one transaction can write."""
+    """The longest prefix of `nodes` that fits into one transaction."""
     batch: list[Node] = []
     size = 0
     for node in nodes:
@@ -49,7 +49,7 @@ def write(tx: Transaction, node: Node, reboot: NodeReboot) -> None:
 
 
 def in_phase(reboot: NodeReboot, phase: "NodeReboot.Phase.ValueType", now: float, message: str = "") -> NodeReboot:
-    """A copy that has just entered the phase."""
+    """Return a copy of `reboot` that enters `phase` at `now`."""
     changed = copy.deepcopy(reboot)
     changed.phase, changed.message = phase, message
     changed.since.CopyFrom(timestamp(now))
@@ -103,7 +103,7 @@ def next_window(tables: ReadTables, now: float) -> int | None:
 
 
 def due_in_window(tables: ReadTables, now: float) -> list[Node]:
-    """The nodes that require a reboot, and that have had no turn in the open window."""
+    """The nodes that require a reboot and have not been queued in the current maintenance window."""
     opened = window_start(tables, now)
     if opened is None:
         return []

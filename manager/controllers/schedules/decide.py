@@ -29,7 +29,7 @@ _CLOCK_CORRECTION = 3 * 3600
 class Decision:
     # The service with its new status, or None if it is unchanged.
     changed: Service | None = None
-    # When to decide again even if nothing happens (wall seconds).
+    # The wall time at which to re-evaluate, even without an event.
     wake_at: float = math.inf
 
 
@@ -123,7 +123,7 @@ def _take_scheduled_time(service: Service, now: float, refusal: str, stepped_to:
     if planned is None or schedule is None:
         return
     still_going = f"run {run_name(status.active)} was still going"
-    # A leader cannot tell a step of its clock from the time in which the only manager was stopped.
+    # The leader cannot distinguish a clock step from a period in which the only manager was stopped.
     cause = "the clock was set forward, or no leader was there" if first < stepped_to else "no leader was there"
     if first < planned and status.HasField("active"):
         runs.pass_over(status, JobRun.STATE_SKIPPED, first, still_going)

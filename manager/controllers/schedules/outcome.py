@@ -1,4 +1,4 @@
-"""Whether a job's active run is over, and how it went. Pure."""
+"""Decides whether a job's active run has finished, and with which result. Pure."""
 
 import math
 from collections.abc import Sequence

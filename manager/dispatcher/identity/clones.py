@@ -28,7 +28,7 @@ RETURN_WITHIN, RESTART_WITHIN = 5.0, 30.0
 # Seconds for which a claim or a clone is remembered after its last report. Clones report every three seconds.
 _REMEMBERED = 12.0
 _MAX_PER_NODE = 16
-# Seconds in which a machine that has lost its node to a clone takes it back.
+# Seconds during which a machine can reclaim its node identity from a clone.
 BACK_WITHIN = 24 * 3600.0
 
 

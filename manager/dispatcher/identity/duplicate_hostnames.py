@@ -36,7 +36,7 @@ def is_new(node: Node, now: float) -> bool:
 
 
 def namesakes(node: Node, tables: ReadTables) -> list[Node]:
-    """The other nodes with its hostname."""
+    """The other nodes that have the same hostname."""
     return [other for other in tables.nodes.by("hostname", node.description.hostname) if other.id != node.id]
 
 

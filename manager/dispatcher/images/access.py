@@ -21,7 +21,7 @@ class ImageAccess:
         return reference in self._references(node_id)
 
     def may_find(self, node_id: str, reference: str) -> bool:
-        """Whether a worker may learn which nodes have the image: a task or a build of its own needs it."""
+        """Whether a worker may learn which nodes have the image, because one of its tasks or builds needs it."""
         return reference in self._wanted(node_id)
 
     def may_have(self, node_id: str, image_id: str) -> bool:

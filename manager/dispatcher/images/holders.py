@@ -46,7 +46,7 @@ class ImageHolders:
         self._named_at: dict[str, dict[str, int]] = {}
         # Image → nodes that copied it from another node.
         self._copies: dict[str, set[str]] = {}
-        # Node → the image that it is asked to keep a copy of (images/replicator.py).
+        # By node: the image that the node was asked to keep a copy of (images/replicator.py).
         self.keeping: dict[str, str] = {}
         # Counts the (node, base image) pairs of running builds from Git.
         self._bases = Counter[tuple[str, str]]()
@@ -86,7 +86,7 @@ class ImageHolders:
         return {reference for node, reference in self._bases if node == node_id}
 
     def find(self, reference: str, asking: str) -> GetImageHoldersResponse:
-        """An image by its id, a registry's digest, or a name with its tag; `asking` is the node that lacks it."""
+        """Find an image's holders by image id, registry digest, or name and tag. `asking` is the requesting node."""
         image_id = reference
         several = False
         if reference not in self._by_id:
@@ -111,7 +111,9 @@ class ImageHolders:
         return found
 
     def _named(self, image_id: str, name: str) -> int:
-        """Return when an image got a name, or else when it was created. A build from the cache keeps the latter."""
+        """Return when the image was given this name, or else its creation time. A cached build keeps the old creation
+        time.
+        """
         return self._named_at.get(image_id, {}).get(name) or self._images[image_id].created_at.ToNanoseconds()
 
     def is_lost(self, image_id: str, node_ids: Iterable[str]) -> bool:

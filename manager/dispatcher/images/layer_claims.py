@@ -13,7 +13,7 @@ MAX_CLAIMS = 100_000
 
 
 class LayerClaims:
-    """The claims made to this leader."""
+    """Tracks which nodes have claimed each layer under this leader."""
 
     def __init__(self) -> None:
         # Registry and digest → nodes, in the order of their first claims.

@@ -46,7 +46,7 @@ class Helpers:
         if answer is None or now - at > _FRESH or (answer.done() and answer.exception() is not None):
             answer = asyncio.create_task(_ask(helper, host), name=f"credential helper {helper}")
             self._answers[host] = now, answer
-        # A caller that gives up must not cancel the answer for the others.
+        # Shield the shared lookup, so that one cancelled caller does not cancel it for the others.
         return await asyncio.shield(answer)
 
     async def close(self) -> None:

@@ -28,7 +28,7 @@ from flota.v1.types_pb2 import NodeRole, NodeState
 _log = structlog.get_logger("dispatcher")
 # Seconds between iterations.
 _PERIOD = 2.0
-# Seconds that a new leader gives nodes to report their images, and a node to report a copy that it has made.
+# Seconds to wait for nodes to report: their images to a new leader, or a copy that they have just made.
 _REPORTED_AFTER = 5.0
 # In seconds: the delay before a failed copy is retried on the same node, and the timeout of one copy.
 _RETRY_AFTER = 60.0
@@ -63,9 +63,9 @@ class ImageReplicator:
         # Images that are being copied, and node and image → when that node may be asked again.
         self._copying: set[str] = set()
         self._failed: dict[tuple[str, str], float] = {}
-        # Copies that each node was asked for, to spread them.
+        # The number of copies requested from each node, used to spread the copies.
         self._asked: Counter[str] = Counter()
-        # Images for which no node was found, until they have their second copy.
+        # Images for which no second node was found. An entry stays until the image has its second copy.
         self._reported: set[str] = set()
         self._only_copies = OnlyCopies(store)
 

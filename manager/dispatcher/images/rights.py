@@ -15,7 +15,7 @@ from flota.v1.types_pb2 import TaskState
 
 
 def needed_by(node_id: str, tables: ReadTables) -> set[ImageReference]:
-    """The images' names, each with its digest or else its tag."""
+    """The images that a node needs, each named with its digest or else its tag."""
     found = set()
     for image in {image for spec in _specs(node_id, tables) for image in images_of(spec)}:
         with suppress(ValueError):

@@ -74,7 +74,7 @@ class Loss(NamedTuple):
     silent_since: float
     # Earliest time for replacing the node's tasks; -inf leaves the decision to each service's settings.
     replace_after: float
-    # Whether the fault is the node's own, as far as this leader can tell.
+    # Whether the outage appears to be the node's fault.
     counts: bool
 
 
@@ -95,8 +95,8 @@ class _Node:
     quiet: float = -math.inf
     restarts: bool = False
     loss: Loss | None = None
-    # When to give the node up, if it became unreachable together with most others; and whether it has had its second
-    # chance since.
+    # For a node that became unreachable together with most others: when its tasks may be replaced, and whether it has
+    # already had its second chance.
     turn: float | None = None
     second_chance: bool = False
 
@@ -218,7 +218,7 @@ class Presence:
         return node.session
 
     def sessions(self) -> list[Session]:
-        """All open sessions, also those whose stream broke."""
+        """All open sessions, including sessions whose stream has broken."""
         return [node.session for node in self._nodes.values() if node.session is not None]
 
     def open(self, node_id: str, session_id: str, now: float) -> tuple[Session, Session | None]:

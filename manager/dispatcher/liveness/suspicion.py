@@ -1,11 +1,11 @@
 """Slows down task replacement when most nodes become unreachable at once. Pure.
 
 In that case it is more likely that the leader is cut off than that all those nodes have failed. The leader waits a
-minute before the first replacement task, and then gives up one node at a time. Kubernetes' node controller slows down
-for the same reason.
+minute before the first replacement task, and then replaces the tasks of one node at a time. Kubernetes' node controller
+slows down for the same reason.
 """
 
-# Seconds: the delay before the first node is given up, the interval between nodes, and the limit for all together.
+# In seconds: the delay before the first node's tasks are replaced, the interval between nodes, and the overall limit.
 FIRST_WAIT = 60.0
 PACE = 10.0
 _LONGEST = 600.0

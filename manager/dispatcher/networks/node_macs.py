@@ -19,7 +19,7 @@ class NodeMacs:
     """The nodes with IPv6 addresses, grouped by their derived MAC bytes."""
 
     def __init__(self) -> None:
-        # Bytes → node → (whether it can use other bytes, when it was created, its address).
+        # MAC bytes → node id → (whether the node can use other bytes, its creation time, its address).
         self._groups: dict[bytes, dict[str, tuple[bool, tuple[int, int], str]]] = {}
         self._group_of: dict[str, bytes] = {}
 

@@ -41,7 +41,7 @@ class ReverseProxies:
         return (self.routed if is_defining else self._asking if is_asked else set()) - {service.id}
 
     def add_routes(self, service: Service, told: NetworkService) -> None:
-        """Give the service on the ingress network its resolved routes."""
+        """Add the service's resolved routes to its entry for the ingress network."""
         del told.routes[:]
         told.routes.extend(resolve(service, self.catalog))
         told.routed_ports[:] = sorted({backend_port(one) for one in told.routes if not one.maintenance} - {0})

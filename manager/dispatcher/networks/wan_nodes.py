@@ -35,7 +35,7 @@ class WanNodes:
         self._nodes: dict[str, WanNode] = {}
         self._outside: set[str] = set()
         self._relay = ""
-        # Nodes that could be the relay → whether it is a manager.
+        # The nodes that can act as the relay, each mapped to whether it is a manager.
         self._candidates: dict[str, bool] = {}
         # The nodes that each node without a public address cannot reach, and the number of such reports per target.
         self._unreached: dict[str, tuple[str, ...]] = {}

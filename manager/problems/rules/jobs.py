@@ -53,7 +53,7 @@ def failed_jobs(view: View, service: Service) -> Findings:
 
 
 def _why_unplaced(service: Service, tasks: Sequence[Task], now: float) -> str:
-    """Why no task of the job gets a node. A job that works through its tasks a few at a time is not reported."""
+    """The reason why none of the job's tasks is scheduled. A job that runs its tasks in batches is not reported."""
     current = [task for task in tasks if task.job_iteration == service.job_status.iteration]
     waiting = [
         task for task in current if task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task)

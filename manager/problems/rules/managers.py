@@ -70,10 +70,10 @@ def unavailable_managers(view: View) -> Findings:
             yield UNREACHABLE.problem(node, text, f"on {name}: flota doctor; free or replace that disk")
         elif not (member.reachable or member.leader):
             fix = f"flota doctor; start flota on {name}, and open 2377/tcp between the managers"
-            # On a machine that returns, the worker connects before the manager, so the delay starts again.
+            # When a machine returns, its worker connects before its manager does. Restart the delay at that point.
             episode = str(node.status.returned_at.seconds or "")
             problem = UNREACHABLE.problem(node, f"manager {name} is unreachable{risk}", fix, episode=episode)
-            # Notifiers get `node-down` instead. A drained manager does not have that problem, but it still has a vote.
+            # Muted if notifiers get `node-down` instead. A drained manager has no `node-down`, but it still votes.
             problem.muted = is_lost(node)
             problem.pending = is_expected_back(node)
             yield problem

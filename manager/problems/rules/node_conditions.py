@@ -98,7 +98,7 @@ BALANCER_LOSS = Code(
 
 
 class _Wording(NamedTuple):
-    """Templates. `text` has the fields subject and cause, and `fix` has node and the first condition's subject."""
+    """Message templates. `text` takes {subject} and {cause}; `fix` takes {node} and the first condition's {subject}."""
 
     code: Code
     text: str

@@ -1,7 +1,7 @@
-"""Protections that a new swarm has from the start, and that an upgraded swarm has not switched on yet.
+"""Protections that are enabled by default in a new swarm, but not yet enabled in an upgraded swarm.
 
-An upgrade never switches them on by itself, because they change how running services behave. Their codes begin with
-`protection-`, which is how `flota upgrade` finds them.
+An upgrade never enables them automatically, because they change how running services behave. `flota upgrade` finds them
+by their code prefix, `protection-`.
 """
 
 from flota.manager.problems.model import ADVICE, SWARM, WARNING, AsyncFindings, Code, Findings, View, each, whole_swarm

@@ -29,7 +29,7 @@ from flota.v1.types_pb2 import NodeState, TaskState
 
 # A slot is in a crash loop after this many crashes, if the runs between them were shorter than _MAX_CRASH_INTERVAL.
 _CRASHES, _MAX_CRASH_INTERVAL = 3, 1800.0
-# The loop has ended when a task runs twice as long as those before it, and at least this many seconds.
+# A crash loop is over once a task has run twice as long as its predecessors, and for at least this many seconds.
 _MIN_RECOVERY = 30.0
 
 REPLICAS = Code(

@@ -1,4 +1,4 @@
-"""Problems of updates, deploys and drains that make no progress. A wait that the user has configured is no stall."""
+"""Problems of updates, deploys and drains that make no progress. A configured wait does not count as a stall."""
 
 import math
 
@@ -62,7 +62,7 @@ DRAIN_STALLED = Code(
 
 @each_service
 def stalled_update(view: View, service: Service) -> Findings:
-    # The service or job that an update waits for has its own problems.
+    # If the update waits for another service or job, that dependency's problems are reported separately.
     if not is_under_way(service) or service.waits_for or service.gate.stage == Gate.STAGE_WAITING:
         return
     last = _last_progress(view, service)
@@ -105,7 +105,7 @@ async def stalled_deploys(view: View) -> AsyncFindings:
 
 
 def _last_progress(view: View, service: Service) -> float:
-    """When the service or one of its tasks last changed; infinite while it does work that takes its own time."""
+    """The time of the last change to the service or its tasks; infinity during work with no fixed duration."""
     status, tasks = service.update_status, tasks_of(view.store, service.id, ORCHESTRATED)
     is_canary_step = is_under_way(service) and service.gate.stage and service.gate.HasField("counted_since")
     if is_canary_step or any(_is_working(service, task) for task in tasks):

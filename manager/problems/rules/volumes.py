@@ -214,7 +214,7 @@ async def backups(view: View) -> AsyncFindings:
 @whole_swarm("backup_status", "service")
 async def restore_tests(view: View) -> AsyncFindings:
     async for status in each(view.store.backup_statuses):
-        # Without its service, no test can clear the problem.
+        # Skip removed services, because no later restore test could clear the problem.
         if status.restore_test.error and (service := view.store.services.by_name(status.service)) is not None:
             owner, node = Subject.of(service), view.store.nodes.get(status.only_node_id)
             text = (

@@ -124,7 +124,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
             return await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ForgetSnapshots", forget, Empty)
 
     async def RestoreVolume(self, request: RestoreVolumeRequest, context: Any) -> RestoreVolumeResponse:
-        """Raises AlreadyExists, and what ListBackups raises."""
+        """Raises AlreadyExists, and the same errors as ListBackups."""
         location, name = request.location, request.name
         _check_name(location.volume)
         _check_name(name)
@@ -156,7 +156,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         return answer
 
     async def restore_on_node(self, location: BackupLocation, snapshot_id: str, name: str) -> BackupSnapshot:
-        """Restore and return one backup, regardless of the volumes of other nodes. Raises what RestoreVolume raises."""
+        """Restore and return one backup, ignoring volumes on other nodes. Raises the same errors as RestoreVolume."""
         target = await self._target(location)
         node, volume = self._node(location, target), location.volume
         async with self._finder.holding(node, target, volume, snapshot_id, whole_set=False) as found:
@@ -171,7 +171,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
             await self._store.update(lambda tx: _take_homes(tx, [name], node))
 
     async def VerifyBackup(self, request: VerifyRequest, context: Any) -> VerifyResponse:
-        """Raises what ListBackups raises."""
+        """Raises the same errors as ListBackups."""
         location = request.location
         _check_name(location.volume)
         target = await self._target(location)

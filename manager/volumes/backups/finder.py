@@ -50,7 +50,7 @@ class Finder:
                 if locked.issuperset(others):
                     yield {volume: first} | {name: await self._member(node, target, name, first) for name in others}
                     return
-            # Locks are taken in the order of their names, so start again with all of them.
+            # Locks must be taken in name order, so release them and retry with the full set.
             locked.update(others)
 
     async def _member(self, node: Node, target: BackupTarget, volume: str, first: BackupSnapshot) -> BackupSnapshot:
@@ -61,7 +61,7 @@ class Finder:
 
 
 def _of_lost_volume(volume: str, listed: Sequence[BackupSnapshot], tables: ReadTables) -> list[BackupSnapshot]:
-    """The backups of the data that a home has lost, if the managers know its identity."""
+    """The backups of the data that a volume's home node has lost, if the managers know that data's identity."""
     lost = [
         home.lineage.created_at
         for home in tables.volume_homes.by("name", volume)

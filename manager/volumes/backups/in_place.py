@@ -124,7 +124,7 @@ def _begin(tx: Transaction, restore: VolumeRestore, node: Node) -> None:
         stored = min(tx.volume_homes.by("name", swap.name), key=lambda home: home.node_id != node.id, default=None)
         home = copy.deepcopy(stored) if stored is not None else homes.first_home(swap.name, node, tx)
         if stored is None and (volume := lineages.reported(node, swap.name)) is not None and volume.is_empty:
-            # If the restore is abandoned, a waiting task must not take the empty volume for its data.
+            # If the restore is abandoned, a waiting task must not mistake the empty volume for its data.
             lineages.start_anew(home)
         home.epoch += home.node_id != node.id
         home.node_id, home.hostname = node.id, node_name(node)
@@ -149,7 +149,7 @@ async def _until_finished(restore: VolumeRestore, store: Store) -> None:
 
 
 class InPlaceRestores(KeyedController[str]):
-    """The keys are the ids of homes. The home of a restore's first volume drives it."""
+    """Runs in-place restores. Each key is the id of the home of a restore's first volume."""
 
     name = "restores in place"
     kinds = ("volume_home",)
@@ -209,7 +209,7 @@ def _finish(tx: Transaction, restore: VolumeRestore, error: str, now: float) -> 
         changed = copy.deepcopy(home)
         changed.restore.active, changed.restore.error = False, error
         if not error:
-            # Copies of the former data must be older than those of the restored data.
+            # Raise the epoch, so that copies of the former data rank as older than copies of the restored data.
             changed.epoch += 1
             replace_readers(tx, home.node_id, [home.name], f"volume {home.name} was restored", now)
         tx.update(changed)

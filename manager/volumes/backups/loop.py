@@ -145,7 +145,7 @@ class RestoreTestLoop(KeyedController[str]):
 
 
 def _still_matters(status: BackupStatus, tx: Transaction) -> bool:
-    """Whether a status without a plan still has its target and its volume."""
+    """Whether a status that no longer has a plan still has its target and its volume, and so should be kept."""
     if tx.backup_targets.by_name(status.target) is None or not (
         status.HasField("last") or status.error or status.restore_test.error
     ):

@@ -39,7 +39,7 @@ def check_readers(
 
 
 def _is_current(volume: str, backup: BackupSnapshot, tables: ReadTables) -> bool:
-    """Whether the backup is of the volume that has this name now. Access to that was checked when it was mounted."""
+    """Whether the backup belongs to the current volume of this name, whose access was checked at mount time."""
     holders = tables.nodes.by("volume", volume)
     if backup.origin == "share":
         return is_share(volume, holders)

@@ -45,7 +45,7 @@ class RestoreTestFailed(FailedPrecondition):
 
 
 class _NoNode(Exception):
-    """No node could run the test. The message has the reasons."""
+    """No node could run the test. The message lists the reasons."""
 
 
 async def _no_credentials(image: str) -> str:
@@ -64,7 +64,7 @@ class RestoreTests:
     async def of_backup(
         self, series: Series, node_id: str = "", command: str = "", scheduled: bool = False
     ) -> VerifyResponse:
-        """Test the series' newest backup with the others of its set, on the given node or any."""
+        """Test the series' newest backup together with the rest of its set, on the given node or on any node."""
         self._check_feature()
         service = series.service or next(iter(services_of(series.volume, self._store)), None)
         if service is None:
@@ -140,7 +140,7 @@ class RestoreTests:
             raise FailedPrecondition(features.refusal(self._store.cluster, features.RESTORE_TESTS))
 
     def _nodes(self, node_id: str) -> list[Node]:
-        """The given node or all, those with few tasks first."""
+        """The given node, or else all nodes, ordered by ascending number of tasks."""
         nodes = [node for node in self._store.nodes if node_id in ("", node.id)]
         if not nodes:
             raise NotFound(f"node {node_id} not found")
@@ -149,7 +149,7 @@ class RestoreTests:
     async def _on_any(
         self, nodes: Iterable[Node], task: Task, attempt: Callable[[Node], Awaitable[RunTestMessage]]
     ) -> RunTestMessage:
-        """Try the nodes in order until one runs the test. The service's secrets go only where its tasks may run."""
+        """Try the nodes in order until one runs the test. Secrets are sent only to nodes that may run the service."""
         snapshot = await snapshot_of(self._store)
         whole = snapshot.demand_of(task)
         demand = Demand(

@@ -36,7 +36,7 @@ _MAX_ERROR = 300
 
 
 class BackupSearches(KeyedController[str]):
-    """The keys are the ids of tasks that have no node."""
+    """Searches backup targets for the volumes of unscheduled tasks. The keys are task ids."""
 
     name = "backup searches"
     kinds = ("task", "node", "service", "cluster", "volume_home", "backup_target")
@@ -170,7 +170,7 @@ def _searchers(task: Task, target: BackupTarget, tables: ReadTables) -> list[Nod
 
 
 def _was_given_up(name: str, backup: BackupSnapshot, tables: ReadTables) -> bool:
-    """Whether a user has since removed the volume of this backup, or a later one of its name."""
+    """Whether a user has since removed this backup's volume, or a later volume with the same name."""
     origin = created_at_of(backup.origin)
 
     def counts(removed: RemovedVolume) -> bool:

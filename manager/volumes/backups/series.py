@@ -168,7 +168,7 @@ def same_set(series: Series, tables: ReadTables) -> list[Series]:
         and other.volume != series.volume
         and are_one_set(other.plan, series.plan)
     ]
-    # A volume that several slots share belongs to the set of none of them.
+    # A volume that several slots share does not belong to any slot's backup set.
     is_single = len({one.slot for one in (series, *found)} - {""}) <= 1
     return [other for other in found if is_single or other.slot == series.slot]
 

@@ -24,7 +24,7 @@ _MAX_EXPECTED_REPOSITORIES = 3
 
 
 def current(stored: BackupStatus | None, series: Series, now: float) -> BackupStatus:
-    """The status as it should be stored now: with the plan's schedule, and overdue if it is."""
+    """Return the up-to-date status, with the plan's schedule and the overdue flag."""
     status = copy.deepcopy(stored) if stored is not None else BackupStatus(id=series.id)
     plan = series.plan
     status.target, status.volume = plan.to, series.volume
@@ -140,7 +140,7 @@ def needs_check(status: BackupStatus, now: float) -> bool:
 
 
 def needs_full_check(status: BackupStatus, scheduled: bool, now: float) -> bool:
-    """Whether a job reads back all of a repository that has failed a check."""
+    """Whether the next job must verify all data of a repository that has failed a check."""
     return bool(status.damage) and (not scheduled or now - seconds(status.damaged_at) >= _FULL_CHECK_INTERVAL)
 
 

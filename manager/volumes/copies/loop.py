@@ -26,7 +26,7 @@ _POLL_INTERVAL = 0.5
 
 
 class _Job(Enum):
-    # Enqueue the other jobs. Has no subject.
+    # The job that enqueues the other jobs. Its key has no subject.
     POLL = "polling"
     # The subject is the key of a group of volumes.
     REPLICATE = "replication"
@@ -56,7 +56,7 @@ class Copies(KeyedController[_Key]):
         self._groups: dict[Hashable, plan.Group] = {}
         self._copied: set[str] = set()
         self._rounds: dict[Hashable, Rounds] = {}
-        # Since when this leader has seen a group's home lost, and why its copy is not promoted.
+        # By group: since when this leader has seen its home as lost, and why its copy is not promoted.
         self._lost_since: dict[Hashable, float] = {}
         self._refusals: dict[Hashable, str] = {}
         self._promoting = asyncio.Lock()
@@ -143,7 +143,10 @@ class Copies(KeyedController[_Key]):
             await self._store.update(partial(plan.set_problem, group=group, text=text))
 
     def _is_failover_due(self, group: plan.Group) -> bool:
-        """A lost home gets the time of a lease to return, even if no task was running: a promotion loses writes."""
+        """Whether a lost home has had a full lease period to return.
+
+        The wait applies even if no task was running, because a promotion loses writes.
+        """
         if not promotion.is_lost(group.homes, self._store):
             self._lost_since.pop(group.key, None)
             self._refusals.pop(group.key, None)
@@ -153,7 +156,7 @@ class Copies(KeyedController[_Key]):
         return is_due and promotion.is_awaited(group, self._store, now)
 
     async def _fail_over(self, group: plan.Group) -> None:
-        # A retry comes later than the poll that enqueued this job.
+        # Check again, because a retry runs later than the poll that enqueued this job.
         if not self._is_failover_due(group):
             return
         current_at = rounds.current_at if (rounds := self._rounds.get(group.key)) is not None else 0.0
@@ -171,7 +174,7 @@ class Copies(KeyedController[_Key]):
         return await rediscovery.lost_homes(name, node_id, self._store, self._nodes)
 
     async def promote(self, choose: Callable[[], promotion.Promotion], unattended: bool) -> promotion.Promotion:
-        """Make the chosen copy the volume. Raises FlotaError, StoreError."""
+        """Promote the chosen copy to be the volume. Raises FlotaError, StoreError."""
         async with self._promoting:
             await self._store.catch_up()
             chosen = choose()

@@ -80,7 +80,7 @@ def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str) -> Volu
     named = [copy for copy in copies if copy.node_id == node_id]
     if node_id and not named:
         raise FailedPrecondition(f"that node has no whole copy of volume {name}; there is one on {where}")
-    # An older state is taken only when a user names its node.
+    # An older copy is used only if the user names its node.
     newest = named or [copy for copy in copies if (copy.epoch, copy.serial) == (copies[0].epoch, copies[0].serial)]
     usable = [copy for copy in newest if plan.is_ready(tables.nodes.get(copy.node_id))]
     if not usable:
@@ -169,7 +169,7 @@ def _promoted(home: VolumeHome, copy: VolumeCopy) -> VolumeHome:
     written.promoted.CopyFrom(copy)
     written.former_homes.add(node_id=home.node_id, hostname=home.hostname, epoch=home.epoch)
     del written.copies[:]
-    # A newer copy has writes that the volume will never have.
+    # Drop newer copies, because they contain writes that the promoted volume will never have.
     older = (one for one in home.copies if (one.epoch, one.serial) <= (copy.epoch, copy.serial))
     written.copies.extend(one for one in older if one.node_id != copy.node_id)
     return written

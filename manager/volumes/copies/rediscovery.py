@@ -1,4 +1,4 @@
-"""Gives forgotten copies a home again, so that they can be promoted like any other."""
+"""Recreates the homes of copies that the managers have no record of, so that the copies can be promoted."""
 
 from collections.abc import Sequence
 
@@ -16,11 +16,11 @@ from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 
 async def lost_homes(name: str, node_id: str, tables: ReadTables, nodes: CopyNodes) -> list[VolumeHome]:
-    """Homes, not stored yet, for the volume and the other copied volumes of its waiting task. Raises FlotaError."""
+    """Build unstored homes for the volume and the other copied volumes of its waiting task. Raises FlotaError."""
     writer, names, holders = _awaited(name, tables)
     where = " and ".join(sorted(map(node_name, holders)))
     if len(chosen := [node for node in holders if node_id in ("", node.id)]) != 1:
-        # The copies may be of different volumes that have had this name, so their serials do not tell the newest.
+        # The copies may stem from different volumes with this name, so their serials do not identify the newest.
         raise FailedPrecondition(f"volume {name} has a copy on {where}: choose one with --node")
     [node] = chosen
     copies = (await nodes.measure(node.id, names)).copies

@@ -37,7 +37,7 @@ def is_free_for(task: Task, tables: ReadTables) -> bool:
 
 
 def acquire(tx: Transaction, task_id: str) -> None:
-    """Record that the task holds its lease, if it may."""
+    """Record that the task holds its lease, if the task is allowed to take it."""
     task = tx.tasks.get(task_id)
     if task is None or task.holds_lease or task.desired_state > TaskState.TASK_STATE_COMPLETE:
         return

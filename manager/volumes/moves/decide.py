@@ -53,7 +53,7 @@ class Step:
     action: Action
     why: str = ""
     until: float | None = None
-    # Ids of the tasks whose node is to be asked whether they still run.
+    # Ids of the tasks whose nodes must confirm that they are still running.
     questions: tuple[str, ...] = ()
 
 

@@ -89,7 +89,7 @@ def _slots(service: Service, node_id: str, tables: ReadTables) -> Iterator[tuple
         # A release command mounts no volume, and a canary or one-off task gets no replacement in its slot.
         if is_release(task) or (not is_replica(task) and is_terminal(task)):
             continue
-        # A slot that was scaled away keeps its volume.
+        # A slot that was removed by scaling down keeps its volume.
         in_slot = slots.setdefault(task.slot, [])
         if not is_terminal(task) and task.node_id in ("", node_id):
             in_slot.append(task)

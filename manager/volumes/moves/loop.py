@@ -50,7 +50,7 @@ class _Key(NamedTuple):
 
 
 class Moves(KeyedController[_Key]):
-    """The RPC handlers for moves also use this object, to plan a move and to show its progress."""
+    """The controller for volume moves. RPC handlers also use it to plan a move and to report its progress."""
 
     name = "volume moves"
     kinds = ("volume_home", "task", "node")
@@ -210,7 +210,8 @@ class Moves(KeyedController[_Key]):
             target_id = error.target_id or (last.target_id if has_failed else "")
             move = VolumeMove(id=new_id(self._rng), target_id=target_id, error=str(error))
             if has_failed and not target_id and last.error == move.error:
-                # Still no node can run its tasks. Checking that again is cheap, so no new failure is stored.
+                # There is still no node that can run the group's tasks. Rechecking is cheap, so no new failure is
+                # stored.
                 return
         await self._store.update(lambda tx: self._begin_if_wanted(tx, group, move))
 

@@ -68,7 +68,7 @@ def _of_slot(
     ]
     wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
     if not wanted:
-        # Either its restart policy allows no further attempt, or the slot was scaled away.
+        # Either the restart policy allows no further attempt, or the slot was removed by scaling down.
         return _failure(failed[-1], "failed", move, tables) if failed and replicas_of(service) else None
     task, plan = wanted[-1], Plan.of(service)
     started = started_at(task, min(plan.trial, _MAX_MONITOR)) if task.node_id == move.target_id else None

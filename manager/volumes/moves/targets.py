@@ -147,7 +147,7 @@ def stranger(group: Group, users: Iterable[str], tables: ReadTables) -> str:
 
 
 def lack(source: MeasureVolumesResponse, target: MeasureVolumesResponse, promised: int, tables: ReadTables) -> str:
-    """Why the target's disk cannot take the volumes, when other moves will use `promised` bytes; empty if it can."""
+    """The reason why the target's disk cannot hold the volumes, or "". Other moves will use `promised` bytes."""
     for name, use in (*target.volumes.items(), *target.copies.items()):
         if use.obstacle:
             return use.obstacle

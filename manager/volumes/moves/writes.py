@@ -109,7 +109,7 @@ def start_again(tx: Transaction, move: VolumeMove, now: float) -> None:
 
 
 def change_home(tx: Transaction, move: VolumeMove, now: float) -> None:
-    """The one write that makes the target the home of all the volumes. Raises FailedPrecondition."""
+    """Make the target the home of all the move's volumes, in a single write. Raises FailedPrecondition."""
     step, target = decide(move, tx, now, caught_up=True), tx.nodes.get(move.target_id)
     if step.action is not Action.HAND_OVER or target is None:
         raise FailedPrecondition(step.why or "a task came between the last pass and the change of home")
@@ -207,7 +207,7 @@ def _reversed(move: VolumeMove) -> VolumeMove:
 
 
 def _stranded(move: VolumeMove, start_failure: str, why: str, now: float) -> VolumeMove:
-    """The end of a move whose volumes stay on the target, although a task has failed there."""
+    """Finish a move whose volumes stay on the target although a task failed to start there."""
     done = _in_phase(move, VolumeMove.PHASE_DONE, now)
     done.start_failure, done.failures = start_failure[:_MAX_START_FAILURE], 0
     done.error = f"{done.start_failure}; the volume cannot go back: {why}"[:_MAX_ERROR]

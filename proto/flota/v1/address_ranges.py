@@ -11,7 +11,7 @@ Range = IPv4Network | IPv6Network
 
 # A node with more ranges merges them into wider ones before it reports them.
 MAX_RANGES = 256
-# Shorter prefixes are default routes in disguise: VPNs add 0.0.0.0/1 and 128.0.0.0/1, or 2000::/3.
+# Shorter prefixes effectively are default routes: VPNs add 0.0.0.0/1 and 128.0.0.0/1, or 2000::/3.
 _SHORTEST = 7
 
 

@@ -56,7 +56,7 @@ def is_encrypted(spec: NetworkSpec) -> bool:
 
 
 def apply_default(spec: NetworkSpec, cluster: ClusterSpec) -> None:
-    """Encrypt a new network if that is the cluster's default, unless its options decide."""
+    """Encrypt a new network if that is the cluster's default, unless the network's options say otherwise."""
     if cluster.encryption.encrypt_networks and not is_in_lan(spec):
         spec.driver.options.setdefault(ENCRYPTED_OPTION, "")
 

@@ -24,7 +24,8 @@ OWN_RANGE_IPV6 = "fd7a:f100::/28"
 # A second address of each node, which is never relayed.
 PROBE_RANGE = "244.0.0.0/6"
 MAX_UNREACHED = 20
-# Not routed on the Internet. Python's `is_private` also counts ranges that stand for public ones in documentation.
+# Ranges that are not routed on the Internet. Python's `is_private` also includes documentation ranges, which stand for
+# public addresses.
 _PRIVATE = tuple(
     map(
         ip_network,

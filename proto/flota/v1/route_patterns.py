@@ -11,7 +11,7 @@ from functools import lru_cache
 LONGEST = 1024
 # HAProxy numbers groups up to 9; a replacement needs two of them for the text around the match.
 MAX_GROUPS = 7
-# An upper bound of a compiled pattern's size in bytes, of which PCRE2 allows 65,535. It copies a repeated group.
+# _LARGEST bounds a compiled pattern's size in bytes; PCRE2 allows 65,535, and copies a group for each repetition.
 _LARGEST, _CLASS_SIZE, _ATOM_SIZE, _DEEPEST = 25_000, 40, 8, 20
 _REPEAT = re.compile(r"(?:[*+?]|\{([0-9]{1,4})(,([0-9]{0,4}))?\})\??")
 _OPENING = re.compile(r"\((?:\?(?:P?<([A-Za-z_][A-Za-z0-9_]{0,31})>|(i?):))?")
@@ -30,7 +30,7 @@ class BadPattern(ValueError):
 
 @dataclass(frozen=True)
 class Pattern:
-    """`text` matches what the original does; `groups` are the names of its groups, "" for those without one."""
+    """A translated pattern. `text` is equivalent to the original. `groups` are the group names, "" if unnamed."""
 
     text: str
     groups: tuple[str, ...]

@@ -16,7 +16,7 @@ for _enum in (TaskState, NodeState, NodeAvailability):
     for _name, _value in _enum.items():
         setattr(_enum, _name, _value)
 
-# Observed states that end a task's life.
+# The observed states from which a task never runs again.
 TERMINAL = frozenset(
     {
         TaskState.TASK_STATE_COMPLETE,

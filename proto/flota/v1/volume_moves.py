@@ -9,7 +9,7 @@ MOVES_TO = "which is being moved to"
 
 
 def is_moving(home: VolumeHome) -> bool:
-    """Whether a move has begun that has neither changed the home nor failed."""
+    """Whether a move is in progress that has not yet changed the home or failed."""
     return home.move.phase in (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING)
 
 

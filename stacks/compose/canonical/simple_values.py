@@ -26,7 +26,7 @@ Reader = Callable[[Any, Spot], Any]
 _TRUE = frozenset({"true", "yes", "on", "y", "t", "1"})
 _FALSE = frozenset({"false", "no", "off", "n", "f", "0"})
 _LARGEST = 2**63 - 1
-# Set while variables are not substituted: values that cannot be parsed because of one are left unchanged.
+# Set when variables are not substituted. A value that cannot be parsed because of a variable is then left as is.
 _KEEPING: ContextVar[bool] = ContextVar("keeping", default=False)
 
 

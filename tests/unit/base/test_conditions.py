@@ -108,7 +108,7 @@ def test_many_conditions_of_one_code_do_not_hide_the_daemons_conditions():
     assert listed[0].cause.startswith("file ? x")
 
 
-def test_the_leader_applies_the_limits_to_what_a_node_reports():
+def test_the_leader_limits_the_conditions_that_a_node_reports():
     told = NodeDescription(conditions=[NodeCondition(code="new", subject=str(n), cause="x" * 999) for n in range(99)])
     stored = sanitizing.described(told).conditions
     assert (len(stored), len(stored[0].cause), stored[0].code) == (MAX_LISTED, MAX_TEXT_LENGTH, "new")

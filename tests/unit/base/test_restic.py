@@ -83,7 +83,7 @@ def test_the_newest_backup_is_the_default_only_if_all_have_one_origin() -> None:
         choose([full, empty], "")
 
 
-def test_a_restored_volume_continues_only_the_origins_that_it_was_restored_from() -> None:
+def test_a_restored_volume_inherits_only_the_origins_of_its_backup() -> None:
     old, restored = BackupSnapshot(id="a", origin="old"), BackupSnapshot(id="b", origin="new", former_origins=["old"])
     assert choose([old, restored], "").id == "b"
     for snapshots in ([old, restored, old], [old, BackupSnapshot(origin="other"), restored]):

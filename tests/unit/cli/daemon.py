@@ -459,7 +459,7 @@ class Daemon:
         self.node_volumes = NodeVolumes(self.agent)
         self.disks = NodeDisks()  # type: ignore[abstract]  # no test asks anything else of it
         self.upgrades = Upgrades(self.cluster)
-        # The feature level that `begin` gives the swarm; 0 = that of this release.
+        # The feature level that `begin` sets for the swarm; 0 means the current release's level.
         self.level = 0
         self._work: concurrent.futures.Future[None] | None = None
         self._loop = asyncio.new_event_loop()

@@ -241,7 +241,7 @@ def test_a_certificate_is_renewed_on_use_but_not_after_expiry(flota: Flota, port
     assert "flota: your certificate ended " in role_of(flota, "ann")
 
 
-def test_a_failing_command_renews_too_and_files_keep_their_mode(flota: Flota, port: Port) -> None:
+def test_a_failing_command_still_renews_the_certificate_and_keeps_file_modes(flota: Flota, port: Port) -> None:
     file = joined(flota, port) / "cert.pem"
     file.chmod(0o640)
     before = file.read_bytes()

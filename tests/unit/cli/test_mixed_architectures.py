@@ -75,7 +75,7 @@ async def test_an_image_is_built_once_for_each_architecture_on_which_its_service
     assert architectures(stack.services[0]) == wanted
 
 
-async def test_a_platform_that_no_node_has_is_not_replaced():
+async def test_a_platform_that_no_node_supports_is_not_substituted():
     stack = stack_of(web=f"{BUILD}, platform: linux/riscv64")
     await build(stack)
     assert architectures(stack.services[0]) == ["riscv64"]

@@ -32,7 +32,7 @@ def test_node_ls_marks_self_and_the_leader(swarm: Daemon, flota: Flota) -> None:
     }  # fmt: skip
 
 
-def test_promote_and_demote_say_what_they_did(swarm: Daemon, flota: Flota) -> None:
+def test_promote_and_demote_print_their_result(swarm: Daemon, flota: Flota) -> None:
     swarm.run(swarm.cluster.add_node("w1"))
     assert flota("node", "promote", "w1").out == "Node w1 promoted to a manager in the swarm.\n"
     assert swarm.cluster.node("w1").spec.desired_role == MANAGER

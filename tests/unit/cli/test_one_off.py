@@ -1,4 +1,4 @@
-"""Only a command that ended by itself has an exit status."""
+"""A one-off command has an exit status only if it exited by itself."""
 
 import pytest
 

@@ -164,7 +164,7 @@ def test_a_run_once_service_converges_when_its_task_completes(working: Daemon, f
 
 
 def test_exhausted_restart_attempts_are_shown_by_ls_ps_and_explain(working: Daemon, flota: Flota) -> None:
-    # A monitor time that the task cannot outlive, however late its crash is reported.
+    # The monitor period is long enough to include the task's crash, however late that is reported.
     limits = ("--restart-max-attempts", "1", "--update-monitor", "20s", "--timeout", "30s")
     done = create(flota, "--name", "web", *limits, "crash")
     assert done.status == 1
@@ -267,7 +267,7 @@ def test_a_global_service_without_an_eligible_node_is_reported_and_not_waited_fo
     assert done.lines[-1] == "agent: no node takes its tasks now; they start when one does"
 
 
-def test_on_a_terminal_there_is_a_bar_for_each_task(working: Daemon) -> None:
+def test_a_terminal_shows_a_progress_bar_for_each_task(working: Daemon) -> None:
     status, shown, err = on_terminal(
         working, "service", "create", *QUICK, "--name", "web", "--replicas", "2", "busybox"
     )

@@ -48,7 +48,7 @@ async def test_a_build_gets_the_id_of_the_image_that_it_needs(api):
         assert dict(finished["api"].contexts) == {"x": "docker-image://shop-core@id-of-core"}
 
 
-async def test_the_builds_of_a_deploy_are_one_group_and_those_of_a_service_one_series():
+async def test_builds_share_a_group_per_deploy_and_a_series_per_service():
     first, second = [await run_all(stack_of(a=inline("FROM x"), b=inline("FROM x"))) for _ in range(2)]
     assert first["a"].group == first["b"].group != second["a"].group
     assert first["a"].series == second["a"].series != first["b"].series

@@ -142,7 +142,7 @@ def test_requests_for_other_nodes_go_through_the_managers(volumes: Daemon, flota
     assert (done.status, done.err) == (1, "flota: no such node: nope\n")
 
 
-def test_a_volume_that_only_another_node_has_is_removed_there(volumes: Daemon, flota: Flota) -> None:
+def test_a_volume_that_exists_only_on_another_node_is_removed_from_that_node(volumes: Daemon, flota: Flota) -> None:
     node = Node()
     node.CopyFrom(volumes.cluster.node("w1"))
     node.description.volumes.add(name="only")

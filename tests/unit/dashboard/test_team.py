@@ -104,7 +104,7 @@ async def test_pages_offer_only_the_actions_that_the_role_allows(routed: Site) -
         assert listed.index("shop_web") < listed.index("blog_web"), path
 
 
-async def test_an_operator_is_offered_a_shell_in_own_tasks(routed: Site) -> None:
+async def test_an_operator_is_offered_a_shell_only_in_their_own_tasks(routed: Site) -> None:
     await routed.until(lambda: all(map(routed.running, ("shop_web", "blog_web"))))
     tasks = {task.service_annotations.name: task.id for task in routed.cluster.tables.tasks.values()}
     for user, own in ((("vera", "viewer"), ""), (("otto", "operator", "shop"), "shop_web")):

@@ -95,7 +95,7 @@ def test_refusing_filters_become_the_steps_of_the_placement_funnel() -> None:
     assert asked.fits == 1
 
 
-def test_a_chart_ends_now_and_gives_no_old_value_as_current() -> None:
+def test_a_chart_ends_at_the_current_time_and_shows_no_stale_value_as_current() -> None:
     memory = charts([(995.0, Used(0, 1000)), (1005.0, Used(0, 2000))], 1001.0, far=False)[1].curves[0]
     assert (memory.now, memory.path.split()[-2]) == ("1 kB", "L600")
     assert charts([(900.0, Used(0, 1000))], 1001.0, far=False)[1].curves[0].now == "–"

@@ -40,7 +40,7 @@ class EarlierLeader:
         return GetClusterResponse(cluster=Cluster(feature_level=3))
 
 
-async def test_clients_send_an_earlier_leader_only_routes_that_it_knows() -> None:
+async def test_clients_send_an_older_leader_only_routes_that_it_supports() -> None:
     labels = {"traefik.http.routers.r.rule": "Host(`a.test`)"}
     spec = ServiceSpec(routes=read_labels(labels).routes)
     await fit_to_managers(EarlierLeader(), spec)

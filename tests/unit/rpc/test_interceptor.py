@@ -313,7 +313,7 @@ async def test_a_worker_may_not_forward_a_caller_identity(cluster: Cluster, addr
         )
 
 
-async def test_without_a_leader_the_error_says_so(cluster: Cluster, tmp_path: Path) -> None:
+async def test_the_error_reports_a_missing_leader(cluster: Cluster, tmp_path: Path) -> None:
     server = local_server(tmp_path / "s.sock", ToLeader(None))
     add_all(server)
     await server.start()

@@ -17,7 +17,7 @@ from tests.bounded import bounded
 from tests.unit.rpc.servers import MANAGER, WORKER, Cluster, add_all, status_of
 
 REFUSED, TOO_LARGE = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.RESOURCE_EXHAUSTED
-# An empty message in a list: two bytes that take some sixty in memory.
+# An empty message in a repeated field: two bytes on the wire, about sixty in memory.
 EMPTY = b"\x0a\x00"
 
 

@@ -60,7 +60,7 @@ async def test_the_answer_follows_a_half_close():
         await asyncio.gather(*streams)
 
 
-async def test_a_reset_arrives_after_the_data_before_it():
+async def test_data_sent_before_a_reset_is_delivered_first():
     async with forwarded() as (client, server, _):
         server.send(b"fatal")
         reset(server)

@@ -1,4 +1,4 @@
-"""Subject and key of certificates and chains; damaged ones are a ValueError."""
+"""Reading the subject and key of certificates and chains. A corrupt certificate raises ValueError."""
 
 import datetime
 

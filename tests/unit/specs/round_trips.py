@@ -18,7 +18,7 @@ from flota.v1.specs_pb2 import ClusterSpec, NetworkSpec
 from flota.v1.types_pb2 import Annotations
 from tests.unit.stacks.helpers import stack
 
-# The keys of Docker's own ServiceSpec and swarm Spec. Its clients drop all others when they update a spec.
+# The keys of Docker's ServiceSpec and swarm Spec. Docker clients drop all other keys when they update a spec.
 DOCKERS_KEYS = """
     Aliases Architecture Args AutoLockManagers BindOptions CAConfig CapabilityAdd CapabilityDrop Command Condition
     ConfigID ConfigName Configs Constraints ContainerSpec CreateMountpoint DNSConfig Delay Dir DiscreteResourceSpec

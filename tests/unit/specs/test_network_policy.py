@@ -84,7 +84,7 @@ def test_other_extension_keys_are_still_ignored():
         ("!override ['5432:5432']", []),
     ],
 )
-def test_an_override_file_that_repeats_a_port_keeps_its_list(ports, allow):
+def test_an_override_file_that_repeats_a_port_keeps_its_allow_list(ports, allow):
     merged = translate(project(web(f"ports: [{LONG}]"), web(f"ports: {ports}")), "s")
     assert [port.allow for port in merged.services[0].endpoint.ports] == [allow]
 
@@ -106,7 +106,7 @@ def test_a_replaced_port_keeps_its_allow_list_with_a_warning(flags, lists):
 
 
 @pytest.mark.parametrize("asked", ["6432:5432", "5432:6432", "published=5432,target=5432,mode=host"])
-def test_a_docker_client_that_changes_a_port_keeps_its_list(asked):
+def test_a_docker_client_that_changes_a_port_keeps_its_allow_list(asked):
     ports = [*parse_port(asked), *parse_port("80:80")]
     keep_allow_lists(ports, parse_port(PORT))
     assert [port.allow for port in ports] == [LAN, []]
@@ -133,7 +133,7 @@ def test_warnings_name_useless_entries_and_nodes_that_keep_a_port_closed():
     ]
 
 
-def test_a_new_list_replaces_only_tasks_whose_node_may_not_enforce_it():
+def test_a_new_allow_list_replaces_only_tasks_whose_node_may_not_enforce_it():
     service = Service(spec=created("--allow-from", "api"))
     service.spec_version.index = 2
     task = Task(spec=service.spec.task)

@@ -49,7 +49,7 @@ def test_an_old_version_that_was_removed_leaves_a_gap() -> None:
     assert choose_config(asked("s_page", "x"), late) == ("s_page.11", False, True)
 
 
-def test_long_names_are_shortened_for_their_number() -> None:
+def test_long_names_are_shortened_to_fit_the_version_suffix() -> None:
     name = "n" * 64
     made = choose_config(asked(name, "b"), there(config(name, "a"))).name
     assert made == "n" * 62 + ".2"

@@ -79,7 +79,7 @@ def test_a_check_counts_exactly_its_violations(check, count, happened):
     assert len(list(check(happened))) == count
 
 
-def test_the_report_says_what_happened_when():
+def test_the_report_contains_a_timeline():
     text, well = checks.report(record(stopped("db.1"), events=[cut(10)]))
     assert not well
     assert "after 00:40.0 cut:\n    00:50.0 db.1" in text

@@ -1,4 +1,4 @@
-"""The storm's check of its followed stack can fail."""
+"""Verifies that the storm test's check of its followed stack detects violations."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The storm's checks of its scheduled job and its notifier can fail."""
+"""Verifies that the storm test's checks of its scheduled job and its notifier detect violations."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""An overlay that records what the worker asks of it."""
+"""A fake overlay that records the worker's calls."""
 
 import asyncio
 from collections.abc import Iterable, Sequence

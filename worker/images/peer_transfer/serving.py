@@ -96,7 +96,7 @@ class SharedImages:
         return found
 
     def describe(self, image_id: str) -> GetHeldImageResponse:
-        """Raises ImageNotFound, Internal (it is damaged)."""
+        """Raises ImageNotFound, Internal (the image is corrupt)."""
         index = self._index.catalogue.index
         if image_id not in index.images:
             raise ImageNotFound(f"no such image: {image_id}")
@@ -169,7 +169,7 @@ class NodeImages(images_pb2_grpc.NodeImagesServicer):
         self._busy_until = 0.0
 
     async def GetHeldImage(self, request: GetHeldImageRequest, context: Any) -> GetHeldImageResponse:
-        """Raises PermissionDenied, ImageNotFound, Internal, and what `access` raises."""
+        """Raises PermissionDenied, ImageNotFound, Internal, and the errors of `access`."""
         await self._check(image_id=request.id)
         return self._fetches.describe(request.id)
 
@@ -231,7 +231,9 @@ class NodeImages(images_pb2_grpc.NodeImagesServicer):
             self._relay_places += 1
 
     async def _check(self, *, image_id: str = "", reference: str = "") -> None:
-        """Ask managers whether the caller may have the image: a removed node's certificate stays valid for weeks."""
+        """Ask the managers whether the caller may fetch the image, as a removed node's certificate stays valid for
+        weeks.
+        """
         caller, now = current_caller().node_id, asyncio.get_running_loop().time()
         if self._allowed.get((caller, image_id, reference), 0.0) > now:
             return

@@ -177,7 +177,7 @@ class _Connection(HTTPConnection):
         if self.sock is not None and self._handle is not None:
             exchange.used_before = self._served
             exchange.use(self._handle)
-        # The original target: urllib3 would re-encode some characters, which breaks signed URLs.
+        # Send the original request target, because urllib3 would re-encode some characters and break signed URLs.
         super().request(method, exchange.target, *args, **kwargs)
         self._served = True
         exchange.reading = self.sock

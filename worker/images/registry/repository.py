@@ -124,7 +124,7 @@ class Repository:
     async def _first(self, ask: Callable[[Transport], Awaitable[T]]) -> T:
         """The result of the first endpoint that succeeds; if all fail, the registry's own error is raised."""
         said: FlotaError | None = None
-        # The parts of an image should come from one endpoint.
+        # Try the last successful endpoint first, so that all parts of an image come from the same endpoint.
         for endpoint in sorted(self._endpoints, key=lambda one: one != self._chosen):
             try:
                 found = await ask(await self._transport(endpoint))

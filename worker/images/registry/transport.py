@@ -41,7 +41,7 @@ _REPEATED = (307, 308)
 _WRONG_CERTIFICATE = (400, 403, 495, 496)
 # Longest Retry-After that is respected, in seconds.
 _MAX_WAIT = 7 * 86_400.0
-# No transfer compression: digests are of the blob's own bytes.
+# Disable transfer compression, because digests are computed over the blob's stored bytes.
 _HEADERS = {"Accept-Encoding": "identity", "User-Agent": "flota"}
 _ERRORS = (OSError, http.client.HTTPException, ConnectionFailed)
 # Scheme, host and port.

@@ -16,7 +16,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import task_name
 
 _FILE = "order.json"
-# A file of its own, because release 0.2.0 ignores an order with an unknown field after a downgrade.
+# A separate file, because after a downgrade, release 0.2.0 ignores a log config that has an unknown field.
 _OWNER_FILE = "owner"
 _SHORT = 12
 

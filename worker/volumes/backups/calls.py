@@ -107,7 +107,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                 _log.warning("an unfinished backup cannot be removed", directory=str(work), reason=str(error))
 
     async def SaveVolume(self, request: SaveVolumeRequest, context: Any) -> BackUpResponse:
-        """Back up the volume and the request's others under one freeze, then apply the retention."""
+        """Back up the volume and the request's other volumes under one freeze, then apply the retention policy."""
         # A pending `after` command could remove the dump that this job's `before` command writes.
         await self._owes_no_command.wait()
         with self._explained():
@@ -153,7 +153,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             yield
 
     async def _read(self, jobs: list[_Job]) -> None:
-        """Take the local snapshot of all volumes. A live backup has none, and is saved here."""
+        """Take a local snapshot of all volumes. A live backup uses no snapshot, and is saved directly here."""
         for job in jobs:
             sizes = await network_shares.call(("size", job.volume), partial(restored.measure, job.data))
             job.made.snapshot.size_bytes, job.made.snapshot.hole_bytes = sizes

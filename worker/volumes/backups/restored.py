@@ -1,4 +1,4 @@
-"""Restores a backup into a directory that no container has yet."""
+"""Restores a backup into a directory that no container uses yet."""
 
 import asyncio
 import os

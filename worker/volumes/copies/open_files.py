@@ -37,7 +37,8 @@ def writable_inodes(groups: Iterable[str], limit: int) -> set[int] | None:
                         return None
                     if int(found[1], 8) & os.O_ACCMODE != os.O_RDONLY:
                         inodes.add(int(found[2]))
-                # Empty if the main thread has exited: other threads, or the exit itself, may still hold files.
+                # The maps are empty once the main thread has exited. Other threads, or the exit in progress, may still
+                # hold files.
                 if not (mappings := (process / "maps").read_bytes()):
                     return None
                 inodes.update(map(int, _SHARED_MAPPING.findall(mappings)))

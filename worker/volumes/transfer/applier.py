@@ -53,7 +53,7 @@ class Applier:
         # Caches the directory of the last change, because changes arrive sorted by path.
         self._parent = (ROOT, os.dup(self._root))
         self._file: _File | None = None
-        # Directories get their attributes after their content, which would change their times.
+        # Set directory attributes last, because writing a directory's content changes its times.
         self._directories: dict[str, Entry | None] = {}
         # The paths to fsync; None if the whole file system must be synced.
         self._unsynced: set[str] | None = None

@@ -60,7 +60,7 @@ def _listen(host: str) -> socket.socket:
                 return socket.create_server((host, port), family=family)
             except OSError as error:
                 if error.errno == errno.EADDRNOTAVAIL and host:
-                    # Behind a 1:1 NAT no interface has the address.
+                    # Behind a 1:1 NAT, no interface has the address, so listen on all addresses.
                     host = ""
                 elif error.errno != errno.EADDRINUSE:
                     raise

@@ -67,7 +67,7 @@ class Tracker:
     def forget(self, missing: Iterable[str]) -> set[str]:
         """Drop the paths that the pass did not find. Returns the paths below them, and below replaced directories.
 
-        Those are gone too, but were not selected if their directory was renamed during the pass.
+        The returned paths no longer exist either, but were not selected if their directory was renamed during the pass.
         """
         replaced, self._replaced = self._replaced, []
         missing = set(missing)

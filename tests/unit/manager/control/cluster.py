@@ -34,7 +34,7 @@ class HeldProposer:
         store.use(self)
 
     async def propose(self, data: bytes) -> object:
-        """Wait for `let_go`, then apply."""
+        """Wait for `let_go`, then apply the entry."""
         applied: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         async with self._more:
             self._waiting.append((data, applied))

@@ -1,4 +1,4 @@
-"""The audit log says what changed, hides what may be confidential, and omits what changed nothing."""
+"""The audit log shows changed fields, hides values that may be confidential, and omits no-op calls."""
 
 import pytest
 

@@ -170,7 +170,7 @@ async def test_a_broken_connection_is_reported_as_an_unknown_outcome(control: Lo
     assert str(failure_of(lost.value, "tcp://m1")) == said
 
 
-async def test_a_refusal_after_an_attempt_that_may_have_worked_says_so(
+async def test_an_error_after_an_ambiguous_attempt_warns_that_the_change_may_be_applied(
     control: Losing, router: LeadsHere, socket: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("flota.rpc.idempotency._TIMEOUT", 0.3)

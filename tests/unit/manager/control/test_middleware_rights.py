@@ -28,7 +28,7 @@ async def test_another_stacks_middleware_must_be_shared(swarm, uses):
     assert resolution(swarm).steps[0].compress
 
 
-async def test_an_unlimited_operator_needs_no_sharing_and_the_service_keeps_it(swarm):
+async def test_an_unrestricted_operator_may_use_an_unshared_middleware_and_the_service_keeps_it(swarm):
     await swarm.create("", "proxy", DEFINES, "edge")
     await swarm.create("ann", "web", ROUTER, "shop")
     await swarm.update("ben", "web", "task { container { env: 'A=1' } }")

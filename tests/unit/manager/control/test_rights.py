@@ -273,7 +273,7 @@ async def test_a_stored_login_is_used_for_its_own_registry_only(swarm):
     assert not (await swarm.do("ann", services.update_service, "web", other)).spec.task.container.registry_auth
 
 
-async def test_the_managers_own_secrets_are_audited_and_never_replace_a_users(swarm):
+async def test_manager_owned_secrets_are_audited_and_never_overwrite_user_secrets(swarm):
     await swarm.secret("ben", named("acme.account"))
     secrets = Secrets(swarm.operations, Caller(Kind.CALLER_MANAGER, node_id="m1"))
     await secrets.put(None, "acme.account", b"key", {})

@@ -33,7 +33,7 @@ async def test_rollback_is_refused_if_another_service_took_the_route_or_port(swa
     assert why in refusal(swarm)
 
 
-async def test_the_audit_log_has_the_rollback_once(swarm):
+async def test_a_rollback_is_audited_once(swarm):
     await swarm.create("", "web")
     await swarm.do("", services.update_service, "web", spec("web", NEXT))
     back = update_status.failed(swarm.cluster.service("web"), "", "exit 1", "", 5.0, roll_back=True)

@@ -31,7 +31,7 @@ async def test_the_leader_generates_letters_and_digits_and_does_not_return_them(
 
 
 @pytest.mark.parametrize("fields", [{"generate_length": 7}, {"generate_length": 1025}, {"data": b"x"}])
-async def test_a_length_has_limits_and_excludes_content(cluster, fields):
+async def test_a_generated_secret_has_length_limits_and_accepts_no_content(cluster, fields):
     with pytest.raises(InvalidArgument, match="length of generated secret 'a'"):
         await generate(cluster, "a", **fields)
 

@@ -1,4 +1,4 @@
-"""When the leader refuses a browser session, or a request that a user made earlier."""
+"""Cases in which the leader refuses a browser session, or a user's earlier request."""
 
 import asyncio
 import datetime

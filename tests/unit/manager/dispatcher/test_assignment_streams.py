@@ -210,7 +210,7 @@ async def test_an_unhealthy_task_is_not_a_ready_peer(swarm: Swarm) -> None:
     await agent.until(lambda: not agent.held["peer", "n1", "t1"].ready)
 
 
-async def test_own_reports_are_not_echoed(swarm: Swarm) -> None:
+async def test_a_workers_status_reports_are_not_sent_back_to_it(swarm: Swarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).join()
     await agent.report({"t1": TaskState.TASK_STATE_PREPARING})
@@ -220,7 +220,7 @@ async def test_own_reports_are_not_echoed(swarm: Swarm) -> None:
     assert [len(message.changes) for message in agent.messages] == [1, 1]
 
 
-async def test_secrets_and_configs_only_go_where_they_are_needed(swarm: Swarm) -> None:
+async def test_secrets_and_configs_are_sent_only_to_nodes_that_need_them(swarm: Swarm) -> None:
     await swarm.create(secret("s1"), secret("s2"), config("k1"))
     needy, other = await (await swarm.node("w1")).join(), await (await swarm.node("w2")).join()
     await swarm.create(

@@ -161,7 +161,7 @@ def test_the_stored_history_decides_which_machine_may_reclaim_a_node(
         Clones().check(node, Machine(*claimant), claimant[1], live, False, 0, when)
 
 
-def test_no_former_machine_takes_the_node_from_one_that_a_user_has_confirmed() -> None:
+def test_a_former_machine_cannot_take_a_node_from_a_user_confirmed_machine() -> None:
     node, live = had(Machine("a", HOME, "x")), Session("w1", "s")
     live.machine = chosen = Machine("b", AWAY, "y")
     gets(node, chosen, 1, confirmed_at=1)

@@ -128,7 +128,7 @@ async def test_messages_are_limited_in_changes_and_bytes() -> None:
 
 
 @virtual
-async def test_a_large_complete_set_comes_in_parts() -> None:
+async def test_a_large_full_assignment_is_split_into_several_messages() -> None:
     bench = Bench()
     configs = [Config(id=f"k{n}") for n in range(50)]
     for config in configs:

@@ -1,4 +1,4 @@
-"""When the task states that workers report are committed. On virtual time."""
+"""Tests when the task states that workers report are committed. Runs on virtual time."""
 
 import asyncio
 

@@ -24,7 +24,7 @@ def test_the_leaderless_time_counts_from_the_last_contact_of_any_voter() -> None
     assert elected(*LED_BY_1, *lost) == 10
 
 
-def test_a_former_leader_counts_from_when_it_stepped_down() -> None:
+def test_a_former_leader_counts_leaderless_time_from_its_step_down() -> None:
     steps_down = ("crash 3", "quietly tick 1 22", "quietly write 1", "quietly lose")
     assert elected(*LED_BY_1, *steps_down, "quietly tick 2 30", "quietly campaign 2", "quietly settle 1 2") <= 3
 
@@ -33,6 +33,6 @@ def test_the_leaderless_time_is_zero_after_a_transfer() -> None:
     assert elected(*LED_BY_1, "quietly transfer 1 2", "quietly settle") == 0
 
 
-def test_a_restarted_voter_counts_from_its_restart() -> None:
+def test_a_restarted_voter_counts_leaderless_time_from_its_restart() -> None:
     begun = ("crash 1 3", "quietly tick 2 40", "quietly restart 3", "quietly tick 3 10", "quietly tick 2 12")
     assert elected(*LED_BY_1, *begun, "quietly settle") <= 10

@@ -40,7 +40,7 @@ async def test_a_manager_cannot_impersonate_another(tmp_path: Path) -> None:
 
 
 async def test_a_former_managers_messages_are_rejected_with_an_explanation(tmp_path: Path) -> None:
-    """A removed manager must stop sending: together with other removed ones it could form a second swarm."""
+    """A removed manager must stop sending, because removed managers could otherwise form a second swarm."""
     machines = Machines(tmp_path)
     (first,) = await machines.up(1)
     former = machines.make("m2")

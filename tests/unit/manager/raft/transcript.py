@@ -245,7 +245,7 @@ class Group:
         yield from self._post(member, member.raft.urgent())
 
     def do_write(self, *ids: str) -> Iterator[str]:
-        """Take and persist until there is nothing to do."""
+        """Process and persist each member's Ready until none is left."""
         for id in ids:
             if self._one(id).taken is not None:
                 yield from self.do_persist(id)

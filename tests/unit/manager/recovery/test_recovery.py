@@ -160,7 +160,7 @@ def in_virtual_time(test):
 
 
 @in_virtual_time
-async def test_a_service_starts_only_with_all_its_volumes_on_its_nodes_replacement(swarm):
+async def test_a_service_starts_only_when_the_replacement_node_has_all_its_volumes(swarm):
     old = swarm.node("w1").id
     await swarm.give("w1", "data", "wal")
     await swarm.create("db", "source=data", "source=wal", constraints=["node.hostname==w1", f"node.id=={old}"])

@@ -362,7 +362,7 @@ def test_retained_events_equal_the_published_events() -> None:
 
 
 def test_past_events_of_two_objects_with_one_id_are_kept_apart() -> None:
-    """A service and its revisions have the same id, and change in one transaction."""
+    """A service and its revision history have the same id, and change in one transaction."""
     hub, published = WatchHub(), []
     for index in range(1, 300):
         objects = [Service(id="s", spec_version=Version(index=index)), ServiceHistory(id="s")]

@@ -63,7 +63,7 @@ def test_traffic_to_dockers_bridge_is_left_to_dockers_rules() -> None:
     assert rules == ["-A FLOTA-FORWARD -i fl-+ -o docker0 -j RETURN", "-A FLOTA-FORWARD -i fl-+ -j ACCEPT"]
 
 
-def test_a_jump_that_others_have_moved_is_moved_back() -> None:
+def test_a_jump_rule_that_another_program_moved_is_restored() -> None:
     moved = after(CLOSED, rules_to_add(CLOSED)) + "-A FORWARD -j DOCKER-USER\n"
     said = lines(rules_to_add(moved))
     assert said.index("-D FORWARD -j FLOTA-FORWARD") < said.index("-I FORWARD 2 -j FLOTA-FORWARD")

@@ -105,7 +105,7 @@ def test_a_port_without_a_ready_task_has_an_empty_chain() -> None:
     )
 
 
-def test_a_changed_port_keeps_its_chain_and_a_removed_one_leaves_nothing() -> None:
+def test_a_changed_port_keeps_its_chain_and_a_removed_port_leaves_no_rules() -> None:
     one, two = {WEB: Target(("10.0.0.5",), 80)}, {WEB: Target(("10.0.0.5", "10.0.0.6"), 80)}
     assert network_change(one, one, Random(1)) == ""
     changed = network_change(one, two, Random(1)).splitlines()

@@ -25,7 +25,7 @@ from flota.v1.types_pb2 import NodeTunnels
 
 ids = st.text("0123456789abcdefghijklmnopqrstuvwxyz", min_size=25, max_size=25)
 any_address = st.ip_addresses().map(str)
-# Few values for each byte, so that equal halves and special ranges are frequent.
+# Each byte has few possible values, so that equal halves and special ranges occur often.
 four_bytes = st.lists(st.sampled_from([0, 1, 10, 127, 169, 192, 224, 248, 254, 255]), min_size=4, max_size=4).map(bytes)
 macs = st.sets((four_bytes | st.binary(min_size=4, max_size=4)).map(lambda four: f"02:66:{four.hex(':')}"))
 subnets = st.lists(st.sampled_from(["10.0.0.0/24", "10.0.0.0/8", "192.0.0.0/16", "248.0.0.0/24"]))

@@ -189,7 +189,7 @@ def test_an_unreachable_peer_is_reached_through_the_relay():
     assert here.links.unreached(2 + UNREACHABLE_TIMEOUT) == ["c2"]
 
 
-def test_both_ends_give_up_a_tunnel_that_works_one_way() -> None:
+def test_both_ends_abandon_a_tunnel_that_works_in_only_one_direction() -> None:
     leader, key = Leader(PUBLIC, CLOUD[0], policy=NodeTunnels.NODE_TUNNELS_OPTIONAL), b"c2".ljust(32)
     deaf, hearing = WireGuard(leader, "m1"), WireGuard(leader, "m1")
     for one in (deaf, hearing):

@@ -75,7 +75,7 @@ class MadeImage:
     layers: Sequence[bytes]
     config: Mapping[str, Any] = field(default_factory=dict)
     architecture: str = HERE.architecture
-    # How its layers are stored in an OCI layout: "", gzip or zstd.
+    # The compression of the image's layers in an OCI layout: "", gzip or zstd.
     compression: str = ""
 
     @property

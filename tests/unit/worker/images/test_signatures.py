@@ -1,4 +1,4 @@
-"""Which signatures of an image are fetched from its registry."""
+"""Tests which of an image's signatures are fetched from its registry."""
 
 import json
 from contextlib import nullcontext

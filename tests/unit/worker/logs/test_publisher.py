@@ -71,7 +71,7 @@ async def test_until_excludes_later_lines(scene: Scene) -> None:
     assert await scene.subscribe(until=BEGIN + 1_000_000, follow=True).end() == ["a\n", "b\n"]
 
 
-async def test_tasks_without_a_container_have_no_lines(scene: Scene) -> None:
+async def test_tasks_without_a_container_have_no_log_lines(scene: Scene) -> None:
     scene.logs["t1"] = TaskLog("t1", "web", scene.directory / "t1/log", ended=False)
     await scene.swarm.create(task("t1", "w1", state=TaskState.TASK_STATE_PREPARING))
     assert await scene.subscribe().end() == []

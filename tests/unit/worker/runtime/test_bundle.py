@@ -246,7 +246,7 @@ def test_the_whole_configuration() -> None:
     assert "seccomp" not in old
 
 
-def test_init_runs_the_command_if_the_node_has_one() -> None:
+def test_the_command_runs_under_init_if_the_node_has_an_init_program() -> None:
     config = configuration(container(command=["/x"], init=True))
     assert config["process"]["args"] == ["/dev/init", "--", "/x"]
     assert [one["source"] for one in config["mounts"] if one["destination"] == "/dev/init"] == ["/usr/bin/catatonit"]

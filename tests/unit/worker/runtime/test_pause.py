@@ -83,7 +83,7 @@ async def test_a_freeze_that_times_out_resumes_the_container_and_fails(
     assert not freezer.is_frozen("c")
 
 
-async def test_a_container_that_ends_meanwhile_is_not_waited_for(freezer: Freezer, kernel: Kernel) -> None:
+async def test_freezing_does_not_wait_for_a_container_that_exits(freezer: Freezer, kernel: Kernel) -> None:
     kernel.forgets()
     await asyncio.wait_for(freezer.freeze("c"), 60)
 

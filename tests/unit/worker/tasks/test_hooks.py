@@ -103,7 +103,7 @@ async def test_a_hanging_pre_stop_hook_ends_with_the_grace_period_or_a_lease_kil
 
 
 @virtual
-async def test_a_step_ends_with_the_container_that_a_lease_kills():
+async def test_a_step_stops_when_lease_expiry_kills_its_container():
     node, one = StepNode(), hooked("0")
     life = Life(node, one)
     asyncio.get_running_loop().call_later(0.5, node.end, one.id, 137)
@@ -125,7 +125,7 @@ async def test_hooks_run_again_for_a_restart_in_place():
 
 @pytest.mark.parametrize("is_release", [False, True])
 @virtual
-async def test_after_a_restart_of_the_worker_steps_run_again_unless_they_may_be_a_migration(is_release):
+async def test_steps_rerun_after_a_worker_restart_unless_they_may_be_a_migration(is_release):
     node, one = StepNode(), hooked("0")
     if is_release:
         one.slot, one.desired_state = RELEASE_SLOT, TaskState.TASK_STATE_COMPLETE

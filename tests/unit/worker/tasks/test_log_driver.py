@@ -26,10 +26,10 @@ def test_the_size_of_a_log(text: str, size: int) -> None:
         ("json-file", {}, Log(50 << 20, files=2)),
         ("json-file", {"max-file": "3"}, Log(50 << 20, files=2)),
         ("json-file", {"max-size": "1m", "max-file": "2", "compress": "true"}, Log(1 << 20, files=2, compress=True)),
-        # As with Docker there is nothing to compress then, but no harm either.
         ("gelf", {"gelf-address": "udp://h:1"}, Log(20 << 20, files=5)),
         ("loki", {"loki-url": "http://h/x", "max-size": "1m", "max-file": "2"}, Log(1 << 20, files=2)),
         ("syslog", {"cache-max-size": "1m"}, Log(1 << 20, files=5)),
+        # As in Docker, `compress` is accepted with a single file, although there is nothing to compress.
         ("json-file", {"max-size": "1k", "compress": "true", "labels": "a,b", "mode": "non-blocking"}, Log(1024)),
         ("local", {}, Log(20 << 20, files=5)),
         ("local", {"max-size": "1m"}, Log(1 << 20, files=5)),

@@ -68,7 +68,7 @@ def test_managers_and_workers_know_the_same_template_fields() -> None:
     assert names(template_data(service(), NODE)) == names(FIELDS)
 
 
-def test_a_global_services_slot_is_its_node() -> None:
+def test_the_slot_of_a_global_service_task_is_its_node() -> None:
     one = service()
     one.slot = 0
     one.spec.container.hostname = "{{.Service.Name}}-{{.Task.Slot}}"

@@ -1,4 +1,4 @@
-"""A worker overwrites or deletes only copies, and only those whose data another node has."""
+"""A worker overwrites or deletes a directory only if it is a copy and another node has its data."""
 
 import pytest
 

@@ -185,7 +185,7 @@ def test_rebalancing_moves_an_address_once_and_then_is_stable() -> None:
     assert grants.plan([A, B], spread, both, 4, now + 31.2).addresses == spread
 
 
-def test_a_node_that_stops_is_not_given_its_address_again() -> None:
+def test_a_stopping_node_is_not_granted_its_address_again() -> None:
     grants, stored = Grants(0.0), [FloatingAddress(address=A, node_id="n1", grant=1)]
     grants.release(stored[0], 1.0)
     assert grants.plan([A], stored, FIT, 2, 1.0).addresses == [FloatingAddress(address=A, node_id="n2", grant=2)]

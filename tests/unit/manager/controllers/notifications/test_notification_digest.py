@@ -19,7 +19,7 @@ def services(count, **fields):
 
 
 @pytest.mark.parametrize("count", [30, 300])
-def test_a_flood_does_not_hide_its_cause(count):
+def test_a_digest_of_many_alerts_still_shows_their_cause(count):
     lines = lines_of(Notice(key="node/w1", text="node w1 is lost"), *services(count))
     assert "node w1 is lost" in lines[:2]
     assert lines[20:] == [f"and {count - 19} more; what is still wrong: flota status"]
@@ -35,6 +35,6 @@ def test_a_shortened_message_does_not_report_a_resolved_problem_as_open():
     assert "node w1 is lost" not in lines_of(Notice(**lost), Notice(**lost, over=True), *services(30))
 
 
-def test_a_short_message_has_everything_in_order():
+def test_a_short_digest_lists_all_notices_in_order():
     lost = {"key": "node/w1", "text": "node w1 is lost"}
     assert lines_of(Notice(**lost), Notice(**lost, over=True)) == ["node w1 is lost", "Resolved: node w1 is lost"]

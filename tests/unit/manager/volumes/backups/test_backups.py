@@ -139,7 +139,7 @@ def in_virtual_time(test: Callable[[Swarm], Awaitable[None]]) -> Callable[[], No
 
 
 @in_virtual_time
-async def test_backups_follow_their_schedule_and_missed_ones_are_made_up_once(swarm: Swarm) -> None:
+async def test_backups_follow_their_schedule_and_missed_runs_cause_one_catch_up(swarm: Swarm) -> None:
     await swarm.holder("w1", "data")
     await swarm.create()
     async with swarm.leading():
@@ -227,7 +227,7 @@ async def test_a_plan_needs_its_target(swarm: Swarm) -> None:
 
 
 @in_virtual_time
-async def test_an_operator_backs_up_only_planned_volumes_of_the_own_stack(swarm: Swarm) -> None:
+async def test_an_operator_backs_up_only_planned_volumes_of_their_stack(swarm: Swarm) -> None:
     await swarm.holder("w1", "shop_data", "web_data", "loose")
     await swarm.create("web_data", stack="web")
     await swarm.become_operator("shop")

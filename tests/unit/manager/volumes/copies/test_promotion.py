@@ -1,4 +1,4 @@
-"""When a copy may replace the lost home of a volume."""
+"""The conditions under which a copy may replace a volume's lost home."""
 
 import copy
 
@@ -88,7 +88,7 @@ async def test_a_promotion_is_not_committed_after_the_epoch_has_changed():
         await swarm.store.update(lambda tx: promotion.promote(tx, chosen, False, NOW))
 
 
-async def test_an_automatic_promotion_is_not_committed_after_the_home_has_got_a_writer():
+async def test_an_automatic_promotion_is_aborted_if_the_home_gets_a_writer():
     swarm = await lost()
     chosen = choose(swarm)
     await swarm.add_task("a")

@@ -1,4 +1,4 @@
-"""Which task the leader grants a writer lease, and when it considers a lease expired."""
+"""Tests which task gets a writer lease from the leader, and when the leader considers a lease expired."""
 
 from flota.manager.orchestrator.reaper import may_go
 from flota.manager.volumes.leases.rules import Grants, is_free_for

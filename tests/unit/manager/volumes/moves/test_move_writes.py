@@ -60,7 +60,7 @@ async def test_the_home_does_not_change_if_a_copy_was_promoted_during_the_move()
         await change_home(swarm)
 
 
-async def test_the_home_does_not_change_if_the_service_has_got_a_second_volume():
+async def test_the_home_does_not_change_if_the_service_gains_a_second_volume():
     swarm = await stopping()
     await swarm.create(VolumeHome(id="second", name="logs", node_id="a", epoch=1, writers=["db"]))
     service = copy.deepcopy(swarm.store.services.get("db"))
