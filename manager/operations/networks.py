@@ -24,9 +24,10 @@ from flota.specs.networks.small_mtu import keep_ipv6
 from flota.specs.networks.subnets import subnets_of
 from flota.v1 import features
 from flota.v1.network_options import DEFAULT_NETWORK, PARENT_OPTION, apply_default, is_in_lan
-from flota.v1.objects_pb2 import Network
+from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.task_states import is_terminal, task_name
+from flota.v1.types_pb2 import NodeState, TaskState
 
 
 def create_network(tx: Transaction, op: Operation, spec: NetworkSpec, id: str = "") -> Network:
@@ -73,13 +74,22 @@ def remove_network(tx: Transaction, op: Operation, reference: str) -> None:
     if network.spec.ingress and any(map(host_of, tx.clusters)):
         raise FailedPrecondition(f"network {name} is in use by the dashboard's route: flota dashboard --route ''")
     check_unused("network", name, network.id, uses_of(tx, network), op.claims)
-    tasks = [task for task in tx.tasks.by("network", network.id) if not is_terminal(task)]
+    tasks = [task for task in tx.tasks.by("network", network.id) if _holds_networks(tx, task)]
     if tasks:
         count = "1 task that has" if len(tasks) == 1 else f"{len(tasks)} tasks that have"
         raise FailedPrecondition(
             f"network {name} is in use by {count} not stopped yet, for example {task_name(tasks[0])}"
         )
     tx.remove(network)
+
+
+def _holds_networks(tx: Transaction, task: Task) -> bool:
+    """A node that is down cannot report that an unwanted task has stopped. It stops the task when it returns."""
+    node = tx.nodes.get(task.node_id)
+    is_down = node is not None and node.status.state == NodeState.NODE_STATE_DOWN
+    is_unwanted = task.desired_state > TaskState.TASK_STATE_COMPLETE
+    is_abandoned = is_down and bool(task.service_id) and (is_unwanted or tx.services.get(task.service_id) is None)
+    return not is_terminal(task) and not is_abandoned
 
 
 def _check_role(caller: Caller, spec: NetworkSpec) -> None:

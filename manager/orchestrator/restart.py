@@ -17,10 +17,10 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 
 from flota.manager.clock import seconds, timestamp
-from flota.manager.orchestrator.tasks import expect_ports, is_gone
+from flota.manager.orchestrator.tasks import expect_ports, is_gone, serves
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.node_names import node_name
-from flota.specs.services.restart_policy import delay_after, delay_of, short_runs_after
+from flota.specs.services.restart_policy import STABLE_AFTER, backoff_after, delay_after, delay_of, short_runs_after
 from flota.specs.services.service_tasks import has_done_its_work, is_job
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -98,6 +98,8 @@ def succeed(successor: Task, task: Task) -> None:
     successor.former_node_id = (
         task.node_id if task.status.state >= TaskState.TASK_STATE_ASSIGNED and task.node_id else task.former_node_id
     )
+    ended_early = task.replaces_running and not task.proven and (ran_for(task) or 0.0) < STABLE_AFTER
+    successor.replaces_running = serves(task) or ended_early
     successor.restarts.SetInParent()
     if successor.spec_version == task.spec_version:
         successor.restarts.attempts = task.restarts.attempts
@@ -107,16 +109,17 @@ def succeed(successor: Task, task: Task) -> None:
 def schedule(successor: Task, task: Task, node: Node | None, now: float, slot: Iterable[Task] = ()) -> None:
     """Write into `successor` which task it waits for and how long, and count that one's failure.
 
-    The delay is there against tasks that fail in a loop. One whose node is being drained has not failed; nor has one
-    that was lost with its node, where SwarmKit waits all the same.
+    The restart delay applies only to a task that ended by itself, while SwarmKit applies it to every task. A task that
+    was drained, evicted or lost is replaced at once, unless that happens repeatedly.
     """
     succeed(successor, task)
     successor.standby = task.standby
     # A move is not over until a task has run in the new place.
     successor.moves = task.moves and not task.HasField("running_since") and ended_by_itself(task)
-    delay = _delay(task)
+    delay = _delay(task, now)
     successor.not_before.CopyFrom(timestamp(now + delay))
     if not ended_by_itself(task):
+        successor.restarts.early_losses = _early_losses(task, now)
         return
     policy, restarts = task.spec.restart, successor.restarts
     count, times = _attempts(task, slot) if successor.spec_version == task.spec_version else (0, [])
@@ -132,9 +135,15 @@ def _short_runs(task: Task) -> int:
     return short_runs_after(task.restarts.short_runs, ran_for(task) or 0.0)
 
 
-def _delay(task: Task) -> float:
+def _early_losses(task: Task, now: float) -> int:
+    """The number of consecutive tasks that were lost or evicted soon after their creation, including this one."""
+    lifetime = now - max(seconds(task.meta.created_at), seconds(task.not_before))
+    return short_runs_after(task.restarts.early_losses, lifetime)
+
+
+def _delay(task: Task, now: float) -> float:
     if not ended_by_itself(task):
-        return 0.0
+        return backoff_after(_early_losses(task, now))
     return delay_after(task.spec.restart, _short_runs(task), task.status.state == TaskState.TASK_STATE_COMPLETE)
 
 
@@ -157,11 +166,11 @@ def why_ended(task: Task, node: Node | None) -> str:
     return f"is on {name}, which is " + ("down" if node.status.state == NodeState.NODE_STATE_DOWN else "drained")
 
 
-def restarts_in_words(service: Service, task: Task, slot: Iterable[Task], node: Node | None) -> str:
+def restarts_in_words(service: Service, task: Task, slot: Iterable[Task], now: float) -> str:
     """For people: when the successor starts, and how many there may be."""
-    delay = _delay(task)
+    delay = _delay(task, now)
     text = f"starts {delay:g} s later" if delay else "starts at once"
-    if delay > delay_of(task.spec.restart):
+    if ended_by_itself(task) and delay > delay_of(task.spec.restart):
         text += f" (crash loop: {_short_runs(task)} short runs in a row)"
     most = task.spec.restart.max_attempts
     return f"{text}, restart {_attempts(task, slot)[0] + 1} of {most}" if most and ended_by_itself(task) else text

@@ -17,6 +17,7 @@ from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
 from flota.manager.orchestrator.lost_nodes import replacing
 from flota.manager.orchestrator.relocation_policy import is_moved, leaves_with_its_volume
 from flota.manager.orchestrator.restart import (
+    ended_by_itself,
     may_start_at,
     no_restart_in_words,
     restarts_in_words,
@@ -44,7 +45,12 @@ from flota.manager.orchestrator.tasks import (
 from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.store import ReadTables
 from flota.specs.services.restart_policy import STABLE_AFTER
-from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, was_stopped_with_its_service
+from flota.specs.services.service_tasks import (
+    ended_as_expected,
+    is_job,
+    is_outdated,
+    was_stopped_with_its_service,
+)
 from flota.specs.sort_keys import slot_order
 from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
@@ -143,7 +149,7 @@ def by_slot(service: Service, tasks: Iterable[Task], per_node: bool) -> dict[Key
     """Group a service's tasks, without those that are on their way out, and find out which are live.
 
     A slot is live when it has a wanted task, or when its newest task has ended and is not to be restarted: a finished
-    task fills its place. Except in a rollback, which always ends with tasks of the old spec.
+    task fills its place. A rollback refills such a slot once, so that it ends with tasks of the old spec.
     """
     slots: dict[Key, Slot] = {}
     for task in tasks:
@@ -160,17 +166,26 @@ def by_slot(service: Service, tasks: Iterable[Task], per_node: bool) -> dict[Key
         if len(slot.tasks) > 1:
             slot.tasks.sort(key=_age)
         slot.live = [task for task in slot.tasks if task.desired_state <= last_wanted]
-        if slot.live or rolling_back or was_stopped_with_its_service(slot.newest):
+        if slot.live or was_stopped_with_its_service(slot.newest):
+            continue
+        if rolling_back and not _ended_in_this_attempt(service, slot.newest):
             continue
         if not should_restart(service, slot.newest, slot.tasks) and not _is_tried_again(service, slot.newest):
             slot.live = [slot.newest]
     return slots
 
 
+def _ended_in_this_attempt(service: Service, task: Task) -> bool:
+    """Whether an up-to-date task ended by itself after the update or rollback began, or was last retried."""
+    status = service.update_status
+    began = max(seconds(status.started_at), seconds(status.retried_at))
+    return ended_by_itself(task) and stopped_at(task) >= began and not is_outdated(service, task, None)
+
+
 def _is_tried_again(service: Service, task: Task) -> bool:
     """Whether the task failed in the update that a user has resumed since."""
     status = service.update_status
-    if status.state != UpdateStatus.STATE_UPDATING or task.proven or has_done_its_work(service, task):
+    if status.state != UpdateStatus.STATE_UPDATING or task.proven or ended_as_expected(service, task):
         return False
     is_new = seconds(task.meta.created_at) >= seconds(status.started_at) and not is_outdated(service, task, None)
     return is_new and stopped_at(task) < seconds(status.retried_at)
@@ -314,7 +329,7 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
     group = Group(service.id, update=[stopped])
     if restarts:
         node_id = task.node_id if isinstance(slot.key, str) else ""
-        told = f"{short(task.id)} {why}; {restarts_in_words(service, task, slot.tasks, world.node(task.node_id))}"
+        told = f"{short(task.id)} {why}; {restarts_in_words(service, task, slot.tasks, world.now)}"
         successor = successor_of(service, slot.key, task, world, TaskState.TASK_STATE_READY, node_id, told, RESTART)
         successor.on_trial = task.on_trial
         schedule(successor, task, world.node(task.node_id), world.now, slot.tasks)

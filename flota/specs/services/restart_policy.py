@@ -19,9 +19,13 @@ def short_runs_after(before: int, ran_for: float) -> int:
     return before + 1 if ran_for < STABLE_AFTER else 0
 
 
+def backoff_after(short_runs: int) -> float:
+    """The backoff in seconds after this many consecutive short runs. The first one causes none."""
+    return min(MAX_BACKOFF, FIRST_BACKOFF * 2.0 ** min(short_runs - 2, 32)) if short_runs > 1 else 0.0
+
+
 def delay_after(policy: RestartPolicy, short_runs: int, succeeded: bool) -> float:
     """Seconds until the next start after so many short runs in a row; the last one `succeeded` or failed."""
     # A program that succeeds may be meant to run again and again, at the pace of its restart delay.
     longest = RESTART_DELAY_SECONDS if succeeded else MAX_BACKOFF
-    backoff = min(longest, FIRST_BACKOFF * 2.0 ** min(short_runs - 2, 32)) if short_runs > 1 else 0.0
-    return max(delay_of(policy), backoff)
+    return max(delay_of(policy), min(longest, backoff_after(short_runs)))

@@ -122,6 +122,11 @@ def has_done_its_work(service: Service, task: Task) -> bool:
     return task.status.state == TaskState.TASK_STATE_COMPLETE and may_end(service)
 
 
+def ended_as_expected(service: Service, task: Task) -> bool:
+    """Whether the task is complete, and did not replace a task that kept running."""
+    return has_done_its_work(service, task) and not task.replaces_running
+
+
 def given_up(service: Service, tasks: Collection[Task]) -> list[Task]:
     """Tasks that ended, should run, and will not be restarted. `tasks` must be all of the service."""
     return [task for task in at_rest(service, tasks).values() if _will_not_restart(service, task)]

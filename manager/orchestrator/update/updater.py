@@ -6,6 +6,8 @@ each slot went.
 - A slot is busy until its new task runs (or has failed), and then for the configured delay. At most `parallelism`
   slots are busy at once, moves included. Slots where nothing runs come first, so that a newer spec, which supersedes an
   update in progress, takes over the slots where that one was at work before it touches others.
+- The first batch proves the version: no further slot begins until its tasks have been ready for the monitor time.
+- A slot that has no node is skipped, unless the update stopped its task or no other slot can prove the version.
 - stop-first: the old task is told to stop when the new one is sure of a node (standby.py). start-first: when the new
   one has started (start_time.py), or before that if the old one holds what the new one waits for (a host port, say).
 - In either order it is not told before the new images are on the service's nodes (prefetch.py).
@@ -18,6 +20,7 @@ each slot went.
 Semantics: SwarmKit's manager/orchestrator/update.
 """
 
+from flota.manager.availability import availability
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import UPDATE, short
@@ -36,6 +39,7 @@ from flota.manager.orchestrator.update.verdicts import (
     Verdict,
     in_words,
     is_overdue,
+    is_skippable,
     judge,
     proof_of,
     reported_by,
@@ -43,7 +47,7 @@ from flota.manager.orchestrator.update.verdicts import (
 from flota.specs.services.service_tasks import is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
-from flota.v1.types_pb2 import NodeState, TaskState, UpdateConfig, UpdateStatus
+from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateConfig, UpdateStatus
 
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 _CLOCK_ROUNDING = 0.001
@@ -87,6 +91,15 @@ class _Step:
         self.verdicts = {
             slot.key: verdict for slot in live if (verdict := judge(service, slot, self.plan, world, decision))
         }
+        self.skipped = {
+            slot.key
+            for slot in live
+            if slot.key in self.verdicts and is_skippable(slot, self.verdicts[slot.key], world)
+        }
+        if not self.verdicts.keys() - self.skipped and all(slot.key in self.skipped for slot in dirty):
+            self.skipped.clear()
+        for key in self.skipped:
+            del self.verdicts[key]
         self.busy = {slot.key for slot in live if self._is_busy(slot)}
         # Empty slots that this decision fills: the next one judges their tasks.
         made = {place_of(task) for group in decision.groups for task in group.create}
@@ -109,11 +122,12 @@ class _Step:
         if not self.busy and not self.filled and not unproven and not by_user:
             stall = stall_of(self.service, self.live, to_do, plan, self.world)
             if stall is None and not to_do:
+                self._record_proofs()
                 return self._finish(bad)
             if stall is not None and is_overdue(self.service, stall.since, stall.limit, self.world, self.decision):
                 return self._fail(stall.reason)
         free = plan.parallelism - len(self.filled) if plan.parallelism else len(self.live)
-        self._advance(to_do, 0 if self._is_held() else free - len(self.busy))
+        self._advance(to_do, 0 if self._is_held() else free - len(self.busy | self._first_batch()))
         self._record_proofs()
         return None
 
@@ -124,11 +138,22 @@ class _Step:
             return False
         task = verdict.task
         if verdict.outcome is Outcome.STARTING:
-            # If it waits for a node in the place of one that did, too, no running task was lost for it.
-            return not (task.replaces and not task.former_node_id and has_no_room(task) and len(slot.live) == 1)
+            return True
         if task.on_trial and serves(task):
             return True
         return not self._has_passed(ran_since(task) + self.plan.delay)
+
+    def _first_batch(self) -> set[Key]:
+        """The slots that count against parallelism, although their tasks run, because the version is not proven yet."""
+        outcomes = [verdict.outcome for verdict in self.verdicts.values()]
+        # An update that continues on a node which missed it has been completed before.
+        is_proven = self.service.update_status.HasField("completed_at")
+        # A slot is busy for the delay anyway.
+        if is_proven or self.plan.trial <= self.plan.delay or outcomes.count(Outcome.PROVEN) >= self.plan.parallelism:
+            return set()
+        if Outcome.WATCHED not in outcomes and Outcome.STARTING not in outcomes:
+            return set()
+        return {key for key, verdict in self.verdicts.items() if verdict.outcome in (Outcome.WATCHED, Outcome.PROVEN)}
 
     def _has_passed(self, at: float | None) -> bool:
         if at is not None and at > self.world.now:
@@ -153,7 +178,7 @@ class _Step:
         under_way = any(not has_no_room(self.verdicts[key].task) for key in self.busy)
         stuck: list[tuple[Slot, Task]] = []
         excluded = {slot.key: slot for slot in to_do if is_excluded(service, slot, world)}
-        for slot in sorted(to_do, key=lambda slot: (_serves(slot), not has_ended(slot.live[0], world))):
+        for slot in sorted(to_do, key=lambda slot: _turn(slot, world)):
             if slot.key in excluded:
                 continue
             if slot.key not in self.resting:
@@ -232,11 +257,15 @@ class _Step:
             self.decision.groups += drop(service, slot.live, _SHUTDOWN, world, why, UPDATE)
 
     def _record_proofs(self) -> None:
-        """Note in running tasks that they have proven themselves: that stays true if their node is lost."""
+        """Mark the tasks that have proven the version. The mark stays true if their node is lost."""
         written = {thing.id for group in self.decision.groups for thing in group.update}
         for verdict in self.verdicts.values():
             task = verdict.task
-            if verdict.outcome is not Outcome.PROVEN or task.proven or is_terminal(task):
+            if (
+                verdict.outcome is not Outcome.PROVEN
+                or task.proven
+                or (is_terminal(task) and not task.replaces_running)
+            ):
                 continue
             if task.id in written:
                 self.decision.wake(self.world.now)
@@ -264,6 +293,8 @@ class _Step:
             for some, fate in ((bad, "failed"), (lost, "went with a node and may not restart"))
             if some
         ]
+        if self.skipped:
+            remarks.append(f"{len(self.skipped)} of {len(self.live)} slots found no node")
         return update_status.completed(service, world.now, f", though {' and '.join(remarks)}" if remarks else "")
 
     def _fail_by(self, verdict: Verdict) -> Service:
@@ -301,6 +332,14 @@ def _is_away(slot: Slot, world: World) -> bool:
 def _serves(slot: Slot) -> bool:
     """Whether the slot has a running task; if not, an update that was superseded may have been at work there."""
     return any(map(serves, slot.live))
+
+
+def _turn(slot: Slot, world: World) -> tuple[bool, bool, bool]:
+    """The order of slots: first those where nothing runs, last those whose node takes no new task."""
+    task = slot.live[0]
+    node = world.node(task.node_id)
+    is_paused = node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE
+    return _serves(slot), not has_ended(task, world), is_paused
 
 
 def _newest_clean(service: Service, slot: Slot, world: World) -> Task | None:

@@ -16,13 +16,13 @@ from flota.manager.orchestrator.lost_nodes.replacing import lost_after
 from flota.manager.orchestrator.restart import STOP_TIMEOUT, ended_by_itself, ran_for, stopped_at, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import is_node_ready, serves
+from flota.manager.orchestrator.tasks import has_no_room, is_node_ready, must_leave, serves
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_paused, is_under_way
 from flota.manager.volumes.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
-from flota.specs.services.service_tasks import has_done_its_work, is_outdated
+from flota.specs.services.service_tasks import ended_as_expected, is_outdated
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Service, Task, VolumeMove
 from flota.v1.task_states import is_presumed_lost, is_terminal, short_name, slot_name
@@ -84,7 +84,7 @@ def _is_excused(service: Service, task: Task) -> bool:
         return False
     if not ended_by_itself(task):
         return is_terminal(task) or task.desired_state > TaskState.TASK_STATE_RUNNING
-    return stopped_at(task) < seconds(service.update_status.retried_at) and not has_done_its_work(service, task)
+    return stopped_at(task) < seconds(service.update_status.retried_at) and not ended_as_expected(service, task)
 
 
 def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> Verdict | None:
@@ -116,6 +116,9 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         if old is not None and not is_terminal(old):
             limit += old.spec.container.stop_grace_period.seconds + STOP_TIMEOUT
     since = max(map(seconds, (task.meta.created_at, task.not_before, task.released_at, task.running_since)))
+    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not _has_lost_task(slot, task, world):
+        # The update may have skipped the slot for a long time, while it had no node.
+        since = max(since, seconds(task.status.applied_at))
     for home in homes_of(task, world.tables):
         # Nor the time that its volume takes to move.
         if is_moving(home):
@@ -123,6 +126,22 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         elif home.move.phase in (VolumeMove.PHASE_ARRIVED, VolumeMove.PHASE_DONE):
             since = max(since, seconds(home.move.since))
     return Verdict(Outcome.LATE if is_overdue(service, since, limit, world, decision) else Outcome.STARTING, task)
+
+
+def is_skippable(slot: Slot, verdict: Verdict, world: World) -> bool:
+    """Whether the slot has no node for a reason that is not the update's, so that the other slots need not wait."""
+    task = verdict.task
+    is_unplaced = verdict.outcome in (Outcome.STARTING, Outcome.LATE) and slot.live == [task] and has_no_room(task)
+    return is_unplaced and not _has_lost_task(slot, task, world)
+
+
+def _has_lost_task(slot: Slot, task: Task, world: World) -> bool:
+    """Whether `task` replaces a task that could keep its node, so that only the update takes it away."""
+    if not task.former_node_id or must_leave(world.node(task.former_node_id)):
+        return False
+    former = [one for one in slot.tasks if one is not task and one.node_id == task.former_node_id]
+    # Without the task's history, assume the worse case.
+    return not former or not (ended_by_itself(former[-1]) or former[-1].evicted or former[-1].status.lost)
 
 
 def _without_successor(service: Service, task: Task, plan: Plan, world: World, decision: Decision) -> Verdict:
@@ -145,11 +164,11 @@ def deadline_while_unreachable(service: Service, plan: Plan, world: World) -> fl
 
 
 def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: Decision) -> Outcome | None:
-    """PROVEN if the task has run for the monitor time, or has done its work.
+    """PROVEN if the task has run for the monitor time, or has completed as its predecessor did.
 
     WATCHED or LATE if only its node's confirmation is missing; otherwise None.
     """
-    if task.proven or has_done_its_work(service, task):
+    if task.proven or ended_as_expected(service, task):
         return Outcome.PROVEN
     if _crashed_while_watched(service, task, plan):
         return None
@@ -218,6 +237,8 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
     ):
         return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
     if verdict.outcome is Outcome.FAILED:
+        if task.status.state == TaskState.TASK_STATE_COMPLETE:
+            return f"{name} exited with status 0 within the monitor time"
         restarted = task.status.container.local_restarts and not is_terminal(task)
         return f"{name} {task.status.message if restarted else why_ended(task, node)}"
     if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):

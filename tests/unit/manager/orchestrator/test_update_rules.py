@@ -304,7 +304,7 @@ def test_running_tasks_get_other_configs_without_being_replaced(how: "ConfigChan
     reference = container.configs.add(config_id="1", config_name="page-1")
     reference.file.name = "/page"
     update.image("app:1")
-    update.go()
+    update.go(seconds=5)
     before = {task.id for task in update.tables.wanted()}
     reference.config_id, reference.config_name = "2", "page-2"
     update.image("app:1")
@@ -322,7 +322,7 @@ def test_tasks_are_replaced_for_other_configs_unless_the_service_wants_it_otherw
     update = Update(replicas=1)
     reference = update.spec.task.container.configs.add(config_id="1")
     update.image("app:1")
-    update.go()
+    update.go(seconds=5)
     before = {task.id for task in update.tables.wanted()}
     reference.config_id = "2"
     update.image("app:1")
