@@ -1,15 +1,9 @@
-"""A node's effective availability: that of its spec, but paused before a reboot and drained during a shutdown.
-
-Decisions about tasks use the effective availability, while users see and set the spec's. This module also interprets
-the status fields that the dispatcher sets on a node.
-"""
-
-from typing import TypeAlias
+"""What a node's status means for decisions about its tasks."""
 
 from flota.manager.clock import seconds
-from flota.specs.reboots import has_booted
+from flota.specs.node_availability import availability as availability
+from flota.specs.node_availability import awaits_reboot as awaits_reboot
 from flota.v1.objects_pb2 import Node
-from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 
@@ -17,27 +11,11 @@ from flota.v1.types_pb2 import NodeAvailability, NodeState
 # and two managers that answer but have no leader (worker/agent/managers.py).
 LEADER_FOUND_WITHIN = 30.0
 
-Availability: TypeAlias = "NodeAvailability.ValueType"
-
 # An outage within this many seconds of a node's return counts as consecutive.
 _LOST_AGAIN_WITHIN = 600.0
 # Seconds for which a node counts as flapping after its second consecutive outage, and the maximum to which further
 # outages extend that.
 _FLAPPING, _MAX_FLAPPING = 300.0, 1800.0
-
-
-def availability(node: Node) -> Availability:
-    """Return the node's effective availability."""
-    if node.description.shutting_down:
-        return NodeAvailability.NODE_AVAILABILITY_DRAIN
-    if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE and awaits_reboot(node):
-        return NodeAvailability.NODE_AVAILABILITY_PAUSE
-    return node.spec.availability
-
-
-def awaits_reboot(node: Node) -> bool:
-    """Whether the leader keeps tasks off the node in order to reboot it. False again once the node has booted."""
-    return node.reboot.phase in (NodeReboot.PHASE_MOVING, NodeReboot.PHASE_REBOOTING) and not has_booted(node)
 
 
 def set_spec(node: Node, spec: NodeSpec) -> None:

@@ -35,6 +35,7 @@ from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.orchestrator.lost_nodes.orphans import Orphans
 from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.orchestrator.rebalance.loop import Rebalancer
+from flota.manager.orchestrator.rollout.results import RolloutRecorder
 from flota.manager.problems.loop import Problems
 from flota.manager.raft.node import RaftNode
 from flota.manager.recovery.suspension import wait_to_raise_alarms, wait_while
@@ -120,6 +121,7 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         _alone(lambda: Orphans(store, clock)),
         _alone(lambda: Homes(store, clock)),
         _alone(lambda: TaskReaper(store, clock)),
+        _alone(lambda: RolloutRecorder(store, clock)),
         external(_alone(lambda: Schedules(operations))),
         _alone(lambda: Rebalancer(store, clock, rng)),
     ]

@@ -34,6 +34,7 @@ WAITS = frozenset({
     "UpdateStatus.retried_at", "UpdateStatus.started_at", "VolumeMove.began_at",
     "VolumeMove.ready_at", "VolumeMove.since", "VolumeMove.stopped_at",
     "Task.confirmation_asked_at", "Task.confirmed_until", "NodeReboot.since", "NodeReboot.back_since",
+    "Rollout.last_progress_at", "Rollout.stable_at",
 })  # fmt: skip
 # Expiry times of credentials. Unlike waits, they must never be restarted.
 EXPIRIES = frozenset({"BrowserSession.expires_at", "Invitation.expires_at"})
@@ -53,7 +54,7 @@ DISPLAY = frozenset({
     "JobRun.ended_at", "JobStatus.last_execution", "LostVolume.last_backup_at", "Meta.created_at", "Meta.updated_at",
     "Node.obsolete_copies", "NodeUsage.measured_at", "ScheduleStatus.succeeded_at", "Service.asleep_since",
     "Service.rebalance_asked", "ServiceRevision.since", "Task.running_since_on_node", "TaskStatus.timestamp",
-    "User.created_at", "User.renewed_at", "Volume.created_at", "VolumeLineage.created_at",
+    "User.created_at", "User.renewed_at", "Volume.created_at", "VolumeLineage.created_at", "Rollout.succeeded_at",
 })  # fmt: skip
 # The kinds whose Meta is clamped too, because waits count from it.
 _TIMED_BY_META = (Task, Notifier, StackRun, StackBatch)

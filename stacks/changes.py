@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from flota.specs.services.convergence import Goal
+from flota.specs.rollout.slots import GOALS, Goal
 from flota.stacks.fingerprint import LABEL, fingerprint
 from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState
 from flota.stacks.plan import Plan, Step
@@ -23,11 +23,6 @@ CREATE, UPDATE, REMOVE = StackChange.ACTION_CREATE, StackChange.ACTION_UPDATE, S
 WRITES = (CREATE, UPDATE, REMOVE)
 # Categories in a revision's summary. Pruned objects are removed after the revision is recorded.
 ROTATED, PRUNED = "secret rotated", "object pruned"
-GOALS = {
-    Dependency.CONDITION_STARTED: Goal.STARTED,
-    Dependency.CONDITION_HEALTHY: Goal.HEALTHY,
-    Dependency.CONDITION_COMPLETED: Goal.COMPLETED,
-}
 _GOAL_WORDS = {Goal.STARTED: "has started", Goal.HEALTHY: "is healthy", Goal.COMPLETED: "is complete"}
 # Bytes reserved for the fields that a revision gets when it is recorded.
 _REVISION_HEAD = 1024

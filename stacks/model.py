@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -98,6 +98,8 @@ class StackState:
     all_networks: Mapping[str, Network] = field(default_factory=dict)
     # The number of tasks of each service, by name.
     tasks: Mapping[str, int] = field(default_factory=dict)
+    # The names of the jobs whose last run has failed.
+    failed_jobs: Collection[str] = ()
 
     @property
     def used_secrets(self) -> set[str]:

@@ -21,7 +21,7 @@ from flota.specs.schedules import asks_for_runs
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import comparable, is_another
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
-from flota.stacks.difference import Baseline, by_names
+from flota.stacks.difference import Baseline, Update, by_names
 from flota.stacks.model import Stack, StackState
 from flota.stacks.pruning import deployed, entry
 from flota.stacks.translation.existing_objects import adapted, network_differences
@@ -205,7 +205,11 @@ def plan(
         else:
             # Record this file's image name, against which the next commit is compared.
             declared.annotations.labels.update(spec.annotations.labels)
-            update = since.update_of(declared, None if existing is None else by_names(existing.spec, network_names))
+            live = None if existing is None else by_names(existing.spec, network_names)
+            update = since.update_of(declared, live)
+            if update is None and live is not None and name in there.failed_jobs and not since.restores:
+                # Writing a failed job runs it again.
+                update = Update(live, frozenset())
             if update is None:
                 steps.append(Step("service", name, "same", declared=declared))
                 continue

@@ -7,11 +7,13 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from flota.client.compat.calls import unless_unimplemented
+from flota.client.compat.rollouts import watch_with_rollouts
 from flota.client.errors import NotConverged
 from flota.client.logs import last_lines
 from flota.client.reconnect import until_answered
-from flota.client.watch import Selector, View, watch_until
-from flota.specs.services.convergence import Convergence, Goal, Progress, update_mark
+from flota.client.watch import Selector, View
+from flota.specs.rollout.updates import update_mark
+from flota.specs.services.convergence import Convergence, Goal, Progress
 from flota.specs.services.stability import Stability, Stuck
 from flota.v1.control_pb2 import ConfirmTasksRequest, ConfirmTasksResponse
 from flota.v1.objects_pb2 import Service, Task
@@ -91,7 +93,7 @@ class Waiter:
         selectors = [Selector(kind="service", ids=ids), Selector(kind="task", service_ids=ids), Selector(kind="node")]
         try:
             while True:
-                await watch_until(self._session, selectors, self._is_stable, self._next_check)
+                await watch_with_rollouts(self._session, selectors, ids, self._is_stable, self._next_check)
                 if await are_confirmed(self._session, [self._stability]):
                     break
         except Stuck as stuck:
@@ -106,17 +108,14 @@ class Waiter:
         for service_id, convergence in self._services.items():
             if service_id not in view.services:
                 raise NotConverged(f"service {convergence.service.spec.annotations.name} was removed")
-            convergence.service = view.services[service_id]
+            convergence.service, convergence.stored = view.services[service_id], view.rollouts.get(service_id)
+            convergence.nodes = view.nodes
             if view.is_first:
                 convergence.tasks.clear()
         for message in view.changes:
             thing = message.object
             if thing.task.service_id in self._services:
                 self._services[thing.task.service_id].observe_task(thing.task, message.kind == StoreAction.KIND_REMOVE)
-            elif thing.HasField("node"):
-                # A removed node keeps its last state, because tasks still refer to it.
-                for convergence in self._services.values():
-                    convergence.nodes[thing.node.id] = thing.node
         return self._stability.check(time.monotonic(), self._display)
 
     def _next_check(self) -> float | None:

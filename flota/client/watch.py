@@ -14,6 +14,7 @@ from flota.v1.store_pb2 import StoreAction
 if TYPE_CHECKING:
     from flota.client.session import Session
     from flota.v1.objects_pb2 import Cluster, Config, Node, Service, Task
+    from flota.v1.rollouts_pb2 import Rollout
 
 Selector = WatchRequest.Selector
 
@@ -25,6 +26,7 @@ class View:
     clusters: dict[str, Cluster] = field(default_factory=dict)
     configs: dict[str, Config] = field(default_factory=dict)
     nodes: dict[str, Node] = field(default_factory=dict)
+    rollouts: dict[str, Rollout] = field(default_factory=dict)
     services: dict[str, Service] = field(default_factory=dict)
     tasks: dict[str, Task] = field(default_factory=dict)
     # The messages since the previous check. For the first check of a stream, they list every object.

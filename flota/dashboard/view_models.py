@@ -14,14 +14,23 @@ from flota.base.wall_time import age_of
 from flota.client.formatting import natural, seconds_of, short_image
 from flota.client.summaries import display_name, mode_words, ports_text, state_word_of, waiting_note
 from flota.specs.docker_api.values import word
+from flota.specs.rollout import updates
+from flota.specs.rollout.status import evaluate
 from flota.specs.schedules import FAILURES, last_result, state_word
-from flota.specs.services.convergence import Convergence
-from flota.specs.services.service_tasks import at_rest, is_asleep, is_outdated, is_scheduled
+from flota.specs.services.service_tasks import at_rest, is_asleep, is_job, is_outdated, is_scheduled
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reverse_proxy import place_of
+from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import is_one_off, is_presumed_lost, is_release, is_terminal, is_wanted
-from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, TaskState, UpdateStatus
+from flota.v1.types_pb2 import (
+    NodeAvailability,
+    NodePressure,
+    NodeRole,
+    NodeState,
+    RolloutCause,
+    TaskState,
+)
 
 if TYPE_CHECKING:
     from flota.dashboard.cluster import Tables
@@ -38,7 +47,8 @@ _PENDING, _RUNNING, _COMPLETE = (
 )
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED, TaskState.TASK_STATE_ORPHANED)
 _DOWN = NodeState.NODE_STATE_DOWN
-_MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+# The causes for which a blocked rollout's message says more than the tasks do.
+_EXPLAINED = (RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP, RolloutCause.ROLLOUT_CAUSE_UNHEALTHY)
 
 
 @dataclass(frozen=True)
@@ -189,13 +199,9 @@ class Views:
 
 def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node], hue: int) -> ServiceView:
     tasks = list(tasks)
-    # Requested and automatic rollbacks have the same state; the update's message distinguishes them.
-    convergence = Convergence(service, rollback_wanted=True, nodes=nodes)
-    for task in tasks:
-        convergence.observe_task(task)
-    progress = convergence.progress(lines=False)
-    updating = service.update_status.state in _MOVING
-    rests = {} if convergence.is_job else {task.id: task for task in at_rest(service, tasks).values()}
+    rollout = evaluate(service, tasks, nodes, None, 0.0).rollout
+    updating, job = updates.is_under_way(service), is_job(service)
+    rests = {} if job else {task.id: task for task in at_rest(service, tasks).values()}
     cells = tuple(
         _cell(service, task, nodes, hue, updating, task.id in rests)
         for task in sorted(tasks, key=lambda each: natural(display_name(each)))
@@ -209,7 +215,7 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
     unreachable = next(
         (f"node {_name(nodes, cell.node)} is unreachable" for cell in cells if cell.style == "silent"), ""
     )
-    problem = _problem(service, tasks, progress.failure) or unreachable
+    problem = _problem(service, tasks, rollout) or unreachable
     is_waiting = bool(service.waits_for) or any(cell.style == "waiting" and cell.note for cell in cells)
     if spec.stopped:
         tone, words = "off", "Stopped"
@@ -218,18 +224,22 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
     elif is_scheduled(service):
         tone, words, problem = _schedule_state(service, problem)
     elif updating:
-        rolling = service.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED
-        tone, words = "busy", f"{'Rolling back' if rolling else 'Updating'}, {progress.done} of {progress.wanted}"
-    elif convergence.is_job:
-        whole = progress.wanted and progress.done >= progress.wanted
-        tone, words = ("ok", "Done") if whole else ("busy", f"{progress.done} of {progress.wanted} done")
-    elif service.update_status.state in (UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED):
+        rolling = updates.is_rolling_back(service)
+        tone, words = "busy", f"{'Rolling back' if rolling else 'Updating'}, {rollout.ready} of {rollout.desired}"
+    elif job:
+        whole = rollout.desired and rollout.ready >= rollout.desired
+        tone, words = ("ok", "Done") if whole else ("busy", f"{rollout.ready} of {rollout.desired} done")
+    elif updates.is_paused(service):
         tone, words = "bad", "Update paused"
-    elif running < progress.wanted:
+    elif running < rollout.desired:
         tone = "bad" if problem else "busy"
-        words = f"{running} of {progress.wanted} running"
+        words = f"{running} of {rollout.desired} running"
+    elif rollout.cause == RolloutCause.ROLLOUT_CAUSE_UNHEALTHY:
+        tone, words = "bad", f"{rollout.ready} of {rollout.desired} ready"
+    elif rollout.cause == RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK:
+        tone, words = "bad", "Rolled back"
     else:
-        tone, words = "ok", "Running" if progress.wanted else "Nothing to run"
+        tone, words = "ok", "Running" if rollout.desired else "Nothing to run"
     return ServiceView(
         id=service.id,
         name=spec.annotations.name,
@@ -237,13 +247,13 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
         mode=mode_words(service),
         image=short_image(spec.task.container.image),
         ports=ports_text(service.endpoint.ports),
-        done=progress.done if convergence.is_job else running,
-        wanted=progress.wanted,
+        done=rollout.ready if job else running,
+        wanted=rollout.desired,
         tone=tone,
         words=words,
         trouble=problem if tone in ("bad", "busy") else "",
         updating=updating,
-        updated=progress.done,
+        updated=rollout.ready,
         hue=hue,
         cells=cells,
         running=running,
@@ -262,14 +272,12 @@ def _schedule_state(service: Service, problem: str) -> tuple[str, str, str]:
     return "ok", "Running" if status.HasField("active") else "Scheduled", problem
 
 
-def _problem(service: Service, tasks: list[Task], failure: str) -> str:
+def _problem(service: Service, tasks: list[Task], rollout: Rollout) -> str:
     """The newest reason why a task does not run as it should."""
-    if failure:
-        return failure
+    if rollout.phase == Rollout.PHASE_FAILED or rollout.cause in _EXPLAINED or updates.is_paused(service):
+        return rollout.message
     if service.waits_for:
         return f"waits for {service.waits_for}"
-    if service.update_status.state in (UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED):
-        return service.update_status.message
     waiting = [task for task in tasks if is_wanted(task) and task.status.state <= _PENDING]
     said = [task.status.error for task in waiting if task.status.error]
     if said:

@@ -1,6 +1,6 @@
 """Describes the state of a stack that follows a git repository, for lists, events, metrics and notifications. Pure."""
 
-from flota.specs.stack_releases import NOT_ROLLED_BACK, state_name
+from flota.specs.stack_releases import state_name
 from flota.v1.following_pb2 import FollowSpec, FollowStatus
 
 Preparation = FollowStatus.Preparation
@@ -35,7 +35,7 @@ def stored_state_of(status: FollowStatus) -> tuple[str, str]:
     """Like `state_of`, but ignores the commit being prepared. This is the outcome of the last completed poll."""
     failure = f"commit {short(status.failed_commit)} failed: {status.failure}" if status.failed_commit else ""
     # The failure text lists only the services that its own release did not roll back. Add the others.
-    mixed = [name for name in status.mixed if name not in _left_by(status.failure)]
+    mixed = [name for name in status.mixed if name not in status.not_rolled_back]
     if failure and mixed and not status.run.id:
         failure += f"; a mix of versions remains from failed commits: {', '.join(mixed)}"
     if status.run.state:
@@ -55,11 +55,6 @@ def stored_state_of(status: FollowStatus) -> tuple[str, str]:
     if rolled_back:
         return "rolled back", rolled_back
     return "synced" if status.commit and not status.outdated else "pending", ""
-
-
-def _left_by(failure: str) -> list[str]:
-    """The words of the part of a release's summary that lists the services which were not rolled back."""
-    return failure.partition(NOT_ROLLED_BACK)[2].split()
 
 
 def secrets_of(spec: FollowSpec) -> list[str]:

@@ -11,9 +11,6 @@ from flota.v1.stack_pb2 import Release
 
 State: TypeAlias = "Release.State.ValueType"
 
-# In a summary, this text precedes the list of services that keep the version of a failed release.
-NOT_ROLLED_BACK = "not rolled back:"
-
 
 class Event(Enum):
     """The events that change a release's state."""
@@ -86,7 +83,7 @@ def state_name(state: State) -> str:
 def mix_of(release: Release) -> str:
     """Describe which services keep the version of a failed release, and why. Empty if none does."""
     left = [f"{member.name} ({member.left})" for member in release.members if member.left]
-    return f"the stack runs a mix of versions; {NOT_ROLLED_BACK} {', '.join(left)}" if left else ""
+    return f"the stack runs a mix of versions; not rolled back: {', '.join(left)}" if left else ""
 
 
 def shown(release: Release) -> tuple[str, str]:

@@ -51,8 +51,8 @@ class Selection:
     def takes(self, word: str, thing: StoreObject) -> bool:
         """Whether the client has selected this object."""
         if not self._selectors:
-            # Past specs of services are not sent.
-            return word in _WATCHABLE and word != "service_history"
+            # Past specs of services and rollouts are sent only on request.
+            return word in _WATCHABLE and word not in ("service_history", "rollout")
         return any(_selects(selector, thing) for selector in self._selectors.get(word, ()))
 
 

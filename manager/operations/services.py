@@ -30,19 +30,20 @@ from flota.manager.operations.signatures import check_signed
 from flota.manager.operations.volumes import check_volume_options
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.update import update_status
-from flota.manager.store import Transaction
+from flota.manager.store import Transaction, tasks_of
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
 from flota.specs.defaults import mode_of, with_defaults
 from flota.specs.ownership import HOOK_SERVICE
 from flota.specs.rollout.canaries import comparison
+from flota.specs.rollout.updates import is_unsuccessful
 from flota.specs.rules.routes import route_key
-from flota.specs.services.service_tasks import is_job, is_outdated, is_scheduled
+from flota.specs.services.service_tasks import is_failed_job, is_job, is_outdated, is_scheduled
 from flota.v1 import features
 from flota.v1.generated_names import made_up_name
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import is_wanted
+from flota.v1.task_states import REPLICAS, is_wanted
 from flota.v1.types_pb2 import Mount, UpdateStatus, Version
 
 _LARGEST_AS_GIVEN = 256 << 10
@@ -94,7 +95,9 @@ def update_service(
     *,
     goes_back: bool = False,
 ) -> Service:
-    """Update a service's spec. An unchanged spec resumes a paused update, and otherwise changes nothing.
+    """Update a service's spec. Any update runs a failed job again.
+
+    An unchanged spec resumes a paused update, clears the result of one that was rolled back, and changes nothing else.
 
     `as_given` comes from Docker's API, which shows even an unchanged update. Such an update is recorded, but keeps the
     rollback target. `goes_back` marks the spec of an earlier revision, which skips the gate if it passed the gate
@@ -120,9 +123,12 @@ def update_service(
     if as_given := _storable(tx, as_given):
         changed.as_given = as_given
         changed.repeated_spec_version.CopyFrom(stored.spec_version)
+    runs_again = (
+        is_job(changed) and not changed.spec.stopped and is_failed_job(stored, tasks_of(tx, stored.id, REPLICAS))
+    )
     # Compare again, because pinning a signed image may have made the spec equal to the stored one.
-    if changed.spec == stored.spec and not update_status.is_paused(stored):
-        if not as_given:
+    if changed.spec == stored.spec and not is_unsuccessful(stored):
+        if not as_given and not runs_again:
             return stored
         if not update_status.is_under_way(stored):
             # Docker's client would take the result of the previous update for the result of this one.
@@ -138,6 +144,8 @@ def update_service(
             gate_status.close(changed)
         record(tx, stored, "created", seconds(stored.meta.created_at))
         record(tx, changed, "updated", op.now())
+    if runs_again and changed.job_status == stored.job_status:
+        _begin_run(changed, op.now())
     tx.update(changed)
     return changed
 

@@ -7,26 +7,20 @@ alone whatever becomes of what it depends on: restarts and more replicas do not 
 """
 
 from flota.manager.orchestrator.rollout.gate_status import is_at_barrier
-from flota.manager.orchestrator.tasks import is_gone, must_leave
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.ownership import STACK
-from flota.specs.services.health_checks import is_checked
+from flota.specs.rollout.slots import GOALS, Goal, is_met, survey
+from flota.specs.rollout.updates import is_under_way
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import (
-    has_done_its_work,
     is_asleep,
     is_job,
-    is_outdated,
     is_scheduled,
 )
-from flota.specs.services.task_images import may_run_on
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
-from flota.v1.task_states import ORCHESTRATED, is_replica, is_terminal
-from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
-
-_JOBS = ("replicated_job", "global_job")
-_MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+from flota.v1.task_states import ORCHESTRATED
+from flota.v1.types_pb2 import Dependency, TaskState
 
 
 def waits_for(service: Service, tables: ReadTables) -> str:
@@ -87,56 +81,11 @@ def _unmet(dependency: Dependency, tables: ReadTables, first: bool) -> str:
         return ""
     if is_scheduled(other):
         # Between its runs it has no tasks to start, or to be healthy.
-        is_met = dependency.condition != Dependency.CONDITION_COMPLETED or other.schedule_status.HasField(
+        has_run = dependency.condition != Dependency.CONDITION_COMPLETED or other.schedule_status.HasField(
             "succeeded_at"
         )
-        return "" if is_met else f"service {name} {goal}"
-    if other.update_status.state in _MOVING:
-        return f"service {name} {goal}: it is being updated"
-    return "" if _is_met(other, dependency.condition, tables) else f"service {name} {goal}"
-
-
-def _is_met(other: Service, condition: "Dependency.Condition.ValueType", tables: ReadTables) -> bool:
-    there = _places(other, condition, tables)
-    mode = other.spec.WhichOneof("mode") or "replicated"
-    if mode in _JOBS and condition != Dependency.CONDITION_COMPLETED:
-        return bool(there)
-    if mode == "replicated_job":
-        return len(there) >= other.spec.replicated_job.total_completions
-    if mode == "replicated":
-        return len(there) >= replicas_of(other)
-    wanted = {node.id for node in tables.nodes if not must_leave(node) and may_run_on(other.spec.task, node)}
-    return bool(wanted) and wanted <= there
-
-
-def _places(other: Service, condition: "Dependency.Condition.ValueType", tables: ReadTables) -> set[int | str]:
-    """The slots or nodes of a service where a task of its present spec is as far as the condition says."""
-    job = other.spec.WhichOneof("mode") in _JOBS
-    places: set[int | str] = set()
-    for task in tables.tasks.by("service", other.id):
-        if job and task.job_iteration.index != other.job_status.iteration.index:
-            continue
-        if not is_replica(task) or not _is_there(task, condition, job, other):
-            continue
-        if not is_terminal(task) and is_gone(task, tables.nodes.get(task.node_id)):
-            continue
-        if not job and is_outdated(other, task, tables.nodes.get(task.node_id)):
-            continue
-        places.add(task.node_id if other.spec.WhichOneof("mode") in ("global", "global_job") else task.slot)
-    return places
-
-
-def _is_there(task: Task, condition: "Dependency.Condition.ValueType", job: bool, other: Service) -> bool:
-    state = task.status.state
-    ended_well = state == TaskState.TASK_STATE_COMPLETE
-    if condition == Dependency.CONDITION_COMPLETED:
-        return ended_well
-    if has_done_its_work(other, task):
-        return True
-    if task.desired_state > TaskState.TASK_STATE_COMPLETE:
-        return False
-    if condition == Dependency.CONDITION_HEALTHY:
-        return state == TaskState.TASK_STATE_RUNNING and not task.status.unready
-    # With a health check a task is STARTING until it is healthy: its container runs already.
-    checked = is_checked(other.spec.task.container.healthcheck)
-    return state == TaskState.TASK_STATE_RUNNING or (checked and state == TaskState.TASK_STATE_STARTING)
+        return "" if has_run else f"service {name} {goal}"
+    found = survey(other, tables.tasks.by("service", other.id), tables.nodes)
+    if is_met(other, found, GOALS.get(dependency.condition, Goal.STARTED)):
+        return ""
+    return f"service {name} {goal}" + (": it is being updated" if is_under_way(other) else "")

@@ -381,7 +381,8 @@ class Orchestrator(WatchLoop):
             if matters or task.moves or is_presumed_lost(task) or not is_replica(task):
                 self._touch(task.service_id)
         if matters:
-            for service_id in self._unplaced_moves.values():
+            # A dependency's slots on a node that is down or paused no longer hold up its dependents.
+            for service_id in (*self._unplaced_moves.values(), *sorted(self._waiting)):
                 self._touch(service_id)
             for service in self._store.services:
                 if service.spec.WhichOneof("mode") in ("global", "global_job"):

@@ -31,13 +31,14 @@ from flota.manager.orchestrator.restart import (
     why_ended,
 )
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_ended, successor_of
-from flota.manager.orchestrator.start_time import monitor_of, ran_since
+from flota.manager.orchestrator.start_time import ran_since
 from flota.manager.orchestrator.task_version import awaits_gate
 from flota.manager.orchestrator.tasks import has_no_room, wanted
 from flota.manager.orchestrator.update import standby
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import has_failed, is_paused, is_under_way
 from flota.specs.node_names import node_name
+from flota.specs.rollout.updates import monitor_of
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task

@@ -6,14 +6,8 @@ a health check, once it has run for the time in which an update watches for fail
 
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.restart import stopped_at
-from flota.specs.defaults import MONITOR_SECONDS
 from flota.v1.objects_pb2 import Task
-from flota.v1.types_pb2 import TaskState, UpdateConfig
-
-
-def monitor_of(config: UpdateConfig) -> float:
-    """Seconds for which an update watches its new tasks; 0 only if the spec says so."""
-    return config.monitor.seconds + config.monitor.nanos / 1e9 if config.HasField("monitor") else MONITOR_SECONDS
+from flota.v1.types_pb2 import TaskState
 
 
 def ran_since(task: Task) -> float:

@@ -68,7 +68,7 @@ class Problems(WatchLoop):
     """Maintains the problem list on the leader. On other managers, `current` evaluates all rules on demand."""
 
     name = "problems"
-    kinds = tuple(word for word in KINDS if word != "audit_page")
+    kinds = tuple(word for word in KINDS if word not in ("audit_page", "rollout"))
 
     def __init__(self, store: Store, clock: Clock, facts: Facts | None = None) -> None:
         super().__init__(store, clock)

@@ -28,7 +28,7 @@ def prepare_state(data: bytes, recovery: Recovery, now: float) -> bytes:
     prepared = StoreSnapshot(events=state.events)
     for one in state.objects:
         match one.WhichOneof("kind"):
-            case "node" | "problem":
+            case "node" | "problem" | "rollout":
                 continue
             case "task" if not _is_finished(one.task, services.get(one.task.service_id)):
                 continue

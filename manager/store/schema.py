@@ -24,6 +24,7 @@ from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.problems_pb2 import Problem
 from flota.v1.reverse_proxy import PURPOSE, place_of
+from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object
@@ -51,6 +52,7 @@ StoreObject = (
     | FollowedStack
     | VolumeHome
     | Problem
+    | Rollout
 )
 Keys = Callable[[Any], Iterable[Hashable]]
 
@@ -315,6 +317,7 @@ KINDS: dict[str, Kind] = {
             summary=summaries.of_notifier,
         ),
         Kind("problem", Problem, feature=features.PROBLEM_LIST),
+        Kind("rollout", Rollout, feature=features.ROLLOUTS, watchable=True),
         Kind(
             "backup_target",
             BackupTarget,

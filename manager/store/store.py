@@ -33,6 +33,7 @@ from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.problems_pb2 import Problem
+from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object, ObjectHead, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent
 
@@ -121,6 +122,7 @@ class Store:
         self.backup_targets: Table[BackupTarget] = self._tables["backup_target"]
         self.backup_statuses: Table[BackupStatus] = self._tables["backup_status"]
         self.problems: Table[Problem] = self._tables["problem"]
+        self.rollouts: Table[Rollout] = self._tables["rollout"]
 
     def table(self, message: type[M]) -> Table[M]:
         """The table of any kind, by its message class. A new kind needs no attribute of its own."""

@@ -36,6 +36,10 @@ class Reader(Protocol[M]):
         """All objects whose id begins with `prefix`."""
         ...
 
+    def values(self) -> list[M]:
+        """All objects."""
+        ...
+
     def __iter__(self) -> Iterator[M]: ...
 
     def __len__(self) -> int: ...
@@ -70,6 +74,9 @@ class Table(Generic[M]):
 
     def by_prefix(self, prefix: str) -> list[M]:
         return [thing for id, thing in self._objects.items() if id.startswith(prefix)]
+
+    def values(self) -> list[M]:
+        return list(self._objects.values())
 
     def __iter__(self) -> Iterator[M]:
         return iter(list(self._objects.values()))

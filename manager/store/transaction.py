@@ -18,6 +18,7 @@ from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.problems_pb2 import Problem
+from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import StoreAction, StoreTransaction
 
@@ -62,6 +63,9 @@ class View(Generic[M]):
     def by_prefix(self, prefix: str) -> list[M]:
         return [thing for thing in self if thing.id.startswith(prefix)]
 
+    def values(self) -> list[M]:
+        return list(self)
+
     def __iter__(self) -> Iterator[M]:
         for thing in self._table:
             if thing.id not in self._changed:
@@ -101,6 +105,7 @@ class Transaction:
         self.backup_targets: View[BackupTarget] = self._views["backup_target"]
         self.backup_statuses: View[BackupStatus] = self._views["backup_status"]
         self.problems: View[Problem] = self._views["problem"]
+        self.rollouts: View[Rollout] = self._views["rollout"]
         self.actions: dict[tuple[str, str], StoreAction] = {}
         # All writes in order, for the audit log.
         self.writes: list[Write] = []

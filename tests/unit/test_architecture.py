@@ -218,3 +218,12 @@ def test_the_unit_tests_mirror_the_packages() -> None:
     unit = ROOT / "tests/unit"
     folders = {file.parent.relative_to(unit) for file in unit.rglob("test_*.py")} - {Path("storm")}
     assert sorted(str(folder) for folder in folders if not (ROOT / "flota" / folder / "__init__.py").exists()) == []
+
+
+def test_readers_of_rollouts_do_not_interpret_the_state_of_an_update() -> None:
+    readers = (
+        "flota/specs/services/convergence.py flota/specs/services/stability.py flota/client/waiting.py "
+        "flota/cli/recovery/outcome.py flota/dashboard/view_models.py manager/controllers/stacks/verdict.py "
+        "manager/controllers/stacks/waits.py manager/orchestrator/dependencies.py manager/problems/rules/stalls.py"
+    )
+    assert [name for name in readers.split() if "UpdateStatus.STATE_" in (ROOT / name).read_text()] == []

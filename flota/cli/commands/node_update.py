@@ -91,8 +91,16 @@ async def update(
             spec.annotations.labels[key] = value
 
     staying = await _paths_in_use(session, node) if availability == "drain" else {}
+    warnings, service_ids = list[str](), set[str]()
+    if availability == "drain" and not plan:
+        from flota.cli.swarm.draining import services_on, tasks_without_room
+
+        found = await lookup.node(session, node)
+        warnings, service_ids = await tasks_without_room(session, found), await services_on(session, found)
     if not plan:
         await change(session, node, apply)
+    for warning in warnings:
+        session.warn(warning)
     for name, path in sorted(staying.items()):
         session.warn(
             f"volume {name} does not move: unless {path} is shared, its tasks go on without the data on {node}"
@@ -106,7 +114,7 @@ async def update(
     if wait or limit is not None:
         from flota.cli.swarm.draining import wait_until_empty
 
-        await wait_until_empty(session, await lookup.node(session, node), limit)
+        await wait_until_empty(session, await lookup.node(session, node), service_ids, limit)
 
 
 async def _paths_in_use(session: Session, wanted: str) -> dict[str, str]:

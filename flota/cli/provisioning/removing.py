@@ -15,7 +15,7 @@ from flota.cli.provisioning import ssh_destinations, uninstall_impact
 from flota.cli.provisioning.facts import Facts, gather_facts
 from flota.cli.provisioning.rights import require_admin
 from flota.cli.provisioning.ssh import MachineFailed, connected, destination_of
-from flota.cli.swarm.draining import wait_until_empty
+from flota.cli.swarm.draining import services_on, wait_until_empty
 from flota.cli.upgrade.plan import absent, is_manager, name_of
 from flota.client import lookup
 from flota.client.addresses import SSH, machines_of
@@ -138,7 +138,7 @@ async def _drain(session: Session, node: Node) -> None:
     click.echo(f"{name_of(node)}: draining")
     await until_answered(session, lambda: change(session, node.id, drain))
     if not absent(node):
-        await wait_until_empty(session, node, None)
+        await wait_until_empty(session, node, await services_on(session, node), None)
 
 
 async def _remove(session: Session, node: Node) -> None:

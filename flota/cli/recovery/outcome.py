@@ -3,13 +3,15 @@
 import time
 from collections.abc import Mapping
 
+from flota.client.compat.rollouts import watch_with_rollouts
 from flota.client.session import Session
 from flota.client.waiting import are_confirmed
-from flota.client.watch import Selector, View, watch_until
+from flota.client.watch import Selector, View
 from flota.specs.constraints import node_fits
 from flota.specs.node_names import node_name
 from flota.specs.recovery import DRILL_HOLD
-from flota.specs.services.convergence import Convergence, update_mark
+from flota.specs.rollout.updates import update_mark
+from flota.specs.services.convergence import Convergence
 from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled
 from flota.specs.services.stability import Stability, Stuck
 from flota.specs.volumes.writers import is_only_writer
@@ -36,7 +38,7 @@ class Outcome:
         """Return when every service has a verdict."""
         selectors = [Selector(kind=kind) for kind in ("service", "task", "node")]
         while True:
-            await watch_until(session, selectors, self._is_decided, lambda: _POLL_INTERVAL)
+            await watch_with_rollouts(session, selectors, (), self._is_decided, lambda: _POLL_INTERVAL)
             running = [wait for one, wait in self._waits.values() if one.service.spec.annotations.name in self.running]
             if await are_confirmed(session, running):
                 return
@@ -49,6 +51,7 @@ class Outcome:
                 self._waits[service.id] = convergence, Stability({service.id: convergence}, now, self._stall_timeout)
             convergence = self._waits[service.id][0]
             convergence.service, convergence.nodes = service, view.nodes
+            convergence.stored = view.rollouts.get(service.id)
             if view.is_first:
                 convergence.tasks.clear()
         for message in view.changes:
@@ -87,7 +90,7 @@ class Outcome:
             try:
                 is_stable = stability.check(now)
             except Stuck as stuck:
-                self.failed[name] = str(stuck).removeprefix(f"service {name} does not converge: ")
+                self.failed[name] = stability.progress[service.id].failure or str(stuck)
                 return
             if is_stable and (unused := self._unused_data(convergence, nodes)):
                 self.failed[name] = unused

@@ -1,57 +1,174 @@
-"""Waits until a drained node runs no tasks, and shows which are left and why.
+"""Waits until a drained node runs no tasks, shows which are left and why, and warns of services that lack tasks.
 
-One Watch stream of the node's tasks and the services' new ones; Ctrl-C ends the wait, never the drain.
+Ctrl-C ends the wait, never the drain.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+import time
+from collections.abc import Awaitable, Collection
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
+import grpc
 
 from flota.cli.failures import CommandFailed
 from flota.client.compat.calls import unless_unimplemented
+from flota.client.compat.rollouts import watch_with_rollouts
+from flota.client.summaries import display_name
+from flota.client.waiting import failure_report
+from flota.client.watch import Selector, View, watch_until
 from flota.specs.node_names import node_name
+from flota.specs.rollout.drains import Drain, drain_of
+from flota.specs.services.convergence import Convergence
+from flota.specs.services.service_tasks import is_job, reason
+from flota.v1.control_pb2 import ListFilters, ListTasksRequest
+from flota.v1.reboots_pb2 import PlanMaintenanceRequest, PlannedTask
+from flota.v1.task_states import is_wanted
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
-    from flota.v1.objects_pb2 import Node, Task
+    from flota.v1.objects_pb2 import Node
 
-# Seconds between checks of the moves of volumes.
+# Seconds between checks of the moves of volumes, and of the time limits below.
 _POLL = 0.5
+# Seconds after which a task that still waits for the same thing is named, and the most that are named at a time.
+_EXPLAIN_AFTER, _MAX_EXPLAINED = 1.0, 5
+# Seconds for which the replacement tasks are watched after the node is empty.
+_MAX_VERIFY = 15.0
 
 
-async def wait_until_empty(session: Session, node: Node, limit: float | None) -> None:
-    """Return when no task runs on the node, and no volume is leaving. Raises CommandFailed after `limit` seconds."""
-    left: dict[str, Task] = {}
+async def tasks_without_room(session: Session, node: Node) -> list[str]:
+    """Before a drain: a warning for each task that no other node can take. Older managers cannot tell."""
+    try:
+        plan = await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=True))
+    except grpc.aio.AioRpcError:
+        return []
+    unplaced = (one for one in plan.tasks if one.outcome == PlannedTask.OUTCOME_NO_ROOM)
+    return [f"no other node can take task {one.name}: {one.reason}" for one in unplaced]
+
+
+async def services_on(session: Session, node: Node) -> set[str]:
+    """The ids of the services with replicas that have to leave the node."""
+    answer = await session.control.ListTasks(ListTasksRequest(filters=ListFilters(node_ids=[node.id])))
+    return {task.service_id for task in answer.tasks if task.slot and is_wanted(task)}
+
+
+async def wait_until_empty(session: Session, node: Node, service_ids: Collection[str], limit: float | None) -> None:
+    """Return when no task runs on the node, and no volume is leaving. `service_ids` come from `services_on`.
+
+    Raises CommandFailed after `limit` seconds, or when replacement tasks are in a crash loop.
+    """
+    tasks, began = _Tasks(session, node, service_ids), time.monotonic()
     volumes: dict[str, str] = {}
     try:
         async with asyncio.timeout(limit):
-            await _with_volumes(session, node, volumes, _until_no_tasks(session, node, left))
+            await _with_volumes(session, node, volumes, tasks.until_gone())
     except TimeoutError:
-        why = [*([await _why(session, left)] if left else ()), *volumes.values()]
+        why = [*([tasks.why()] if tasks.drain.left else ()), *volumes.values()]
         raise CommandFailed(f"not drained within {limit:g} s: {'; '.join(why)}") from None
-    click.echo(f"Node {node_name(node)} runs no tasks.")
+    if count := len(tasks.drain.skipped):
+        session.warn(f"node {node_name(node)} is unreachable: {_counted(count)} may still run there until it returns")
+    else:
+        click.echo(f"Node {node_name(node)} runs no tasks.")
+    time_left = _MAX_VERIFY if limit is None else min(_MAX_VERIFY, began + limit - time.monotonic())
+    for warning in await _shortfalls(session, service_ids, max(time_left, _POLL)) if service_ids else ():
+        session.warn(warning)
 
 
-async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emptying: Awaitable[None]) -> None:
-    """Wait for `emptying` and for the node's volumes to move away. `shown` gets a line for each remaining volume."""
+class _Tasks:
+    """Follows the tasks that are left on the node."""
+
+    def __init__(self, session: Session, node: Node, service_ids: Collection[str]) -> None:
+        self._session, self._node, self._service_ids = session, node, service_ids
+        self.drain = Drain()
+        # By line: since when it has been true.
+        self._since: dict[str, float] = {}
+        self._shown: set[str] = set()
+
+    async def until_gone(self) -> bool:
+        """Returns False if the node is unreachable. Raises CommandFailed for a crash loop."""
+        ids = [self._node.id]
+        selectors = [Selector(kind="node", ids=ids), Selector(kind="task", node_ids=ids)]
+        selectors += [Selector(kind="task", service_ids=sorted(self._service_ids))] if self._service_ids else []
+        await watch_until(self._session, selectors, self._is_over, lambda: _POLL)
+        for task, failed in self.drain.crash_loops:
+            text = f"task {display_name(task)} cannot move: its replacement tasks keep failing: {reason(failed)}"
+            advice = ["The drain continues, and the task keeps running until it is replaced."]
+            raise CommandFailed(await failure_report(self._session, text, failed.id, advice))
+        return not self.drain.skipped
+
+    def why(self) -> str:
+        """The remaining tasks, and what they wait for."""
+        parts = sorted(f"{display_name(task)} ({why})" for task, why in self.drain.left)
+        return ", ".join(parts) + (" is" if len(parts) == 1 else " are") + " still there"
+
+    def _is_over(self, view: View) -> bool:
+        before, now = len(self.drain.left), time.monotonic()
+        node = view.nodes.get(self._node.id)
+        self.drain = drain_of(node, view.tasks.values()) if node is not None else Drain()
+        left = self.drain.left
+        if left and (view.is_first or len(left) != before):
+            click.echo(f"{_counted(len(left))} left on {node_name(self._node)}")
+        lines = [f"{display_name(task)}: {why}" for task, why in left]
+        self._since = {line: self._since.get(line, now) for line in lines}
+        lasting = [line for line in lines if now >= self._since[line] + _EXPLAIN_AFTER][:_MAX_EXPLAINED]
+        for line in lasting:
+            if line not in self._shown:
+                self._shown.add(line)
+                click.echo(line)
+        return not left or bool(self.drain.crash_loops)
+
+
+def _counted(tasks: int) -> str:
+    return f"{tasks} task{'s' * (tasks != 1)}"
+
+
+async def _shortfalls(session: Session, service_ids: Collection[str], seconds: float) -> list[str]:
+    """Watch the services until each is stable, blocked or has a failed task. Returns a warning for each unready one."""
+    ids, followed = sorted(service_ids), dict[str, Convergence]()
+    warnings: list[str] = []
+
+    def is_known(view: View) -> bool:
+        now, is_open = time.monotonic(), False
+        warnings.clear()
+        for service in (one for one in view.services.values() if not is_job(one)):
+            convergence = followed.setdefault(service.id, Convergence(service))
+            convergence.service, convergence.nodes = service, view.nodes
+            convergence.stored = view.rollouts.get(service.id)
+            convergence.tasks = {id: task for id, task in view.tasks.items() if task.service_id == service.id}
+            progress = convergence.progress(now)
+            if shortfall := convergence.shortfall(progress):
+                warnings.append(shortfall)
+            is_decided = convergence.rollout.cause or any(line.note for line in progress.lines)
+            is_open |= bool(convergence.seconds_left(now)) if progress.converged else not is_decided
+        return not is_open
+
+    selectors = [Selector(kind="service", ids=ids), Selector(kind="task", service_ids=ids), Selector(kind="node")]
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await watch_with_rollouts(session, selectors, ids, is_known, lambda: _POLL)
+    return warnings
+
+
+async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emptying: Awaitable[bool]) -> None:
+    """Wait for `emptying`, and for the volumes that leave the node; `shown` has a line for each that has not."""
     waiting = asyncio.ensure_future(emptying)
     try:
         while True:
             await asyncio.wait([waiting], timeout=_POLL)
             was_empty = waiting.done()
-            if was_empty:
-                waiting.result()
+            # No volume leaves an unreachable node.
+            is_unreachable = was_empty and not waiting.result()
             lines, is_busy = await _volumes(session, node)
             for name, line in lines.items():
                 if shown.get(name) != line:
                     click.echo(line)
             shown.clear()
             shown.update(lines)
-            if was_empty and not is_busy:
+            if is_unreachable or (was_empty and not is_busy):
                 return
             await asyncio.sleep(_POLL if was_empty else 0)
     finally:
@@ -60,8 +177,6 @@ async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emp
 
 async def _volumes(session: Session, node: Node) -> tuple[dict[str, str], bool]:
     """Return a line for each volume that is still on the node, and whether any of these volumes can move."""
-    import grpc
-
     from flota.cli.volumes.moves import activity
     from flota.v1.volume_moves import is_unfinished
     from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest, ListVolumeMovesResponse
@@ -81,39 +196,3 @@ async def _volumes(session: Session, node: Node) -> tuple[dict[str, str], bool]:
         lines[names] = f"volume {names}: {told}"
         is_busy |= bool(move.target_id or status.waits_for)
     return lines, is_busy
-
-
-async def _until_no_tasks(session: Session, node: Node, left: dict[str, Task]) -> None:
-    """Wait until the node runs no tasks, keeping the remaining ones in `left` and printing their number."""
-    from flota.client.watch import Selector, View, watch_until
-    from flota.v1.types_pb2 import TaskState
-
-    def is_empty(view: View) -> bool:
-        before = len(left)
-        left.clear()
-        for task in view.tasks.values():
-            if TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING:
-                left[task.id] = task
-        if left and (view.is_first or len(left) != before):
-            tasks = "task" if len(left) == 1 else "tasks"
-            click.echo(f"{len(left)} {tasks} left on {node_name(node)}")
-        return not left
-
-    await watch_until(session, [Selector(kind="task", node_ids=[node.id])], is_empty)
-
-
-async def _why(session: Session, left: dict[str, Task]) -> str:
-    """The remaining tasks, and why their replacements are not ready."""
-    from flota.client.summaries import display_name
-    from flota.v1.control_pb2 import ListFilters, ListTasksRequest
-    from flota.v1.types_pb2 import TaskState
-
-    ids = {task.service_id for task in left.values()}
-    answer = await session.control.ListTasks(ListTasksRequest(filters=ListFilters(service_ids=sorted(ids))))
-    successors = {task.replaces: task for task in answer.tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE}
-    parts = []
-    for task in left.values():
-        successor = successors.get(task.id)
-        why = successor.status.error or successor.status.message if successor is not None else ""
-        parts.append(display_name(task) + (f" ({why})" if why else ""))
-    return ", ".join(sorted(parts)) + (" is" if len(parts) == 1 else " are") + " still there"

@@ -241,7 +241,8 @@ class _Executor:
             raise ClientError(f"{reason}; {left}, as {change.name} depends on it{newline}{details}") from None
 
     async def _wait_for_convergence(self) -> None:
-        states = {service.id: Convergence(service) for service in self._deployed.values()}
+        nodes = {node.id: node for node in (await self._session.control.ListNodes(api.ListNodesRequest())).nodes}
+        states = {service.id: Convergence(service, nodes=nodes) for service in self._deployed.values()}
         for task in await tasks_of(self._session, list(states)):
             states[task.service_id].observe_task(task)
         waited = [each.service for id, each in states.items() if id in self._changed or not each.progress().converged]

@@ -1,1 +1,1 @@
-"""Verdicts of canaries."""
+"""Decides how far a change of a service is: its rollout, its update and its canary."""

@@ -1,45 +1,19 @@
-"""Has a service converged to its spec? Computed from the service, its tasks and the nodes. Pure.
-
-A task counts when it runs, or has completed, with the service's current spec. Failures are counted from the start of
-the wait: a slot that fails repeatedly will not converge, and the user should learn why. Makes no calls and prints
-nothing (client/waiting.py does).
-"""
+"""One service as a wait sees it: turns its rollout (specs/rollout/status.py) into the progress that is shown."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from enum import Enum
 
-from flota.specs.services.health_checks import is_checked
-from flota.specs.services.replicas import replicas_of
-from flota.specs.services.service_tasks import (
-    at_rest,
-    awaits_restart,
-    given_up,
-    has_done_its_work,
-    is_idle,
-    is_job,
-    is_outdated,
-    is_scheduled,
-)
-from flota.specs.syntax.units import NANO, nanoseconds_of
+from flota.specs.rollout import status, updates
+from flota.specs.rollout.slots import Goal as Goal
+from flota.specs.rollout.slots import Nodes, Slot, Survey, count_at, describe, host_of, is_met, is_ready, state_word
+from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled, reason
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.releases_pb2 import Gate
-from flota.v1.task_states import is_replica, short_name
-from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, TaskState, UpdateStatus
+from flota.v1.rollouts_pb2 import Rollout
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import RolloutCause, TaskState
 
-DEFAULT_MONITOR = 5.0
-# The wait ends after this many failed tasks in one slot.
-TOLERATED_FAILURES = 3
-
-# Seconds that stand for no limit: a release command and a canary have their own.
-_AT_THE_GATE = 365 * 86400.0
-
-_MAX_NAMES = 5
-_FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
-_MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
-_PAUSED = {UpdateStatus.STATE_PAUSED: "update", UpdateStatus.STATE_ROLLBACK_PAUSED: "rollback"}
 # How far a task has come, in tenths.
 _STEPS = {
     TaskState.TASK_STATE_NEW: 1,
@@ -52,17 +26,6 @@ _STEPS = {
     TaskState.TASK_STATE_RUNNING: 10,
     TaskState.TASK_STATE_COMPLETE: 10,
 }
-
-
-class Goal(Enum):
-    """The state of a service to wait for."""
-
-    # All its tasks run (a job: are complete) and have stayed so for the monitor time.
-    STABLE = "stable"
-    # For the start order of a stack's services: conditions of dependent services, which need not last.
-    STARTED = "started"
-    HEALTHY = "healthy"
-    COMPLETED = "complete"
 
 
 @dataclass(frozen=True)
@@ -85,9 +48,9 @@ class Progress:
     word: str
     lines: tuple[TaskLine, ...]
     converged: bool
-    # Why it will not converge; empty while it may.
+    # Why the wait should end without success; empty while the service may converge.
     failure: str
-    # The updater's message, for the user.
+    # What the service waits for, for the user.
     message: str
     # The task whose logs may explain the failure.
     failed_task_id: str = ""
@@ -98,327 +61,162 @@ class Convergence:
     """Follows one service. Give it every object, then ask for `progress()`."""
 
     service: Service
-    # Failures from before the wait do not count.
+    # A crash loop ends the wait only with a failure that is not among these.
     old_failures: set[str] = field(default_factory=set)
-    # Ignore the result of an update that had ended before the wait began.
+    # The `update_mark` when the wait began. The result of an update that had ended by then is ignored.
     old_update: str = ""
     # The user requested the rollback; any other rollback is a failure.
     rollback_wanted: bool = False
     goal: Goal = Goal.STABLE
     tasks: dict[str, Task] = field(default_factory=dict)
-    nodes: dict[str, Node] = field(default_factory=dict)
-    # Tasks that were not confirmed in time. Each counts again when its node has answered.
+    nodes: Nodes = field(default_factory=dict[str, Node])
+    # The leader's result; None below feature level 6.
+    stored: Rollout | None = None
+    awaits_volume: Callable[[Task], bool] = status.says_it_awaits_a_volume
+    # Tasks that their nodes did not confirm in time. Each counts again when its node has answered.
     doubted: set[str] = field(default_factory=set)
-    _failures: dict[str, dict[str, Task]] = field(default_factory=dict)
+    # The result that the last call of `progress` was based on.
+    rollout: Rollout = field(default_factory=Rollout)
+    _own: status.Evaluation = field(default_factory=lambda: status.Evaluation(Rollout(), Survey([], 0, [])))
 
     def remember_history(self, tasks: Iterable[Task]) -> None:
         """Ignore tasks that have already failed."""
-        self.old_failures |= {task.id for task in tasks if task.status.state in _FAILED}
+        self.old_failures |= {task.id for task in tasks if is_terminal(task)}
 
     def observe_task(self, task: Task, removed: bool = False) -> None:
         """A task was created, changed state, or was removed."""
-        if removed or not is_replica(task):
+        if removed:
             self.tasks.pop(task.id, None)
+        else:
+            self.tasks[task.id] = task
+
+    def progress(self, now: float = 0.0, *, lines: bool = True) -> Progress:
+        """Read the rollout. Without `lines` the result has no line for each task."""
+        self._read(now)
+        service, rollout, found = self.service, self.rollout, self._own.survey
+        is_replicated_job = service.spec.HasField("replicated_job") or is_scheduled(service)
+        done, wanted = self._own.rollout.ready, found.desired
+        converged = status.is_converged(rollout) and not any(map(self._is_unconfirmed, found.slots))
+        if self.goal is not Goal.STABLE and not is_idle(service) and not is_scheduled(service):
+            done, converged = count_at(service, found.slots, self.goal), is_met(service, found, self.goal)
+            wanted = min(1, wanted) if is_job(service) and self.goal is not Goal.COMPLETED else wanted
+        is_by_update = updates.is_paused(service) or rollout.cause == RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK
+        failure = rollout.message if self._has_failed() and (is_by_update or not converged) else ""
+        return Progress(
+            done,
+            wanted,
+            "job tasks" if is_replicated_job and not is_idle(service) else "tasks",
+            tuple(map(self._line, sorted(found.slots, key=_order))) if lines else (),
+            converged and not failure,
+            failure,
+            self._message(),
+            rollout.failed_task_id,
+        )
+
+    def _read(self, now: float) -> None:
+        """Take the leader's result, unless it is missing or older than the objects that this wait has seen."""
+        service, stored = self.service, self.stored
+        is_unwanted = updates.is_paused(service) or (updates.is_rolled_back(service) and not self.rollback_wanted)
+        counts = is_unwanted and self._update_is_news
+        self._own = status.evaluate(
+            service,
+            self.tasks.values(),
+            self.nodes,
+            self._own.rollout,
+            now,
+            update_counts=counts,
+            awaits_volume=self.awaits_volume,
+        )
+        self.rollout = own = self._own.rollout
+        if stored is None or not status.is_about(stored, service) or counts != updates.is_unsuccessful(service):
             return
-        self.tasks[task.id] = task
-        if task.status.state in _FAILED and task.id not in self.old_failures:
-            self._failures.setdefault(_place(task), {})[task.id] = task
+        if (stored.last_progress_at, stored.cause, stored.step) == (own.last_progress_at, own.cause, own.step):
+            self.rollout = stored
 
-    @property
-    def monitor(self) -> float:
-        """Seconds for which tasks must keep running before the service counts as stable."""
-        if self.goal is not Goal.STABLE or is_idle(self.service):
+    def _has_failed(self) -> bool:
+        rollout = self.rollout
+        if rollout.cause == RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP:
+            return rollout.failed_task_id not in self.old_failures
+        is_paused = rollout.phase == Rollout.PHASE_BLOCKED and updates.is_paused(self.service)
+        return is_paused or rollout.phase == Rollout.PHASE_FAILED
+
+    def seconds_left(self, now: float) -> float:
+        """For a service that has converged: the rest of its monitor time, by the caller's clock."""
+        if self.goal is not Goal.STABLE or Rollout.PHASE_SUCCEEDED in (self.rollout.phase, self._own.rollout.phase):
             return 0.0
-        update = self.service.spec.update
-        return nanoseconds_of(update.monitor) / NANO if update.HasField("monitor") else DEFAULT_MONITOR
+        return max(0.0, status.seconds_of(self._own.rollout.stable_at) - now)
 
-    @property
-    def is_job(self) -> bool:
-        """Jobs end; once they are complete there is nothing to watch."""
-        return is_job(self.service)
-
-    @property
-    def updating(self) -> bool:
-        """An update, or a rollback, is under way; or a gate is closed that the managers have yet to look at."""
-        service, state = self.service, self.service.update_status.state
-        return state in _MOVING or bool(service.gate.stage and not state and not is_idle(service))
-
-    @property
-    def pause(self) -> float:
-        """Seconds for which an update may pause by design: its delay, or its monitoring of the last tasks."""
-        if not self.updating:
-            return 0.0
-        if self.service.gate.stage:
-            return _AT_THE_GATE
-        spec = self.service.spec
-        delays = [nanoseconds_of(each.delay) / NANO for each in (spec.update, spec.rollback)]
-        monitors = [
-            nanoseconds_of(each.monitor) / NANO if each.HasField("monitor") else DEFAULT_MONITOR
-            for each in (spec.update, spec.rollback)
-        ]
-        return max(delays) + max(monitors)
-
-    def standing(self) -> str:
-        """The progress in words: how many tasks are ready, and the message of the first other one."""
-        progress = self.progress()
+    def standing(self, progress: Progress) -> str:
+        """The progress in words: how many tasks are ready, and what the first other one waits for."""
         text = f"{progress.done} of {progress.wanted} {progress.word} are there"
-        for line in progress.lines:
+        for line in map(self._line, sorted(self._own.survey.slots, key=_order)):
             if line.tenths < _STEPS[TaskState.TASK_STATE_RUNNING]:
                 note = f": {line.note}" if line.note else ""
                 return f"{text}, {self.service.spec.annotations.name}.{line.place} is {line.state}{note}"
-        return text
+        return f"{text}, {self.rollout.message}" if self.rollout.message else text
 
-    def progress(self, *, lines: bool = True) -> Progress:
-        """The current progress; without `lines` it has no line for each task."""
-        if is_scheduled(self.service) and not is_idle(self.service):
-            # A change starts no run, so there is nothing to wait for.
-            return Progress(0, 0, "job tasks", (), True, "", "")
-        current = self._current()
-        told = tuple(self._line(place, task) for place, task in sorted(current.items(), key=_order)) if lines else ()
-        states = self._states()
-        done = sum(self._counts(task, states) for task in current.values())
-        wanted, word = self._wanted(), "tasks"
-        if self.is_job and self.goal in (Goal.STARTED, Goal.HEALTHY):
-            wanted, word = min(1, wanted), "job tasks"
-        elif self.service.spec.WhichOneof("mode") == "replicated_job":
-            done, wanted, word = self._completed(), self.service.spec.replicated_job.total_completions, "job tasks"
-        known = (
-            wanted > 0 or is_idle(self.service) or self.service.spec.WhichOneof("mode") not in ("global", "global_job")
+    def shortfall(self, progress: Progress) -> str:
+        """A warning if the service has fewer ready tasks than it should; otherwise empty."""
+        survey, name = self._own.survey, self.service.spec.annotations.name
+        unready = [slot for slot in survey.slots if not is_ready(slot.task, slot.node)]
+        if progress.done >= progress.wanted or not unready:
+            return ""
+        left = (
+            f"has {len(survey.slots) - len(unready)} of {progress.wanted} tasks"
+            if len(unready) < len(survey.slots)
+            else "has no ready task"
         )
-        converged = known and done >= wanted and not self.updating and not self._leftovers()
-        failure, task_id = self._update_failure(), self.service.update_status.failed_task_id
-        # An update in progress ends with a verdict of its own.
-        if not failure and not converged and not self.updating:
-            failure, task_id = self._task_failure()
-        return Progress(done, wanted, word, told, converged and not failure, failure, self._message(), task_id)
+        slot = max(unready, key=lambda one: (bool(one.cause), one.failures))
+        last = f"; the last one failed: {reason(slot.failed)}" if slot.failed is not None and not slot.cause else ""
+        return f"service {name} {left}: {describe(self.service, slot, self.nodes)}{last}"
 
     def to_confirm(self) -> list[str]:
         """The running tasks on which the result rests. A stored RUNNING only says that no end has been reported."""
-        if self.is_job or not self.monitor:
+        if self.goal is not Goal.STABLE or not status.monitor_time(self.service):
             return []
-        running = (task for task in self._current().values() if task.status.state == TaskState.TASK_STATE_RUNNING)
-        return [task.id for task in running if self._counts(task) and task.id not in self.doubted]
+        ready = (slot.task for slot in self._own.survey.slots if slot.phase == Rollout.PHASE_SUCCEEDED)
+        return [task.id for task in ready if not is_terminal(task) and task.id not in self.doubted]
 
     def warnings(self) -> list[str]:
-        """What a successful wait has to add: unreachable nodes on which the previous version may still run."""
-        names = sorted({
-            self._hostname(task)
-            for task in self.tasks.values()
-            if task.status.state == TaskState.TASK_STATE_RUNNING
-            and self._is_unreachable(task)
-            and is_outdated(self.service, task, self.nodes[task.node_id])
-        })  # fmt: skip
-        if not names:
-            return []
-        more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
-        where = f"unreachable node{'s' * (len(names) > 1)} {', '.join(names[:_MAX_NAMES])}{more}"
-        return [f"service {self.service.spec.annotations.name}: an earlier version may still run on {where}"]
+        """What a successful wait has skipped."""
+        return [f"service {self.service.spec.annotations.name}: {text}" for text in self._own.rollout.skipped]
 
     def advice(self) -> list[str]:
-        """What the user can do about a failed update: lines that end with a command."""
-        service, status = self.service, self.service.update_status
-        name = service.spec.annotations.name
-        back = [f"To go back: flota service rollback {name}"] if service.HasField("previous_spec") else []
-        again = f"To {'go on' if status.paused_by_user else 'try again'}: flota service resume {name}"
-        match status.state:
-            case UpdateStatus.STATE_PAUSED if service.gate.stage == Gate.STAGE_CANARY:
-                return [f"To update all the same: flota service promote {name}", again, *back]
-            case UpdateStatus.STATE_PAUSED:
-                return [again, *back]
-            case UpdateStatus.STATE_ROLLBACK_PAUSED:
-                return [
-                    again,
-                    f"To go back further: flota service rollback --to REVISION {name} (service history lists them)",
-                ]
-            case UpdateStatus.STATE_ROLLBACK_COMPLETED if not self.rollback_wanted:
-                return [f"It is back at its previous version, as after: flota service rollback {name}"]
-            case UpdateStatus.STATE_COMPLETED if self._update_is_news:
-                return back
-        return []
-
-    def _current(self) -> dict[str, Task]:
-        """The task that represents each slot or node: the newest one with the highest desired state."""
-        chosen: dict[str, Task] = {}
-        for task in self.tasks.values():
-            if task.desired_state > TaskState.TASK_STATE_COMPLETE or not self._node_counts(task):
-                continue
-            if self.is_job and task.job_iteration.index != self.service.job_status.iteration.index:
-                continue
-            place = _place(task)
-            if place not in chosen or _rank(task) > _rank(chosen[place]):
-                chosen[place] = task
-        # An ended task without a successor represents its slot.
-        resting = {} if self.is_job or is_idle(self.service) else at_rest(self.service, self.tasks.values())
-        return {_place(task): task for task in resting.values() if self._node_counts(task)} | chosen
-
-    def _node_counts(self, task: Task) -> bool:
-        """Tasks of a global service on nodes that are down or drained do not count."""
-        if task.slot or not task.node_id or task.node_id not in self.nodes:
-            return True
-        node = self.nodes[task.node_id]
-        return (
-            node.status.state != NodeState.NODE_STATE_DOWN
-            and node.spec.availability != NodeAvailability.NODE_AVAILABILITY_DRAIN
-        )
-
-    def _counts(self, task: Task, states: set[int] | None = None) -> bool:
-        there = task.status.state in (states or self._states()) and not self._is_unreachable(task)
-        there = (there and not self._is_unconfirmed(task)) or has_done_its_work(self.service, task)
-        return there and not is_outdated(self.service, task, self.nodes.get(task.node_id))
-
-    def _is_unconfirmed(self, task: Task) -> bool:
-        is_open = task.id in self.doubted and task.HasField("confirmation_asked_at")
-        return is_open and task.status.state == TaskState.TASK_STATE_RUNNING
-
-    def _is_unreachable(self, task: Task) -> bool:
-        """Whether the task has not ended, and its node is down: what it last reported does not count."""
-        ended = task.status.state > TaskState.TASK_STATE_RUNNING
-        return not ended and task.node_id in self.nodes and not self._node_is_up(task)
-
-    def _states(self) -> set[int]:
-        """The states that meet the goal."""
-        running, complete = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
-        match self.goal:
-            case Goal.COMPLETED:
-                return {complete}
-            case Goal.HEALTHY:
-                return {running, complete} if self.is_job else {running}
-            case Goal.STARTED:
-                # With a health check a task is STARTING until it is healthy, though its container already runs.
-                checked = is_checked(self.service.spec.task.container.healthcheck)
-                return {running, complete} | ({TaskState.TASK_STATE_STARTING} if checked else set())
-        return {complete} if self.is_job else {running}
-
-    def _wanted(self) -> int:
-        if is_idle(self.service):
-            return 0
-        if self.service.spec.WhichOneof("mode") in ("global", "global_job"):
-            return len(self._current())
-        return replicas_of(self.service)
-
-    def _completed(self) -> int:
-        iteration = self.service.job_status.iteration.index
-        return sum(
-            1
-            for task in self.tasks.values()
-            if task.status.state == TaskState.TASK_STATE_COMPLETE and task.job_iteration.index == iteration
-        )
-
-    def _leftovers(self) -> bool:
-        """True while tasks of removed slots still run (scaling down)."""
-        if is_idle(self.service):
-            states = range(TaskState.TASK_STATE_ASSIGNED, TaskState.TASK_STATE_RUNNING + 1)
-            return any(task.status.state in states and self._node_is_up(task) for task in self.tasks.values())
-        return any(
-            task.desired_state == TaskState.TASK_STATE_REMOVE and task.status.state <= TaskState.TASK_STATE_RUNNING
-            for task in self.tasks.values()
-            if task.slot
-        )
-
-    def _node_is_up(self, task: Task) -> bool:
-        node = self.nodes.get(task.node_id)
-        return node is not None and node.status.state != NodeState.NODE_STATE_DOWN
-
-    def _update_failure(self) -> str:
-        status = self.service.update_status
-        why = status.failure or status.message
-        if status.state == UpdateStatus.STATE_ROLLBACK_COMPLETED and self._update_is_news and not self.rollback_wanted:
-            return f"service rolled back: {why}"
-        if status.state not in _PAUSED:
-            return ""
-        wanted = (task for task in self.tasks.values() if task.desired_state <= TaskState.TASK_STATE_RUNNING)
-        if (
-            self._update_is_news
-            or self.service.gate.stage
-            or any(is_outdated(self.service, task, self.nodes.get(task.node_id)) for task in wanted)
-        ):
-            return f"service {_PAUSED[status.state]} paused: {status.message if status.paused_by_user else why}"
-        return ""
-
-    def _task_failure(self) -> tuple[str, str]:
-        """Why a slot will not get a running task, and the task that failed last."""
-        restart = self.service.spec.task.restart
-        tolerated = TOLERATED_FAILURES
-        if restart.condition == RestartPolicy.CONDITION_NONE:
-            tolerated = 1
-        elif restart.max_attempts:
-            tolerated = min(tolerated, restart.max_attempts + 1)
-        for place, failed in sorted(self._failures.items()):
-            if len(failed) >= tolerated and not self._is_converged_at(place):
-                last = max(failed.values(), key=lambda task: task.meta.version.index)
-                times = "once" if len(failed) == 1 else f"{len(failed)} times"
-                where = f" (last on {self._hostname(last)})" if last.node_id else ""
-                return f"task {self._task_name(last)} failed {times}{where}: {reason(last)}", last.id
-        if not self.is_job and not is_idle(self.service):
-            for task in given_up(self.service, self.tasks.values()):
-                if self._node_counts(task):
-                    return f"task {self._task_name(task)} has ended and will not be restarted: {reason(task)}", task.id
-        return "", ""
+        """What the user can do about a failure: lines that end with a command."""
+        is_wanted = self.rollback_wanted and updates.is_rolled_back(self.service)
+        applies = updates.is_paused(self.service) or (self._update_is_news and not is_wanted)
+        return updates.advice(self.service) if applies else []
 
     @property
     def _update_is_news(self) -> bool:
-        return update_mark(self.service) != self.old_update
+        return updates.update_mark(self.service) != self.old_update
 
-    def _is_converged_at(self, place: str) -> bool:
-        task = self._current().get(place)
-        return task is not None and self._counts(task)
+    def _is_unconfirmed(self, slot: Slot) -> bool:
+        task = slot.task
+        is_open = task.id in self.doubted and task.HasField("confirmation_asked_at")
+        return is_open and slot.phase == Rollout.PHASE_SUCCEEDED and not is_terminal(task)
 
     def _message(self) -> str:
-        status = self.service.update_status
-        if self.service.waits_for:
-            return f"waits for {self.service.waits_for}"
-        if self.service.gate.stage and self.updating:
-            return status.message
-        return f"rollback: {status.message}" if status.state == UpdateStatus.STATE_ROLLBACK_STARTED else ""
+        """The message that is shown at once. `Stability` adds any other when the service stops making progress."""
+        rollout, service = self.rollout, self.service
+        is_at_gate = bool(service.gate.stage) and status.is_updating(service)
+        if service.waits_for or is_at_gate or (status.is_converged(rollout) and not rollout.cause):
+            return rollout.message
+        is_rolling_back = updates.is_rolling_back(service) and updates.is_under_way(service)
+        return f"rollback: {service.update_status.message}" if is_rolling_back else ""
 
-    def _task_name(self, task: Task) -> str:
-        return f"{self.service.spec.annotations.name}.{task.slot or self._hostname(task)}"
-
-    def _hostname(self, task: Task) -> str:
-        node = self.nodes.get(task.node_id)
-        return node.description.hostname if node is not None else task.node_id[:12]
-
-    def _line(self, place: str, task: Task) -> TaskLine:
-        state = short_name(task.status.state).lower()
-        failed = self._failures.get(place, {})
-        note = task.status.error
+    def _line(self, slot: Slot) -> TaskLine:
+        task = slot.task
+        state, tenths, note = state_word(task), _STEPS.get(task.status.state, 0), task.status.error
         if not note and task.status.state == TaskState.TASK_STATE_PENDING:
             note = task.status.message
-        if not note and failed and not self._counts(task):
-            last = max(failed.values(), key=lambda each: each.meta.version.index)
-            note = f"{len(failed)} failed: {reason(last)}"
-        if awaits_restart(task):
-            state = "restarting"
-        tenths = _STEPS.get(task.status.state, 0)
-        if self._is_unconfirmed(task):
+        if not note and slot.failures and slot.failed is not None and slot.failed.id not in self.old_failures:
+            note = f"{slot.failures} failed: {reason(slot.failed)}"
+        if self._is_unconfirmed(slot):
             state, tenths, note = "unconfirmed", tenths - 1, "its node has not confirmed that it still runs"
-        name = str(task.slot) if task.slot else self._hostname(task)
-        return TaskLine(name, state, tenths, self._hostname(task) if task.slot else "", note)
+        host = host_of(task, slot.node)
+        return TaskLine(str(task.slot or host), state, tenths, host if task.slot else "", note)
 
 
-def reason(task: Task) -> str:
-    """Why a task has ended, in one line."""
-    status = task.status
-    text = status.error or status.message
-    if not text and status.container.exit_code:
-        text = f"exit code {status.container.exit_code}"
-    return " ".join(text.split()) or "no reason given"
-
-
-def update_mark(service: Service) -> str:
-    """Identifies an update."""
-    status = service.update_status
-    return f"{status.state} {status.started_at.ToNanoseconds()} {status.resumed_at.ToNanoseconds()}"
-
-
-def _place(task: Task) -> str:
-    return str(task.slot) if task.slot else task.node_id or task.id
-
-
-def _order(item: tuple[str, Task]) -> tuple[int, str]:
-    return item[1].slot, item[0]
-
-
-def _rank(task: Task) -> tuple[bool, int, int]:
-    """Live tasks before dead ones, then the newer spec, then the newer task."""
-    return task.status.state <= TaskState.TASK_STATE_RUNNING, task.spec_version.index, task.meta.version.index
+def _order(slot: Slot) -> tuple[int, str]:
+    return slot.task.slot, slot.task.node_id

@@ -10,7 +10,7 @@ from flota.specs.constraints import service_fits
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
-from flota.v1.task_states import is_replica
+from flota.v1.task_states import is_replica, is_terminal
 from flota.v1.types_pb2 import ConfigChange, ConfigReference, RestartPolicy, TaskState
 
 # The author of the record (`Task.decisions`) of a task that ended with its service (`service stop`).
@@ -132,6 +132,14 @@ def given_up(service: Service, tasks: Collection[Task]) -> list[Task]:
     return [task for task in at_rest(service, tasks).values() if _will_not_restart(service, task)]
 
 
+def is_failed_job(service: Service, tasks: Collection[Task]) -> bool:
+    """Whether the service is a job without a schedule whose last run has failed, and has no task left to finish."""
+    if not is_job(service) or is_scheduled(service) or service.spec.stopped:
+        return False
+    is_active = any(task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task) for task in tasks)
+    return not is_active and bool(given_up(service, tasks))
+
+
 def _will_not_restart(service: Service, task: Task) -> bool:
     policy = task.spec.restart
     limited = policy.condition == RestartPolicy.CONDITION_NONE or policy.max_attempts > 0
@@ -175,3 +183,12 @@ def is_to_restart(task: Task) -> bool:
 def awaits_restart(task: Task) -> bool:
     """Whether the task only waits to replace one that ended by itself. Its state READY is no good news then."""
     return is_to_restart(task) and task.status.state == TaskState.TASK_STATE_READY
+
+
+def reason(task: Task) -> str:
+    """Why a task has ended, in one line."""
+    status = task.status
+    text = status.error or status.message
+    if not text and status.container.exit_code:
+        text = f"exit code {status.container.exit_code}"
+    return " ".join(text.split()) or "no reason given"

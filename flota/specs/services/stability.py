@@ -1,17 +1,19 @@
-"""Decides when a wait for several services is over: all are stable, one has failed, or nothing moves. Pure."""
+"""Decides when a wait for several services is over: all have succeeded, one has failed, or the wait times out. Pure."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Protocol
 
+from flota.specs.rollout import status
 from flota.specs.services.convergence import Convergence, Progress
-from flota.specs.services.service_tasks import is_idle
 from flota.specs.syntax.units import NANO, format_duration
-from flota.v1.volume_moves import MOVES_TO
+from flota.v1.rollouts_pb2 import Rollout
 
-# A global service without any task after this time has no suitable node.
-_NO_NODE_SECONDS = 3.0
+# Seconds without progress after which the observer is told what a service waits for.
+_EXPLAIN_AFTER = 1.0
 _SHORTEST_WAIT = 0.1
 
 
@@ -32,95 +34,119 @@ class Observer(Protocol):
     def note(self, text: str) -> None: ...
 
 
+def failure_of(convergence: Convergence, progress: Progress) -> Stuck:
+    """The error for a service whose progress has a failure."""
+    reason = f"service {convergence.service.spec.annotations.name} does not converge: {progress.failure}"
+    return Stuck(reason, progress.failed_task_id, convergence.advice())
+
+
 class Stability:
     """One wait. The caller keeps `services` up to date, and calls `check` after changes and after `next_check`."""
 
-    def __init__(self, services: Mapping[str, Convergence], now: float, stall_timeout: float | None) -> None:
-        """The wait fails after `stall_timeout` seconds without progress, plus an update's own delays; None = never."""
-        self._services = services
-        self._stall_timeout = stall_timeout
-        self._start = now
-        # Since when each service has been ready, and when those that are ready now will count as stable.
-        self._since: dict[str, float] = {}
-        self._dues: list[float] = []
-        # The last progress, and its time.
-        self._snapshot: object = None
-        self._moved = now
-        # Extra time for an update's own delays.
-        self._pause = 0.0
+    def __init__(
+        self,
+        services: Mapping[str, Convergence],
+        now: float,
+        stall_timeout: float | None,
+        awaited: Collection[str] | None = None,
+    ) -> None:
+        """The wait fails after `stall_timeout` seconds without progress, plus the expected pauses; None = never.
+
+        It is over when the services with the ids `awaited` (default: all) are stable. Others only count as progress.
+        """
+        self._services, self._stall_timeout = services, stall_timeout
+        self._awaited = services.keys() if awaited is None else awaited
+        # By service id: the result of the last `observe`.
+        self.progress: dict[str, Progress] = {}
+        # By service id: the leader's time of its last progress, and when this wait saw that.
+        self._moved: dict[str, tuple[float, float]] = {}
+        self._began = self._now = now
 
     @property
     def counting_down(self) -> bool:
         """Whether a service is ready, but not stable yet."""
-        return bool(self._dues)
+        return any(map(self._seconds_left, self.progress))
+
+    @property
+    def stalled_since(self) -> float:
+        """The time from which the wait counts as making no progress; it may be in the future."""
+        rollouts = [each.rollout for each in self._services.values()]
+        if any(rollout.working for rollout in rollouts):
+            return math.inf
+        pause = max((rollout.expected_pause.ToNanoseconds() / NANO for rollout in rollouts), default=0.0)
+        return max([self._began, *(seen for _, seen in self._moved.values())]) + pause
 
     def next_check(self, now: float) -> float | None:
         """Seconds until a time limit must be checked; None = no limit is pending."""
-        dues = list(self._dues)
-        if now < self._start + _NO_NODE_SECONDS:
-            dues.append(self._start + _NO_NODE_SECONDS)
-        if self._stall_timeout is not None:
-            dues.append(max(now + _SHORTEST_WAIT, self._moved + self._stall_timeout + self._pause))
+        dues = [self._now + left for left in map(self._seconds_left, self.progress) if left]
+        dues += [at for id in self._unfinished() if (at := self._moved[id][1] + _EXPLAIN_AFTER) > self._now]
+        if (deadline := self._deadline()) < math.inf:
+            dues.append(max(now + _SHORTEST_WAIT, deadline))
         return max(0.0, min(dues) - now) if dues else None
 
     def check(self, now: float, observer: Observer | None = None) -> bool:
         """True when all services are stable by their last reports; then see `to_confirm`. Raises Stuck."""
-        stable = True
-        left: list[tuple[Convergence, Progress]] = []
-        self._dues.clear()
-        for service_id, convergence in self._services.items():
-            name = convergence.service.spec.annotations.name
-            progress = convergence.progress()
-            remaining = None
-            if progress.converged:
-                since = self._since.setdefault(service_id, now)
-                remaining = 0.0 if convergence.is_job else max(0.0, since + convergence.monitor - now)
-                if remaining:
-                    self._dues.append(now + remaining)
-            else:
-                self._since.pop(service_id, None)
-                left.append((convergence, progress))
-            if self._has_no_node(convergence, progress, now):
-                if observer is not None:
-                    observer.note(f"{name}: no node takes its tasks now; they start when one does")
-                continue
+        self.observe(now, observer)
+        return self.is_over()
+
+    def observe(self, now: float, observer: Observer | None = None) -> None:
+        """Read the rollouts."""
+        self._now = now
+        for id, convergence in self._services.items():
+            was_working = convergence.rollout.working
+            self.progress[id] = convergence.progress(now, lines=observer is not None)
+            stamp = status.seconds_of(convergence.rollout.last_progress_at)
+            if was_working or id not in self._moved or stamp != self._moved[id][0]:
+                self._moved[id] = stamp, now
             if observer is not None:
-                observer.show(name, progress, remaining)
-            if progress.failure:
-                reason = f"service {name} does not converge: {progress.failure}"
-                raise Stuck(reason, progress.failed_task_id, convergence.advice())
-            stable = stable and remaining == 0
-        if not stable:
-            self._check_stalled(left, now)
-        return stable
+                self._show(id, observer)
+
+    def is_over(self) -> bool:
+        """Whether the last `observe` found the awaited services stable. Raises Stuck."""
+        for id in self._awaited:
+            if self.progress[id].failure:
+                raise failure_of(self._services[id], self.progress[id])
+        left = self._unfinished()
+        if left and self._stall_timeout is not None and self._now >= self._deadline():
+            reasons = "; ".join(
+                f"service {self._name(id)}: {self._services[id].standing(self.progress[id])}" for id in left
+            )
+            since = format_duration(round(self._stall_timeout * NANO))
+            raise Stuck(f"nothing has moved for {since}, so the wait is over: {reasons}")
+        return not left and not any(map(self._seconds_left, self._awaited))
 
     def to_confirm(self) -> list[str]:
         """The tasks that their nodes have to confirm as running before the wait reports success."""
-        return [id for convergence in self._services.values() for id in convergence.to_confirm()]
+        return [task_id for id in self._awaited for task_id in self._services[id].to_confirm()]
 
     def doubt(self, task_ids: Collection[str]) -> None:
-        """These tasks were not confirmed. Their services wait for an answer or a replacement, and are watched again."""
-        for service_id, convergence in self._services.items():
-            if own := convergence.tasks.keys() & task_ids:
-                convergence.doubted |= own
-                self._since.pop(service_id, None)
+        """These tasks were not confirmed. Their services wait for an answer or a replacement task."""
+        for convergence in self._services.values():
+            convergence.doubted |= convergence.tasks.keys() & task_ids
 
-    def _has_no_node(self, convergence: Convergence, progress: Progress, now: float) -> bool:
-        waiting = not (progress.converged or progress.failure or progress.wanted or is_idle(convergence.service))
-        return waiting and not convergence.updating and now - self._start >= _NO_NODE_SECONDS
+    def _unfinished(self) -> list[str]:
+        return [id for id in self._awaited if id in self.progress and not self.progress[id].converged]
 
-    def _check_stalled(self, left: list[tuple[Convergence, Progress]], now: float) -> None:
-        # The end of a canary is progress, though no replica shows it yet.
-        snapshot = [
-            (each.service.id, each.service.gate.stage, [(line.place, line.state) for line in progress.lines])
-            for each, progress in left
-        ]
-        # Copying a volume takes as long as it takes; a move that fails changes the note.
-        copies = any(MOVES_TO in line.note for _, progress in left for line in progress.lines)
-        if snapshot != self._snapshot or not left or copies:
-            self._snapshot, self._moved = snapshot, now
-        self._pause = max((each.pause for each, _ in left), default=0.0)
-        if self._stall_timeout is not None and left and now - self._moved >= self._stall_timeout + self._pause:
-            reasons = "; ".join(f"service {each.service.spec.annotations.name}: {each.standing()}" for each, _ in left)
-            since = format_duration(round(self._stall_timeout * NANO))
-            raise Stuck(f"nothing has moved for {since}, so the wait is over: {reasons}")
+    def _seconds_left(self, id: str) -> float:
+        return self._services[id].seconds_left(self._now) if self.progress[id].converged else 0.0
+
+    def _deadline(self) -> float:
+        services = [self._services[id].service for id in self._unfinished()]
+        # A release command and a canary have deadlines of their own.
+        is_at_gate = any(service.gate.stage and status.is_updating(service) for service in services)
+        if self._stall_timeout is None or is_at_gate or not services:
+            return math.inf
+        return self.stalled_since + self._stall_timeout
+
+    def _name(self, id: str) -> str:
+        return self._services[id].service.spec.annotations.name
+
+    def _show(self, id: str, observer: Observer) -> None:
+        progress, rollout = self.progress[id], self._services[id].rollout
+        if progress.converged and rollout.phase == Rollout.PHASE_SUCCEEDED and rollout.cause:
+            observer.note(f"{self._name(id)}: {rollout.message}")
+            return
+        is_quiet = self._now >= self._moved[id][1] + _EXPLAIN_AFTER
+        if is_quiet and rollout.message and not progress.converged and not progress.failure:
+            progress = replace(progress, message=rollout.message)
+        observer.show(self._name(id), progress, self._seconds_left(id) if progress.converged else None)

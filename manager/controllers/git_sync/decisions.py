@@ -147,6 +147,7 @@ def concluded(status: FollowStatus, run: StackRun | None, revision: int, now: fl
     elif run.failure:
         changed = failed(status, own.commit, run.failure)
         changed.mixed[:], changed.drift_checked = [], ""
+        changed.not_rolled_back[:] = [member.name for member in run.release.members if member.left]
     else:
         changed = completed(status, revision)
     if run is not None and changed.failed_commit:

@@ -12,7 +12,7 @@ from flota.manager.orchestrator.restart import ended_by_itself, why_ended
 from flota.manager.orchestrator.slots import World, by_slot
 from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.store import ReadTables, tasks_of
-from flota.specs.services.convergence import reason
+from flota.specs.services.service_tasks import reason
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.specs_pb2 import TaskSpec

@@ -7,7 +7,7 @@ from flota.manager.operations.services import move_barrier
 from flota.manager.operations.signatures import Unproven
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.specs.services.convergence import update_mark
+from flota.specs.rollout.updates import update_mark
 from flota.stacks import changes
 from flota.v1.stack_pb2 import StackChange, StackEvent, StackRun
 

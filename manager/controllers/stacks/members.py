@@ -90,6 +90,8 @@ def add_written(tables: ReadTables, release: Release, old: Service | None, new: 
         release.members.remove(member)
         member = None
     has_effect = any(not path.startswith(_WITHOUT_EFFECT) for path in fields)
+    # A failed job runs again without any change.
+    has_effect = has_effect or old.job_status.iteration != new.job_status.iteration
     is_judged = member is not None or is_unfinished or has_effect or _is_partly_rolled_back(tables, old)
     if not fields and not is_judged:
         return

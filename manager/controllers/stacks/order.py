@@ -6,6 +6,7 @@ switch. A step has no changes, and no wait, unless a release needs it.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import takewhile
 
 from flota.manager.operations.services import exclusive_names
 from flota.manager.orchestrator.update import update_status
@@ -22,6 +23,7 @@ from flota.v1.stack_pb2 import StackChange
 from flota.v1.types_pb2 import Dependency
 
 _RECORD, _CONVERGE = StackChange.ACTION_RECORD_REVISION, StackChange.ACTION_WAIT_FOR_CONVERGENCE
+_DEPENDENCIES = StackChange.ACTION_WAIT_FOR_DEPENDENCIES
 _STAGE_WORDS = {Gate.STAGE_RELEASE: "release command", Gate.STAGE_CANARY: "canary"}
 
 
@@ -43,6 +45,32 @@ def in_release_order(
         ordered += [StackChange(action=_CONVERGE), *jobs]
         tail = [change for change in tail if change.action != _CONVERGE]
     return ordered + tail
+
+
+def independent_first(rest: Sequence[StackChange], blocker: str) -> list[StackChange] | None:
+    """Reorder the changes that are left at a wait for dependencies, because the service `blocker` holds it up.
+
+    New services that do not depend on `blocker` come first. The orchestrator delays their tasks until their own
+    dependencies are met. Returns None if there are no such services before the next step of the release.
+    """
+    if not rest or rest[0].action != _DEPENDENCIES:
+        return None
+    blocked, first = {blocker, rest[0].name}, {}
+    for change in takewhile(lambda one: one.action == _DEPENDENCIES or one.HasField("service"), rest):
+        if change.action == _DEPENDENCIES:
+            continue
+        if (
+            change.action != CREATE
+            or change.name in blocked
+            or any(one.service in blocked for one in change.service.depends_on)
+        ):
+            blocked.add(change.name)
+        else:
+            first[change.name] = change
+    others = (
+        one for one in rest if one.name not in first or not (one.action == _DEPENDENCIES or one.HasField("service"))
+    )
+    return [*first.values(), *others] if first else None
 
 
 class _Order:

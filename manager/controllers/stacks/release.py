@@ -13,7 +13,7 @@ from flota.manager.operations import Operation, services
 from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.services.convergence import update_mark
+from flota.specs.rollout.updates import update_mark
 from flota.specs.services.stability import Stuck
 from flota.specs.stack_releases import Event, is_active, next_state, state_name, summary
 from flota.stacks.changes import not_deployed
@@ -91,6 +91,10 @@ def observe(tx: Transaction, run: StackRun, seen: Observation, now: float) -> No
     if seen.event is Event.HOLD:
         run.release.reason = seen.reason
         _hold(tx, run, seen.advice)
+        if seen.service_id:
+            # A crash loop ends the client's wait, but not the release.
+            run.failure, run.failed_task_id = seen.reason, seen.task_id
+            run.advice[:] = [f"The deploy continues while the restart policy allows: flota stack ps {run.stack}"]
 
 
 def _hold(tx: Transaction, run: StackRun, advice: tuple[str, ...]) -> None:

@@ -18,10 +18,12 @@ from flota.manager.access.owners import caller_of
 from flota.manager.access.permissions import check_stack
 from flota.manager.controllers.stacks import history, lock, release, rollback, waits
 from flota.manager.controllers.stacks.applying import apply, is_newest, try_removal
+from flota.manager.controllers.stacks.order import independent_first
 from flota.manager.controllers.stacks.planning import state_of
 from flota.manager.controllers.stacks.verdict import Failure, Observation, Wait
 from flota.manager.operations import Operation, Operations
 from flota.manager.operations.routes import resolution_warnings
+from flota.manager.orchestrator.rollout.results import evaluated
 from flota.manager.store import Conflict, Transaction, TransactionTooLarge
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable
@@ -32,7 +34,7 @@ from flota.specs.stack_releases import Event, is_active, next_state
 from flota.stacks import changes, records
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Service
-from flota.v1.stack_pb2 import Release, StackChange, StackEvent, StackRun
+from flota.v1.stack_pb2 import ON_FAILURE_ROLLBACK, Release, StackChange, StackEvent, StackRun
 
 _log = structlog.get_logger("stacks")
 # Changes in one transaction: most stacks fit, and the event loop is not held for long.
@@ -145,12 +147,7 @@ class Runner:
 
     async def _fail(self, seen: StackRun, error: Exception) -> None:
         reason = str(error) or type(error).__name__
-        if seen.pending_services and seen.release.state != Release.STATE_ROLLING_BACK:
-            reason += f"; {changes.not_deployed(seen.pending_services)}"
-            change = release.next_change(self._store, seen)
-            failed = self._store.services.get(error.service_id) if isinstance(error, Failure) else None
-            if change and failed and any(one.service == failed.spec.annotations.name for one in change.dependencies):
-                reason += f", as {change.name} depends on it"
+        reason += self._not_deployed(seen, error.service_id if isinstance(error, Failure) else "")
         if seen.exclusive and any(event.counts_as for event in seen.events):
             await self._record_partial_deploy(seen)
 
@@ -161,6 +158,16 @@ class Runner:
                 release.save(tx, run)
 
         await self._store.update(fail)
+
+    def _not_deployed(self, run: StackRun, failed_id: str) -> str:
+        """The end of a failure's text, which names the services that the run has not written."""
+        if not run.pending_services or run.release.state == Release.STATE_ROLLING_BACK:
+            return ""
+        text = f"; {changes.not_deployed(run.pending_services)}"
+        change, failed = release.next_change(self._store, run), self._store.services.get(failed_id)
+        if change and failed and any(one.service == failed.spec.annotations.name for one in change.dependencies):
+            text += f", as {change.name} depends on it"
+        return text
 
     async def _record_partial_deploy(self, seen: StackRun) -> None:
         """Without a revision the history would not show the failure, and a rollback would go back two deploys."""
@@ -257,11 +264,48 @@ class Runner:
         if is_active(run.release) and wait.can_hold:
             pending = set(run.pending_services)
             judged = {one.id: one for one in run.release.members if one.judged and one.name not in pending}
-            wait = replace(wait, judged=judged)
-        await self._renewing(run, waits.until_over(self._store, self._clock, run, wait, partial(self._report, run)))
+            rolls_back = run.release.on_failure == ON_FAILURE_ROLLBACK and not self._is_first(run)
+            created = [id for id, member in judged.items() if not member.before and not rolls_back]
+            wait = replace(wait, judged=judged, may_crash=created)
+        try:
+            await self._renewing(run, waits.until_over(self._store, self._clock, run, wait, partial(self._report, run)))
+        except Failure as failure:
+            if not failure.is_final:
+                await self._create_independent(run, failure.service_id)
+            raise
+
+    def _is_first(self, run: StackRun) -> bool:
+        """Whether the release has created all services of its stack."""
+        created = {member.id for member in run.release.members if not member.before}
+        return is_active(run.release) and all(one.id in created for one in self._store.services.by("stack", run.stack))
+
+    async def _create_independent(self, seen: StackRun, blocker_id: str) -> None:
+        """In a first deploy, move up the services that do not need the blocker. Raises _Redirected if there are any."""
+        blocker, batch = self._store.services.get(blocker_id), self._store.stack_batches.get(seen.batch_ids[0])
+        if blocker is None or batch is None or not self._is_first(seen):
+            return
+        rest = independent_first(batch.changes[seen.position :], blocker.spec.annotations.name)
+        if rest is None:
+            return
+        reordered = copy.deepcopy(batch)
+        del reordered.changes[seen.position :]
+        reordered.changes.extend(rest)
+
+        def step(tx: Transaction, op: Operation, run: StackRun) -> None:
+            if tx.stack_batches.get(batch.id) == batch:
+                tx.update(reordered)
+                run.waiting = False
+                _end_wait(tx, op, run)
+
+        await self._commit(seen, step, advance=0)
+        raise _Redirected
 
     async def _report(self, seen: StackRun, observation: Observation) -> None:
         """Store the state that follows from an observation, if it is a new one."""
+        await self._create_independent(seen, observation.service_id)
+        if observation.event is Event.HOLD and observation.service_id:
+            reason = observation.reason + self._not_deployed(seen, observation.service_id)
+            observation = observation._replace(reason=reason)
         stored = (self._store.stack_runs.get(self._id) or seen).release
         state = next_state(stored.state, observation.event)
         if state is not None and (state, observation.reason) != (stored.state, stored.reason):
@@ -281,7 +325,8 @@ class Runner:
             await self._begin_wait(run, event)
         await self._wait(run, Wait(dict.fromkeys(sorted(event.waits_for), Goal.STABLE)))
         for service in list(filter(None, map(self._store.services.get, sorted(event.waits_for)))):
-            self._unreported += waits.convergence_of(self._store, service, None).warnings()
+            skipped = evaluated(self._store, service, self._clock.now()).rollout.skipped
+            self._unreported += [f"service {service.spec.annotations.name}: {text}" for text in skipped]
             await asyncio.sleep(0)
 
         def step(tx: Transaction, op: Operation, run: StackRun) -> None:

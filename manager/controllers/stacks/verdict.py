@@ -1,4 +1,4 @@
-"""Judges the services of a release during one wait, and names the event for its state machine. Pure."""
+"""Combines the rollouts of a release's services during one wait, and names the event for its state machine. Pure."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -7,18 +7,18 @@ from typing import NamedTuple
 from flota.manager.controllers.stacks.members import is_reverted
 from flota.manager.orchestrator.dependencies import stopped_dependency
 from flota.manager.orchestrator.rollout import gate_status
-from flota.manager.orchestrator.update import update_status
-from flota.manager.store import ReadTables, tasks_of
+from flota.manager.store import ReadTables
+from flota.specs.rollout import updates
 from flota.specs.services.convergence import Convergence, Goal
-from flota.specs.services.hooks import has_release_task
 from flota.specs.services.service_tasks import is_job, is_scheduled
-from flota.specs.services.stability import Stability, Stuck
+from flota.specs.services.stability import Stability, Stuck, failure_of
 from flota.specs.stack_releases import Event
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.objects_pb2 import Task
 from flota.v1.releases_pb2 import Gate
+from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import Release
-from flota.v1.task_states import ORCHESTRATED, is_release
-from flota.v1.types_pb2 import TaskState
+from flota.v1.task_states import is_release, is_replica
+from flota.v1.types_pb2 import RolloutCause, TaskState
 
 # Seconds without progress, beyond an update's own delays, after which a newer commit may supersede a release.
 STUCK_TIMEOUT = 20.0
@@ -34,6 +34,8 @@ class Wait:
     stage: "Gate.Stage.ValueType" = Gate.STAGE_OPEN
     # The members whose failure ends the wait, whether or not it is for them.
     judged: Mapping[str, Release.Member] = field(default_factory=dict)
+    # The members whose crash loop only holds the release, for as long as their restart policy allows.
+    may_crash: Collection[str] = ()
     # False if the release cannot be held any longer, so that a paused update is a failure.
     can_hold: bool = True
 
@@ -44,6 +46,9 @@ class Observation(NamedTuple):
     event: Event
     reason: str = ""
     advice: tuple[str, ...] = ()
+    # The service that holds up the wait, if its tasks crash or make no progress; and the task that crashed last.
+    service_id: str = ""
+    task_id: str = ""
 
 
 class Failure(Stuck):
@@ -63,72 +68,91 @@ class Judge:
     ) -> None:
         """The wait fails after `timeout` seconds without progress."""
         self._tables, self._wait, self._services, self._timeout = tables, wait, services, timeout
-        self._awaited = {id: services[id] for id in wait.goals}
-        self.stability = Stability(self._awaited, now, timeout)
+        self.stability = Stability(services, now, timeout, wait.goals)
         self._is_held = False
-        self._snapshot: object = None
-        self._moved_at = self._stuck_at = now
+        # By service id. A crash loop holds the release until its service is stable, not only while no task runs.
+        self._crash_loops: dict[str, Observation] = {}
 
     def next_check(self, now: float) -> float | None:
         """Seconds until a time limit has to be checked; None if there is none."""
         if self._is_held:
-            return None
-        limits = [self._stuck_at, *([self._moved_at + self._timeout] if self._timeout and self._wait.gates else [])]
-        delays = [self.stability.next_check(now), *(at - now for at in limits if at > now)]
-        return min((delay for delay in delays if delay is not None), default=None)
+            return self.stability.next_check(now) if self.stability.counting_down else None
+        limits = [STUCK_TIMEOUT, *([self._timeout] if self._timeout and self._wait.gates else [])]
+        delays = [self.stability.stalled_since + limit - now for limit in limits]
+        pending = [self.stability.next_check(now), *(delay for delay in delays if 0 < delay < float("inf"))]
+        return min((delay for delay in pending if delay is not None), default=None)
 
     def check(self, now: float) -> Observation | None:
         """None when the wait is over. Raises Failure."""
-        services = [each.service for each in self._services.values()]
-        self._check_members()
-        hold = next(filter(None, map(self._hold_by, self._services.values())), None)
+        self.stability.observe(now)
+        holds = {id: self._hold_by(id, now) for id in self._services}
+        for id, member in self._wait.judged.items():
+            self._check_member(member, is_held=holds[id] is not None)
+        hold = next(filter(None, holds.values()), None)
         if self._is_held and hold is None:
             # The time of a hold counts towards no timeout.
-            self.stability, self._snapshot = Stability(self._awaited, now, self._timeout), None
+            self.stability = Stability(self._services, now, self._timeout, self._wait.goals)
+            self.stability.observe(now)
         self._is_held = hold is not None
-        if hold is None and self._is_stable(now) and all(map(self._has_passed, self._wait.gates)):
+        if hold is None and self._is_stable() and all(map(self._has_passed, self._wait.gates)):
             return None
-        if any(map(self._runs_command, services)):
+        if not self._crash_loops and any(map(_runs_command, self._services.values())):
             return Observation(Event.COMMAND)
         if hold is not None:
             return hold
-        if canaries := [service for service in services if service.gate.stage == Gate.STAGE_CANARY]:
+        if canaries := [each for each in self._services.values() if each.service.gate.stage == Gate.STAGE_CANARY]:
             return next(filter(None, map(_manual_step, canaries)), Observation(Event.CANARY))
-        return Observation(Event.NO_PROGRESS if self._is_stuck(now) else Event.PROGRESS)
+        self._check_gates(now)
+        if now >= self.stability.stalled_since + STUCK_TIMEOUT and not self.stability.counting_down:
+            return Observation(Event.NO_PROGRESS, service_id=self._worst())
+        return Observation(Event.PROGRESS)
 
-    def _check_members(self) -> None:
-        for id, member in self._wait.judged.items():
-            convergence = self._services[id]
-            status, prefix = convergence.service.update_status, f"service {member.name} does not converge"
-            if not member.restored and is_reverted(member, convergence.service):
-                reason = f"{prefix}: service rolled back: {status.failure or 'a user has aborted its update'}"
-                raise Failure(Stuck(reason, status.failed_task_id), id, is_reverted=True)
-            if self._hold_by(convergence) is None and (progress := convergence.progress(lines=False)).failure:
-                raise Failure(Stuck(f"{prefix}: {progress.failure}", progress.failed_task_id, convergence.advice()), id)
+    def _check_member(self, member: Release.Member, *, is_held: bool) -> None:
+        convergence, progress = self._services[member.id], self.stability.progress[member.id]
+        if not member.restored and is_reverted(member, convergence.service):
+            status = convergence.service.update_status
+            why = status.failure or "a user has aborted its update"
+            stuck = Stuck(f"service {member.name} does not converge: service rolled back: {why}", status.failed_task_id)
+            raise Failure(stuck, member.id, is_reverted=True)
+        if progress.failure and not is_held:
+            raise Failure(failure_of(convergence, progress), member.id)
 
-    def _hold_by(self, convergence: Convergence) -> Observation | None:
+    def _hold_by(self, id: str, now: float) -> Observation | None:
+        convergence = self._services[id]
         service, name = convergence.service, convergence.service.spec.annotations.name
         if not self._wait.can_hold:
             return None
-        if service.spec.stopped and service.id in self._wait.gates and not self._has_passed(service.id):
+        if service.spec.stopped and id in self._wait.gates and not self._has_passed(id):
             reason = f"service {name} is stopped, so its release command has not run"
             return Observation(Event.HOLD, reason, (f"To run it: flota service start {name}",))
-        if service.id in self._wait.judged and (stopped := stopped_dependency(service, self._tables)):
+        if id in self._wait.judged and (stopped := stopped_dependency(service, self._tables)):
             reason = f"service {name} waits for service {stopped}, which is stopped"
             return Observation(Event.HOLD, reason, (f"To continue: flota service start {stopped}",))
-        if service.id in self._wait.judged and update_status.awaits_user(service) and not service.spec.stopped:
+        if id in self._wait.judged and updates.awaits_user(service) and not service.spec.stopped:
             status = service.update_status
             reason = f"service {name}: update paused: {status.message if status.paused_by_user else status.failure}"
             return Observation(Event.HOLD, reason, tuple(convergence.advice()))
-        return None
+        return self._crash_loop_of(id, now) if id in self._wait.may_crash else None
 
-    def _is_stable(self, now: float) -> bool:
+    def _crash_loop_of(self, id: str, now: float) -> Observation | None:
+        convergence, progress = self._services[id], self.stability.progress[id]
+        if progress.failure and convergence.rollout.cause == RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP:
+            stuck = failure_of(convergence, progress)
+            self._crash_loops.setdefault(id, Observation(Event.HOLD, str(stuck), (), id, stuck.task_id))
+        elif progress.failure or (progress.converged and not convergence.seconds_left(now)):
+            self._crash_loops.pop(id, None)
+        return self._crash_loops.get(id)
+
+    def _is_stable(self) -> bool:
         try:
-            return self.stability.check(now)
+            return self.stability.is_over()
         except Stuck as stuck:
-            progress = {id: each.progress(lines=False) for id, each in self._awaited.items()}
-            worst = max(progress, key=lambda id: (bool(progress[id].failure), not progress[id].converged))
-            raise Failure(stuck, worst) from None
+            raise Failure(stuck, self._worst()) from None
+
+    def _worst(self) -> str:
+        """The id of the awaited service that is furthest from its goal."""
+        progress = self.stability.progress
+        return max(self._wait.goals, key=lambda id: (bool(progress[id].failure), not progress[id].converged), default="")
 
     def _has_passed(self, id: str) -> bool:
         service = self._services[id].service
@@ -137,33 +161,19 @@ class Judge:
         # A stopped service gets no requests to judge.
         return service.spec.stopped or gate_status.has_passed_canary(service)
 
-    def _runs_command(self, service: Service) -> bool:
-        is_one_time_job = is_job(service) and not is_scheduled(service)
-        if not is_one_time_job and not has_release_task(service.spec):
-            return False
-        tasks = tasks_of(self._tables, service.id, ORCHESTRATED)
-        return any(_is_on_a_node(task) and (is_one_time_job or is_release(task)) for task in tasks)
-
-    def _is_stuck(self, now: float) -> bool:
-        """Raises Failure if a wait for gates has timed out; `Stability` watches the other waits."""
-        snapshot = [
-            (
-                each.service.gate.stage,
-                each.service.gate.attempt,
-                [(id, one.status.state) for id, one in each.tasks.items()],
-            )
-            for each in self._services.values()
-        ]
-        if snapshot != self._snapshot:
-            self._snapshot, self._moved_at = snapshot, now
-        pauses = (each.pause for each in self._services.values() if not each.service.gate.stage)
-        self._stuck_at = self._moved_at + STUCK_TIMEOUT + max(pauses, default=0.0)
-        for id in self._wait.gates if self._timeout and now >= self._moved_at + self._timeout else ():
+    def _check_gates(self, now: float) -> None:
+        """Raises Failure if a wait for gates has timed out; `Stability` times the other waits."""
+        for id in self._wait.gates if self._timeout and now >= self.stability.stalled_since + self._timeout else ():
             service = self._services[id].service
             # The gate of a service that has begun its update has deadlines of its own.
-            if not self._has_passed(id) and not update_status.is_under_way(service):
+            if not self._has_passed(id) and not updates.is_under_way(service):
                 raise Failure(Stuck(f"service {service.spec.annotations.name} waits for {service.waits_for}"), id)
-        return now >= self._stuck_at and not self.stability.counting_down
+
+
+def _runs_command(convergence: Convergence) -> bool:
+    is_one_time_job = is_job(convergence.service) and not is_scheduled(convergence.service)
+    own = (task for task in convergence.tasks.values() if is_release(task) or (is_one_time_job and is_replica(task)))
+    return any(map(_is_on_a_node, own))
 
 
 def _is_on_a_node(task: Task) -> bool:
@@ -171,9 +181,9 @@ def _is_on_a_node(task: Task) -> bool:
     return is_wanted and TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING
 
 
-def _manual_step(service: Service) -> Observation | None:
+def _manual_step(convergence: Convergence) -> Observation | None:
     """A hold without advice: the client keeps waiting, because the canary is still being judged."""
-    steps, gate = service.spec.canary.steps, service.gate
-    if gate.step >= len(steps) or steps[gate.step].duration.ToNanoseconds() or not gate.HasField("counted_since"):
+    rollout, name = convergence.rollout, convergence.service.spec.annotations.name
+    if (rollout.phase, rollout.cause) != (Rollout.PHASE_BLOCKED, RolloutCause.ROLLOUT_CAUSE_NEEDS_PROMOTION):
         return None
-    return Observation(Event.HOLD, f"the canary of service {service.spec.annotations.name} runs until it is promoted")
+    return Observation(Event.HOLD, f"the canary of service {name} runs until it is promoted")

@@ -1,23 +1,25 @@
 """The waits of a run: for the verdict on its services, for a user after a failure, and for removed tasks to go."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from contextlib import suppress
+from functools import partial
 
 from flota.manager.clock import Clock
 from flota.manager.controllers.stacks.verdict import Failure, Judge, Observation, Wait
 from flota.manager.orchestrator.confirmation_requests import unconfirmed
+from flota.manager.orchestrator.rollout.results import awaits_volume
 from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.store import Event, Store, WatchClosed
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import Unavailable
-from flota.specs.services.convergence import Convergence, Goal, update_mark
+from flota.specs.rollout.updates import update_mark
+from flota.specs.services.convergence import Convergence, Goal
 from flota.specs.services.stability import Stability, Stuck
 from flota.specs.stack_releases import is_active
 from flota.specs.syntax.units import NANO, nanoseconds_of
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.stack_pb2 import StackRun
-from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState
 
@@ -28,14 +30,20 @@ _REST, _REST_PER_TASK = 0.01, 0.0002
 def convergence_of(store: Store, service: Service, deployed: StackRun.DeployedService | None) -> Convergence:
     """The current state of a service. `deployed` is the run's record of it, if the run has written it."""
     mark = update_mark(service) if deployed is None else deployed.update_mark
-    convergence = Convergence(service, old_update=mark)
-    convergence.nodes = {node.id: node for node in store.nodes}
-    tasks = store.tasks.by("service", service.id)
+    convergence = Convergence(service, old_update=mark, nodes=store.nodes, awaits_volume=partial(awaits_volume, store))
+    _refresh(store, convergence)
     if deployed is None or not deployed.created:
-        convergence.remember_history(tasks)
-    for task in tasks:
-        convergence.observe_task(task)
+        convergence.remember_history(convergence.tasks.values())
     return convergence
+
+
+def _refresh(store: Store, convergence: Convergence) -> None:
+    """Read the service, its tasks and its rollout again. Raises Failure."""
+    id = convergence.service.id
+    if (service := store.services.get(id)) is None:
+        raise _removed(id, convergence.service.spec.annotations.name)
+    convergence.service, convergence.stored = service, store.rollouts.get(id)
+    convergence.tasks = {task.id: task for task in store.tasks.by("service", id)}
 
 
 async def until_over(
@@ -44,21 +52,22 @@ async def until_over(
     """Return when the wait is over, and report each observation until then. Raises Failure."""
     timeout = nanoseconds_of(run.stall_timeout) / NANO if run.HasField("stall_timeout") else None
     while True:
-        with suppress(WatchClosed), store.watch("service", "task", "node") as changes:
+        with suppress(WatchClosed), store.watch("service", "task", "node", "rollout") as changes:
             services = await _services_of(store, run, wait)
             judge = Judge(store, wait, services, clock.now(), timeout)
-            _observe(services, changes.drain())
             while True:
+                changes.drain()
+                for convergence in services.values():
+                    _refresh(store, convergence)
                 if (seen := judge.check(clock.now())) is not None:
                     await report(seen)
                     await asyncio.sleep(_REST + _REST_PER_TASK * sum(len(each.tasks) for each in services.values()))
                     with suppress(TimeoutError):
                         async with asyncio.timeout(judge.next_check(clock.now())):
-                            while not _observe(services, await changes.next()):
+                            while not any(_concerns(services, event) for event in await changes.next()):
                                 pass
                 elif await _is_confirmed(store, clock, judge.stability):
                     return
-                _observe(services, changes.drain())
 
 
 async def _is_confirmed(store: Store, clock: Clock, stability: Stability) -> bool:
@@ -91,24 +100,9 @@ def _removed(id: str, name: str) -> Failure:
     return Failure(Stuck(f"service {name} was removed"), id, is_final=True)
 
 
-def _observe(services: Mapping[str, Convergence], events: Iterable[Event]) -> bool:
-    """Whether any event concerned the services. Raises Failure."""
-    concerned = False
-    for event in events:
-        thing, removed = event.object, event.kind == StoreAction.KIND_REMOVE
-        if isinstance(thing, Task) and thing.service_id in services:
-            services[thing.service_id].observe_task(thing, removed)
-        elif isinstance(thing, Service) and thing.id in services:
-            if removed:
-                raise _removed(thing.id, thing.spec.annotations.name)
-            services[thing.id].service = thing
-        elif isinstance(thing, Node):
-            for convergence in services.values():
-                convergence.nodes[thing.id] = thing
-        else:
-            continue
-        concerned = True
-    return concerned
+def _concerns(service_ids: Container[str], event: Event) -> bool:
+    thing = event.object
+    return isinstance(thing, Node) or (thing.service_id if isinstance(thing, Task) else thing.id) in service_ids
 
 
 async def until_retried(store: Store, run: StackRun) -> None:

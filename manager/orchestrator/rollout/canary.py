@@ -27,7 +27,7 @@ from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
 from flota.v1.task_states import CANARY_SLOTS, REPLICAS, is_canary, is_replica, is_wanted, of_kinds, slot_name
-from flota.v1.types_pb2 import TaskState
+from flota.v1.types_pb2 import RolloutCause, TaskState
 
 # Seconds between checks of a canary whose node is about to be READY or DOWN.
 _RECHECK_INTERVAL = 1.0
@@ -161,11 +161,12 @@ def _end_step(service: Service, task_id: str, world: World) -> Service:
     verdict = f"{_step(service)} passed: {comparison(gate)}"
     if gate.canary.requests < min_requests(config):
         counts = f"{gate.canary.requests:,} of {min_requests(config):,}"
-        verdict = f"{update_status.TOO_FEW_REQUESTS} to judge the canary: {counts}"
-        if config.too_few == CanaryConfig.TOO_FEW_ROLLBACK:
-            return _fail(service, verdict, "", world)
+        verdict = f"too few requests to judge the canary: {counts}"
         if config.too_few != CanaryConfig.TOO_FEW_CONTINUE:
-            return gate_status.failed(service, verdict, "", None, world.now)
+            refusal = world.rollback_refusal(service) if config.too_few == CanaryConfig.TOO_FEW_ROLLBACK else None
+            return gate_status.failed(
+                service, verdict, "", refusal, world.now, RolloutCause.ROLLOUT_CAUSE_NEEDS_PROMOTION
+            )
     return gate_status.at_step(service, gate.step + 1, verdict, world.now)
 
 

@@ -49,7 +49,7 @@ def _advance(service: Service, world: World, decision: Decision) -> Service:
         service = gate_status.telling(service, f"waits for {world.held}", world.now)
         stall = stall_for_others(service, Plan.of(service), world)
         if is_overdue(service, stall.since, stall.limit, world, decision) and not update_status.is_paused(service):
-            return release_command.fail(service, stall.reason, "", world)
+            return release_command.fail(service, stall.reason, "", world, stall.cause)
         return service
     stage = release_command if service.gate.stage == Gate.STAGE_RELEASE else canary
     return _unless_new(stage.advance(service, world, decision), world)

@@ -10,6 +10,7 @@ import hashlib
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import UPDATE, note
 from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
 from flota.specs.services.hooks import has_release_task
 from flota.specs.services.service_tasks import comparable, is_another
 from flota.v1.objects_pb2 import Service
@@ -114,11 +115,13 @@ def telling(service: Service, message: str, now: float) -> Service:
     return update_status.with_message(service, message, now)
 
 
-def failed(service: Service, failure: str, task_id: str, refusal: str | None, now: float) -> Service:
+def failed(
+    service: Service, failure: str, task_id: str, refusal: str | None, now: float, cause: Cause = TASK_FAILED
+) -> Service:
     """The update is rolled back, or paused if `refusal` is None or says why it cannot be."""
     if update_status.is_paused(service):
         service = update_status.resumed(service, now)
     because = f"before any task was replaced: {failure}" + (f"; it cannot be rolled back: {refusal}" if refusal else "")
-    changed = update_status.failed(service, because, failure, task_id, now, roll_back=refusal == "")
+    changed = update_status.failed(service, because, failure, task_id, now, roll_back=refusal == "", cause=cause)
     changed.gate.verdict, changed.gate.percent = failure, 0
     return changed

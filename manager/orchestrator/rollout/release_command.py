@@ -13,6 +13,7 @@ from flota.manager.orchestrator.slots import Decision, World, drop, fresh
 from flota.manager.orchestrator.tasks import is_node_ready, make_command, may_run
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task, service_steps
 from flota.specs.services.service_tasks import was_stopped_with_its_service
@@ -53,11 +54,11 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     return gate_status.telling(service, "the release command runs", world.now)
 
 
-def fail(service: Service, failure: str, task_id: str, world: World) -> Service:
+def fail(service: Service, failure: str, task_id: str, world: World, cause: Cause = TASK_FAILED) -> Service:
     """The update ends by its failure action, but never goes on."""
     rolls_back = Plan.of(service).action == UpdateConfig.FAILURE_ACTION_ROLLBACK
     refusal = world.rollback_refusal(service) if rolls_back else None
-    return gate_status.failed(service, failure, task_id, refusal, world.now)
+    return gate_status.failed(service, failure, task_id, refusal, world.now, cause)
 
 
 def tidy(service: Service, world: World, decision: Decision) -> None:

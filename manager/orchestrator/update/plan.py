@@ -3,8 +3,8 @@
 import math
 from dataclasses import dataclass
 
-from flota.manager.orchestrator.start_time import monitor_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
+from flota.specs.rollout.updates import monitor_of
 from flota.specs.volumes.writers import starts_first
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import UpdateConfig, UpdateStatus

@@ -8,7 +8,7 @@ from flota.manager.orchestrator.restart import stopped_at
 from flota.manager.orchestrator.slots import Slot, World
 from flota.manager.orchestrator.tasks import is_node_ready, serves
 from flota.manager.orchestrator.update.plan import Plan
-from flota.manager.orchestrator.update.update_status import WAITED, is_under_way
+from flota.manager.orchestrator.update.update_status import Cause, is_under_way
 from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable, duration
 from flota.manager.store import tasks_of
 from flota.specs.defaults import mode_of
@@ -16,7 +16,7 @@ from flota.specs.node_names import node_name
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.task_states import ORCHESTRATED
-from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
+from flota.v1.types_pb2 import Dependency, RolloutCause, TaskState, UpdateStatus
 
 
 @dataclass(frozen=True)
@@ -26,6 +26,7 @@ class Stall:
     reason: str
     since: float
     limit: float
+    cause: Cause
 
 
 def is_excluded(service: Service, slot: Slot, world: World) -> bool:
@@ -38,7 +39,12 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     """Why the update can begin none of the slots `to_do`; None if it can."""
     began = seconds(service.update_status.started_at)
     if mode_of(service.spec) == "global" and all(is_excluded(service, slot, world) for slot in live):
-        return Stall(f"no node took a task of the new version within {duration(plan.deadline)}", began, plan.deadline)
+        return Stall(
+            f"no node took a task of the new version within {duration(plan.deadline)}",
+            began,
+            plan.deadline,
+            RolloutCause.ROLLOUT_CAUSE_NO_NODE,
+        )
     if not to_do:
         return None
     if world.held and service.update_status.state == UpdateStatus.STATE_UPDATING:
@@ -51,7 +57,12 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     since = max(began, *(seconds(node.status.since) for node in unreachable))
     name = node_name(unreachable[0])
     limit = deadline_while_unreachable(service, plan, world)
-    return Stall(f"{name} did not answer within {duration(limit)}, and its task may still run", since, limit)
+    return Stall(
+        f"{name} did not answer within {duration(limit)}, and its task may still run",
+        since,
+        limit,
+        RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE,
+    )
 
 
 def stall_for_others(service: Service, plan: Plan, world: World) -> Stall:
@@ -59,7 +70,12 @@ def stall_for_others(service: Service, plan: Plan, world: World) -> Stall:
     # A deadline that the user chose also bounds the wait for a job.
     progress = _last_progress(service, world, with_jobs=not service.spec.update.HasField("deadline"))
     since = max(seconds(service.update_status.started_at), progress)
-    return Stall(f"{WAITED} {duration(plan.deadline)} for {world.held}", since, plan.deadline)
+    return Stall(
+        f"it waited {duration(plan.deadline)} for {world.held}",
+        since,
+        plan.deadline,
+        RolloutCause.ROLLOUT_CAUSE_DEPENDENCY,
+    )
 
 
 def _last_progress(service: Service, world: World, with_jobs: bool) -> float:

@@ -1,43 +1,28 @@
 """The states of an update and the steps between them. Each step gives a changed copy of the service. Pure."""
 
 import copy
+from typing import TypeAlias
 
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import UPDATE, note
+from flota.specs.rollout.updates import awaits_user as awaits_user
+from flota.specs.rollout.updates import has_failed as has_failed
+from flota.specs.rollout.updates import is_paused as is_paused
+from flota.specs.rollout.updates import is_rolling_back
+from flota.specs.rollout.updates import is_under_way as is_under_way
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
-from flota.v1.types_pb2 import UpdateStatus
+from flota.v1.types_pb2 import RolloutCause, UpdateStatus
 
-# How the failures begin that say nothing about the new version.
-TOO_FEW_REQUESTS, WAITED = "too few requests", "it waited"
+Cause: TypeAlias = "RolloutCause.ValueType"
+TASK_FAILED = RolloutCause.ROLLOUT_CAUSE_TASK_FAILED
+
 # In progress → paused.
 _PAUSED = {
     UpdateStatus.STATE_UPDATING: UpdateStatus.STATE_PAUSED,
     UpdateStatus.STATE_ROLLBACK_STARTED: UpdateStatus.STATE_ROLLBACK_PAUSED,
 }
 _RESUMED = {paused: under_way for under_way, paused in _PAUSED.items()}
-
-
-def is_under_way(service: Service) -> bool:
-    """Whether an update, or a rollback, is in progress."""
-    return service.update_status.state in _PAUSED
-
-
-def is_paused(service: Service) -> bool:
-    """Whether an update, or a rollback, was paused: by a failure or by a user."""
-    return service.update_status.state in _RESUMED
-
-
-def has_failed(service: Service) -> bool:
-    """Whether an update, or a rollback, is paused by a failure."""
-    return is_paused(service) and not service.update_status.paused_by_user
-
-
-def awaits_user(service: Service) -> bool:
-    """Whether an update is paused without a fault of its version: by a user, a quiet canary, or a dependency."""
-    status = service.update_status
-    is_undecided = status.paused_by_user or status.failure.startswith((TOO_FEW_REQUESTS, WAITED))
-    return status.state == UpdateStatus.STATE_PAUSED and is_undecided
 
 
 def begun(service: Service, message: str, now: float) -> Service:
@@ -65,7 +50,7 @@ def begun_by_now(service: Service, now: float) -> Service:
 
 def without_tasks(service: Service, now: float) -> Service:
     """No task is left to replace or to judge: a rollback is complete, and an update has no verdict."""
-    if _goes_back(service):
+    if is_rolling_back(service):
         return completed(service, now)
     changed = _in_state(service, UpdateStatus.STATE_UNSPECIFIED, "update ended: the service has no tasks", now)
     changed.ClearField("update_status")
@@ -81,14 +66,23 @@ def with_message(service: Service, message: str, now: float) -> Service:
 
 def completed(service: Service, now: float, remark: str = "") -> Service:
     """The update, or the rollback, has reached every slot."""
-    state = UpdateStatus.STATE_ROLLBACK_COMPLETED if _goes_back(service) else UpdateStatus.STATE_COMPLETED
+    state = UpdateStatus.STATE_ROLLBACK_COMPLETED if is_rolling_back(service) else UpdateStatus.STATE_COMPLETED
     changed = _in_state(service, state, f"{_noun(service)} completed{remark}", now)
     changed.update_status.completed_at.CopyFrom(timestamp(now))
     changed.update_status.ClearField("prefetch")
     return changed
 
 
-def failed(service: Service, because: str, failure: str, task_id: str, now: float, *, roll_back: bool) -> Service:
+def failed(
+    service: Service,
+    because: str,
+    failure: str,
+    task_id: str,
+    now: float,
+    *,
+    roll_back: bool,
+    cause: Cause = TASK_FAILED,
+) -> Service:
     """The update is paused, or rolled back if there is a spec to go back to. `because` ends its message."""
     if roll_back and service.HasField("previous_spec"):
         changed = _in_state(service, UpdateStatus.STATE_ROLLBACK_STARTED, f"update rolled back {because}", now)
@@ -102,7 +96,7 @@ def failed(service: Service, because: str, failure: str, task_id: str, now: floa
         leave_gate(changed)
     else:
         changed = _in_state(service, _PAUSED[service.update_status.state], f"{_noun(service)} paused {because}", now)
-    changed.update_status.failure = failure
+    changed.update_status.failure, changed.update_status.cause = failure, cause
     changed.update_status.failed_task_id = task_id
     return changed
 
@@ -124,6 +118,7 @@ def resumed(service: Service, now: float) -> Service:
     if not status.paused_by_user:
         status.retried_at.CopyFrom(timestamp(now))
         status.failure = status.failed_task_id = ""
+        status.ClearField("cause")
         status.ClearField("prefetch")
         if service.gate.stage:
             gate = service.gate
@@ -139,12 +134,8 @@ def leave_gate(service: Service) -> None:
         service.gate.stage, service.gate.percent = Gate.STAGE_OPEN, 0
 
 
-def _goes_back(service: Service) -> bool:
-    return service.update_status.state in (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
-
-
 def _noun(service: Service) -> str:
-    return "rollback" if _goes_back(service) else "update"
+    return "rollback" if is_rolling_back(service) else "update"
 
 
 def _in_state(service: Service, state: "UpdateStatus.State.ValueType", message: str, now: float) -> Service:

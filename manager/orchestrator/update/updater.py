@@ -34,6 +34,7 @@ from flota.manager.orchestrator.update import replacement, standby, update_statu
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.prefetch import Prefetch
 from flota.manager.orchestrator.update.stalls import is_excluded, stall_of
+from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.update.verdicts import (
     Outcome,
     Verdict,
@@ -47,7 +48,7 @@ from flota.manager.orchestrator.update.verdicts import (
 from flota.specs.services.service_tasks import is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
-from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateConfig, UpdateStatus
+from flota.v1.types_pb2 import NodeAvailability, NodeState, RolloutCause, TaskState, UpdateConfig, UpdateStatus
 
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 _CLOCK_ROUNDING = 0.001
@@ -125,7 +126,7 @@ class _Step:
                 self._record_proofs()
                 return self._finish(bad)
             if stall is not None and is_overdue(self.service, stall.since, stall.limit, self.world, self.decision):
-                return self._fail(stall.reason)
+                return self._fail(stall.reason, cause=stall.cause)
         free = plan.parallelism - len(self.filled) if plan.parallelism else len(self.live)
         self._advance(to_do, 0 if self._is_held() else free - len(self.busy | self._first_batch()))
         self._record_proofs()
@@ -300,17 +301,19 @@ class _Step:
     def _fail_by(self, verdict: Verdict) -> Service:
         failure, task_id = in_words(verdict, self.plan, self.world), verdict.task.id
         if verdict.outcome is Outcome.LATE:
-            return self._fail(failure, task_id)
+            return self._fail(failure, task_id, cause=RolloutCause.ROLLOUT_CAUSE_DEADLINE)
         if verdict.outcome is Outcome.LOST:
             return self._fail(failure, task_id, f"because the new version proved itself nowhere: {failure}")
         return self._fail(failure, task_id, f"due to failure or early termination of task {task_id}")
 
-    def _fail(self, failure: str, task_id: str = "", because: str = "") -> Service:
+    def _fail(self, failure: str, task_id: str = "", because: str = "", cause: Cause = TASK_FAILED) -> Service:
         because = because or f"at its deadline: {failure}"
         roll_back = self.plan.action == UpdateConfig.FAILURE_ACTION_ROLLBACK
         if roll_back and (refusal := self.world.rollback_refusal(self.service)):
             roll_back, because = False, f"{because}; it cannot be rolled back: {refusal}"
-        return update_status.failed(self.service, because, failure, task_id, self.world.now, roll_back=roll_back)
+        return update_status.failed(
+            self.service, because, failure, task_id, self.world.now, roll_back=roll_back, cause=cause
+        )
 
 
 def _outdated(service: Service, task: Task, world: World) -> bool:

@@ -16,12 +16,13 @@ from flota.manager.orchestrator.lost_nodes.replacing import lost_after
 from flota.manager.orchestrator.restart import STOP_TIMEOUT, ended_by_itself, ran_for, stopped_at, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import has_no_room, is_node_ready, must_leave, serves
+from flota.manager.orchestrator.tasks import has_no_room, is_node_ready, must_leave
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_paused, is_under_way
 from flota.manager.volumes.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
+from flota.specs.rollout.slots import is_ready
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Service, Task, VolumeMove
@@ -188,7 +189,9 @@ def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: D
 
 
 def _is_ready(task: Task, world: World) -> bool:
-    return serves(task) and not task.status.unready and is_node_ready(world.node(task.node_id))
+    """Whether the task is ready, by a node that reports to this leader."""
+    node = world.node(task.node_id)
+    return is_ready(task, node) and is_node_ready(node)
 
 
 def reported_by(task: Task, world: World) -> float:

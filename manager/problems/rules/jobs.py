@@ -7,8 +7,7 @@ from flota.manager.orchestrator.tasks import has_no_room
 from flota.manager.problems.model import WARNING, Code, Findings, View, each_service
 from flota.manager.store import tasks_of
 from flota.specs.schedules import FAILURES, last_result, run_name, state_word
-from flota.specs.services.convergence import reason
-from flota.specs.services.service_tasks import given_up, is_job, is_scheduled
+from flota.specs.services.service_tasks import given_up, is_job, is_scheduled, reason
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.task_states import ORCHESTRATED, is_terminal

@@ -12,7 +12,7 @@ from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, each_service
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
-from flota.specs.services.convergence import reason
+from flota.specs.rollout.slots import is_ready
 from flota.specs.services.service_tasks import (
     at_rest,
     has_done_its_work,
@@ -20,6 +20,7 @@ from flota.specs.services.service_tasks import (
     is_job,
     is_outdated,
     place_of,
+    reason,
 )
 from flota.specs.services.task_images import images_of, only_copy_warnings
 from flota.v1.objects_pb2 import Service, Task
@@ -71,8 +72,8 @@ def replicas(view: View, service: Service) -> Findings:
         return
     tasks = tasks_of(view.store, service.id, ORCHESTRATED)
     status = status_of(service, tasks, view.store.nodes.get)
-    unready = sum(task.status.unready and _is_running(view, task) for task in tasks)
-    ready, wanted = status.running_tasks - unready, status.desired_tasks
+    ready = sum(is_replica(task) and is_ready(task, view.store.nodes.get(task.node_id)) for task in tasks)
+    unready, wanted = status.running_tasks - ready, status.desired_tasks
     name = service.spec.annotations.name
     if service.spec.HasField("global"):
         wanted += status.given_up_tasks

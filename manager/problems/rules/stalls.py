@@ -4,6 +4,7 @@ import math
 
 from flota.manager.availability import availability
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.rollout.results import rollout_of
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.problems.model import (
     WARNING,
@@ -18,17 +19,15 @@ from flota.manager.problems.model import (
     utc,
     whole_swarm,
 )
-from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
-from flota.specs.services.convergence import reason
-from flota.specs.services.service_tasks import is_job
+from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.stack_releases import is_active
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.stack_pb2 import Release
-from flota.v1.task_states import ORCHESTRATED, is_release, is_terminal, is_wanted
-from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateStatus
+from flota.v1.task_states import is_terminal, is_wanted
+from flota.v1.types_pb2 import NodeAvailability, NodeState
 from flota.v1.volume_moves import is_moving
 
 STALL_TIMEOUT = 120.0
@@ -65,14 +64,13 @@ def stalled_update(view: View, service: Service) -> Findings:
     # If the update waits for another service or job, that dependency's problems are reported separately.
     if not is_under_way(service) or service.waits_for or service.gate.stage == Gate.STAGE_WAITING:
         return
-    last = _last_progress(view, service)
-    if view.now - last > STALL_TIMEOUT + _configured_waits(service):
+    last, pause = _stalled_since(view, service)
+    if view.now - last > STALL_TIMEOUT + pause:
         name = service.spec.annotations.name
-        blocked = (task for task in view.store.tasks.by("service", service.id) if is_wanted(task) and task.status.error)
-        why = next((f": {reason(task)}" for task in blocked), "")
+        why = f": {message}" if (message := rollout_of(view.store, service, view.now).message) else ""
         text = f"the update of service {name} has made no progress since {utc(last)}{why}"
         fix = f"flota service explain {name}"
-        if service.update_status.state == UpdateStatus.STATE_UPDATING:
+        if not is_rolling_back(service):
             fix += f"; to give the update up: flota service rollback {name}"
         yield UPDATE_STALLED.problem(service, text, fix)
 
@@ -82,7 +80,7 @@ def update_without_release(view: View, service: Service) -> Findings:
     if service.gate.stage != Gate.STAGE_WAITING or not is_under_way(service):
         return
     stack = view.store.stacks.by_name(service.spec.annotations.labels.get(STACK, ""))
-    if (stack is None or not is_active(stack.release)) and view.now - _last_progress(view, service) > STALL_TIMEOUT:
+    if (stack is None or not is_active(stack.release)) and view.now - _stalled_since(view, service)[0] > STALL_TIMEOUT:
         name = service.spec.annotations.name
         text = f"the update of service {name} waits for a release of its stack that has ended"
         fix = f"flota service promote {name}; to give the update up: flota service rollback {name}"
@@ -97,32 +95,19 @@ async def stalled_deploys(view: View) -> AsyncFindings:
             continue
         waits = 0.0
         async for service in each(view.store.services.by("stack", run.stack)):
-            last, waits = max(last, _last_progress(view, service)), max(waits, _configured_waits(service))
+            since, pause = _stalled_since(view, service)
+            last, waits = max(last, since), max(waits, pause)
         if view.now - last > STALL_TIMEOUT + waits:
             text = f"the deploy of stack {run.stack} has made no progress since {utc(last)}"
             subject = Subject("stack", run.stack, stack=run.stack)
             yield DEPLOY_STALLED.problem(subject, text, f"flota stack ps {run.stack}")
 
 
-def _last_progress(view: View, service: Service) -> float:
-    """The time of the last change to the service or its tasks; infinity during work with no fixed duration."""
-    status, tasks = service.update_status, tasks_of(view.store, service.id, ORCHESTRATED)
-    is_canary_step = is_under_way(service) and service.gate.stage and service.gate.HasField("counted_since")
-    if is_canary_step or any(_is_working(service, task) for task in tasks):
-        return math.inf
-    stamps = (status.started_at, status.resumed_at, service.gate.since, *(task.status.applied_at for task in tasks))
-    return max(map(seconds, stamps))
-
-
-def _is_working(service: Service, task: Task) -> bool:
-    runs_to_completion = task.status.state == TaskState.TASK_STATE_RUNNING and (is_job(service) or is_release(task))
-    return runs_to_completion or task.status.state == TaskState.TASK_STATE_PREPARING
-
-
-def _configured_waits(service: Service) -> float:
-    spec, container = service.spec, service.spec.task.container
-    updates = (config.delay.seconds + config.monitor.seconds for config in (spec.update, spec.rollback))
-    return max(updates) + container.healthcheck.start_period.seconds + container.stop_grace_period.seconds
+def _stalled_since(view: View, service: Service) -> tuple[float, float]:
+    """When the service last made progress (infinite while it works), and the pause that its spec allows after that."""
+    rollout = rollout_of(view.store, service, view.now)
+    last = math.inf if rollout.working else seconds(rollout.last_progress_at)
+    return last, rollout.expected_pause.ToNanoseconds() / 1e9
 
 
 @each_node

@@ -22,8 +22,8 @@ from flota.manager.volumes.backups.series import Series, planned
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.homes import mounting
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
+from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.node_names import node_name
-from flota.specs.services.convergence import DEFAULT_MONITOR
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_images import for_node
 from flota.specs.services.task_templates import expand
@@ -188,7 +188,7 @@ class RestoreTests:
         container.registry_auth = await self._credentials(container.image) or container.registry_auth
         request.secrets.extend(filter(None, (self._store.secrets.get(one.secret_id) for one in container.secrets)))
         request.configs.extend(filter(None, (self._store.configs.get(one.config_id) for one in container.configs)))
-        monitor = spec.update.monitor.ToNanoseconds() / 1e9 if spec.update.HasField("monitor") else DEFAULT_MONITOR
+        monitor = spec.update.monitor.ToNanoseconds() / 1e9 if spec.update.HasField("monitor") else MONITOR_SECONDS
         request.monitor.FromNanoseconds(int(min(monitor, _MAX_MONITOR) * 1e9))
         return request
 

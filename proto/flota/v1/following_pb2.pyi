@@ -353,6 +353,7 @@ class FollowStatus(_message.Message):
     UNSET_VARIABLES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     MIXED_FIELD_NUMBER: _builtins.int
+    NOT_ROLLED_BACK_FIELD_NUMBER: _builtins.int
     PREPARATION_FIELD_NUMBER: _builtins.int
     error: _builtins.str
     """The error of the last poll, which will be retried."""
@@ -429,6 +430,10 @@ class FollowStatus(_message.Message):
         """The services in which failed commits have left values that `commit` does not have."""
 
     @_builtins.property
+    def not_rolled_back(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services that `failure` names as not rolled back."""
+
+    @_builtins.property
     def preparation(self) -> Global___FollowStatus.Preparation:
         """Never stored: the leader sets it in responses."""
 
@@ -460,11 +465,12 @@ class FollowStatus(_message.Message):
         unset_variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         mixed: _abc.Iterable[_builtins.str] | None = ...,
+        not_rolled_back: _abc.Iterable[_builtins.str] | None = ...,
         preparation: Global___FollowStatus.Preparation | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "looked_at", b"looked_at", "preparation", b"preparation", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "mixed", b"mixed", "outdated", b"outdated", "preparation", b"preparation", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "mixed", b"mixed", "not_rolled_back", b"not_rolled_back", "outdated", b"outdated", "preparation", b"preparation", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -158,6 +158,54 @@ NODE_STATE_DISCONNECTED: NodeState.ValueType  # 3
 """
 Global___NodeState: _TypeAlias = NodeState  # noqa: Y015
 
+class _RolloutCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RolloutCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ROLLOUT_CAUSE_UNSPECIFIED: _RolloutCause.ValueType  # 0
+    ROLLOUT_CAUSE_NO_NODE: _RolloutCause.ValueType  # 1
+    """No node can take a task."""
+    ROLLOUT_CAUSE_DEPENDENCY: _RolloutCause.ValueType  # 2
+    """The service waits for another service, or for the end of a one-off task or a recovery."""
+    ROLLOUT_CAUSE_NODE_UNREACHABLE: _RolloutCause.ValueType  # 3
+    ROLLOUT_CAUSE_PAUSED: _RolloutCause.ValueType  # 4
+    """A user has paused the update."""
+    ROLLOUT_CAUSE_NEEDS_PROMOTION: _RolloutCause.ValueType  # 5
+    """A canary's step has no duration, or got too few requests."""
+    ROLLOUT_CAUSE_TASK_FAILED: _RolloutCause.ValueType  # 6
+    """A task has failed an update, or has ended and is not restarted."""
+    ROLLOUT_CAUSE_CRASH_LOOP: _RolloutCause.ValueType  # 7
+    """The tasks of a slot fail repeatedly, and are still restarted."""
+    ROLLOUT_CAUSE_UNHEALTHY: _RolloutCause.ValueType  # 8
+    """A task runs, but fails its health check."""
+    ROLLOUT_CAUSE_DEADLINE: _RolloutCause.ValueType  # 9
+    ROLLOUT_CAUSE_ROLLED_BACK: _RolloutCause.ValueType  # 10
+
+class RolloutCause(_RolloutCause, metaclass=_RolloutCauseEnumTypeWrapper):
+    """RolloutCause is the reason why a change of a service is blocked or has failed."""
+
+ROLLOUT_CAUSE_UNSPECIFIED: RolloutCause.ValueType  # 0
+ROLLOUT_CAUSE_NO_NODE: RolloutCause.ValueType  # 1
+"""No node can take a task."""
+ROLLOUT_CAUSE_DEPENDENCY: RolloutCause.ValueType  # 2
+"""The service waits for another service, or for the end of a one-off task or a recovery."""
+ROLLOUT_CAUSE_NODE_UNREACHABLE: RolloutCause.ValueType  # 3
+ROLLOUT_CAUSE_PAUSED: RolloutCause.ValueType  # 4
+"""A user has paused the update."""
+ROLLOUT_CAUSE_NEEDS_PROMOTION: RolloutCause.ValueType  # 5
+"""A canary's step has no duration, or got too few requests."""
+ROLLOUT_CAUSE_TASK_FAILED: RolloutCause.ValueType  # 6
+"""A task has failed an update, or has ended and is not restarted."""
+ROLLOUT_CAUSE_CRASH_LOOP: RolloutCause.ValueType  # 7
+"""The tasks of a slot fail repeatedly, and are still restarted."""
+ROLLOUT_CAUSE_UNHEALTHY: RolloutCause.ValueType  # 8
+"""A task runs, but fails its health check."""
+ROLLOUT_CAUSE_DEADLINE: RolloutCause.ValueType  # 9
+ROLLOUT_CAUSE_ROLLED_BACK: RolloutCause.ValueType  # 10
+Global___RolloutCause: _TypeAlias = RolloutCause  # noqa: Y015
+
 class _PlacementStrategy:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -730,6 +778,7 @@ class UpdateStatus(_message.Message):
     RESUMED_AT_FIELD_NUMBER: _builtins.int
     RETRIED_AT_FIELD_NUMBER: _builtins.int
     PREFETCH_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     state: Global___UpdateStatus.State.ValueType
     message: _builtins.str
     """A human-readable status, such as why the update is paused or rolling back."""
@@ -738,6 +787,8 @@ class UpdateStatus(_message.Message):
     failed_task_id: _builtins.str
     paused_by_user: _builtins.bool
     """The update was paused by `service pause`, not by a failure."""
+    cause: Global___RolloutCause.ValueType
+    """The kind of `failure`. Leaders before 0.4.0 set none."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -769,10 +820,11 @@ class UpdateStatus(_message.Message):
         resumed_at: _timestamp_pb2.Timestamp | None = ...,
         retried_at: _timestamp_pb2.Timestamp | None = ...,
         prefetch: Global___ImagePrefetch | None = ...,
+        cause: Global___RolloutCause.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "prefetch", b"prefetch", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_task_id", b"failed_task_id", "failure", b"failure", "message", b"message", "paused_by_user", b"paused_by_user", "prefetch", b"prefetch", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "completed_at", b"completed_at", "failed_task_id", b"failed_task_id", "failure", b"failure", "message", b"message", "paused_by_user", b"paused_by_user", "prefetch", b"prefetch", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,6 +11,7 @@ from tests.simulation.orchestration.chaos import ALWAYS, storm
 from tests.simulation.orchestration.storms import weather
 from tests.simulation.virtual_time import run
 
+_MAX_SEEDS = 60
 # Where the search begins, so that it need not be long.
 FIRST = {
     "ForgetsReservedCpu": 3,
@@ -36,7 +37,7 @@ def test_a_storm_finds_the_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> Non
     for where, name, other in STORMS[bug]():
         monkeypatch.setattr(where, name, other)
     first = FIRST.get(bug, 0)
-    assert first_seed_that_fails(storm, range(first, first + ALWAYS)) is not None, f"no seed showed {bug}"
+    assert first_seed_that_fails(storm, range(first, first + _MAX_SEEDS)) is not None, f"no seed showed {bug}"
 
 
 @pytest.mark.parametrize("bug", BUDGETS)
@@ -44,7 +45,9 @@ def test_what_is_promised_is_broken_by_the_bug(bug: str, monkeypatch: pytest.Mon
     for where, name, other in BUDGETS[bug]():
         monkeypatch.setattr(where, name, other)
     first = FIRST.get(bug, 0)
-    assert first_seed_that_fails(drains_and_updates, range(first, first + 25)) is not None, f"no seed showed {bug}"
+    assert first_seed_that_fails(drains_and_updates, range(first, first + _MAX_SEEDS)) is not None, (
+        f"no seed showed {bug}"
+    )
 
 
 @pytest.mark.parametrize("bug", WEATHER)

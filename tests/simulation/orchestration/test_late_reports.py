@@ -133,7 +133,7 @@ async def test_the_wait_for_a_new_service_fails_however_late_its_node_is(world: 
         await create_and_wait(world, "bad", lambda machine: setattr(machine, delay, _LATE))
 
 
-@pytest.mark.parametrize(("late", "seconds"), [(0.0, _MONITOR), (_LATE, 2 * _MONITOR + _LATE)])
+@pytest.mark.parametrize(("late", "seconds"), [(0.0, _MONITOR), (_LATE, _MONITOR + _LATE)])
 @story(1)
 async def test_the_wait_for_a_working_service_accepts_a_late_answer(world: Weather, late, seconds) -> None:
     began = world.clock.now()

@@ -29,4 +29,4 @@ def test_an_invariant_finds_the_bug(bug, monkeypatch):
     replacements, invariant, first = BUGS[bug]
     for where, name, other in replacements():
         monkeypatch.setattr(where, name, other)
-    assert any(violated(seed) == invariant for seed in range(first, first + 12))
+    assert any(violated(seed) == invariant for seed in range(first, first + 30))

@@ -148,6 +148,7 @@ def test_a_drain_timeout_lists_the_remaining_tasks_with_the_reason(working: Daem
     done = flota("node", "update", "--availability", "drain", "--wait", "--wait-timeout", "1s", "w1")
     assert done.status == 1
     assert re.fullmatch(
+        r"Warning: no other node can take task web\.1: no suitable node .*\n"
         r"flota: not drained within 1 s: web\.1 \(no suitable node \(.*\)\) is still there\n", done.err
     )  # fmt: skip
 

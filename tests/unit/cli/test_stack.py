@@ -280,7 +280,7 @@ services:
     done = deploy(flota, file)
     assert done.status == 1
     assert "service shop_db does not converge" in done.err
-    assert done.err.endswith("; shop_web is not deployed, as shop_web depends on it\n")
+    assert done.err.splitlines()[0].endswith("; shop_web is not deployed, as shop_web depends on it")
     assert names_of(working, "services") == {"shop_db"}
     assert deploy(flota, file, "--detach").lines == ["Service shop_db is unchanged", "Creating service shop_web"]
 

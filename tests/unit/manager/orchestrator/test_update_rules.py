@@ -245,7 +245,7 @@ def test_a_newer_spec_takes_over_the_slots_where_nothing_runs_before_it_touches_
         return {task.slot for task in update.tables.wanted() if task.desired_state == READY and not task.standby}
 
     while under_way() != {3, 4}:
-        update.go(rounds=1)
+        update.go(rounds=1, seconds=1)
     update.image("app:3")
     newest = {task.slot for task in update.tables.wanted() if task.spec.container.image == "app:3"}
     assert newest == {3, 4}, "otherwise four of four would be down, where two are allowed"

@@ -4,7 +4,9 @@ from typing import Any
 
 import pytest
 
-from flota.specs.services.convergence import Convergence, Goal, reason, update_mark
+from flota.specs.rollout.updates import update_mark
+from flota.specs.services.convergence import Convergence, Goal
+from flota.specs.services.service_tasks import reason
 from flota.specs.services.stability import Stability
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, RestartPolicy, TaskState, UpdateStatus
@@ -76,7 +78,7 @@ def test_what_is_to_go_must_have_gone() -> None:
     web = service(1)
     task = Tasks(web)
     leaving = task(2, RUNNING, REMOVE)
-    convergence = watch(web, task(1), leaving)
+    convergence = watch(web, task(1), leaving, nodes={"n1": Node(id="n1")})
     assert not convergence.progress().converged
     convergence.observe_task(leaving, removed=True)
     assert convergence.progress().converged
@@ -129,10 +131,11 @@ def test_fewer_failures_are_tolerated_when_there_will_be_no_more_tries(
     convergence = Convergence(web)
     for count in range(1, tolerated + 1):
         assert convergence.progress().failure == ""
-        if count < tolerated:
-            # A successor comes together with the end of the task before it.
-            convergence.observe_task(task(1, READY, READY))
         convergence.observe_task(task(1, FAILED, SHUTDOWN))
+        convergence.tasks.pop("waiting", None)
+        if count < tolerated or attempts > tolerated:
+            # A replacement task is stored together with the end of its predecessor.
+            convergence.tasks["waiting"] = task(1, READY, READY)
         assert bool(convergence.progress().failure) == (count == tolerated)
     times = "once" if tolerated == 1 else f"{tolerated} times"
     assert convergence.progress().failure == f"task web.1 failed {times} (last on n1): no reason given"
@@ -165,6 +168,7 @@ def test_one_that_is_not_restarted_is_a_failure_also_if_it_failed_before() -> No
     web.spec.task.restart.max_attempts = 1
     task = Tasks(web)
     failed = [task(1, FAILED, SHUTDOWN), task(1, FAILED, SHUTDOWN, error="exit code 3")]
+    web.spec_version.index += 1
     convergence = Convergence(web)
     convergence.remember_history(failed)
     for each in failed:
@@ -235,8 +239,8 @@ def test_a_global_service_wants_what_its_nodes_have() -> None:
         node.status.state, node.spec.availability = state, availability
     progress = convergence.progress()
     assert (progress.done, progress.wanted, progress.converged) == (1, 1, True)
-    # Without any node nothing is known yet.
-    assert not watch(web).progress().converged
+    # A node that is still to get its task counts.
+    assert not watch(web, nodes={"n1": Node(id="n1")}).progress().converged
 
 
 def test_success_names_the_unreachable_nodes_that_may_run_an_earlier_version() -> None:
@@ -267,7 +271,6 @@ def test_a_job_counts_what_this_run_has_completed() -> None:
     assert (progress.done, progress.wanted, progress.word, progress.converged) == (2, 3, "job tasks", False)
     done[0].job_iteration.index = 2
     assert convergence.progress().converged
-    assert convergence.is_job
 
 
 def test_a_waiting_task_says_why() -> None:
@@ -307,7 +310,16 @@ def test_what_a_service_is_waited_for(goal: Goal, states: tuple["TaskState.Value
     task = Tasks(of)
     made = watch(of, *(task(slot, state) for slot, state in enumerate(states, 1)), goal=goal)
     assert made.progress().converged is converged
-    assert made.monitor == (5.0 if goal is Goal.STABLE else 0.0)
+    assert goal is Goal.STABLE or made.seconds_left(0.0) == 0
+
+
+def test_a_task_that_fails_its_health_check_is_not_ready() -> None:
+    of = service(1)
+    task = Tasks(of)
+    healthy, unready = watch(of, task(1)), watch(of, task(1, unready=True))
+    assert (healthy.progress().converged, healthy.seconds_left(0.0)) == (True, 5.0)
+    assert not unready.progress().converged
+    assert unready.rollout.message == "task web.1 on n1 fails its health check"
 
 
 def test_without_a_health_check_starting_is_not_started() -> None:

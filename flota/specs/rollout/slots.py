@@ -1,0 +1,303 @@
+"""Gives each slot of a service a phase and a cause, and defines when a task is ready. Pure.
+
+The slots of a global service are its nodes. status.py combines the slots into the service's rollout.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import Protocol
+
+from flota.specs.node_availability import availability
+from flota.specs.node_names import node_name
+from flota.specs.rollout import updates
+from flota.specs.services.health_checks import is_checked
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import (
+    awaits_restart,
+    has_done_its_work,
+    is_idle,
+    is_job,
+    is_outdated,
+    place_of,
+    reason,
+    was_stopped_with_its_service,
+)
+from flota.specs.services.task_images import may_run_on
+from flota.specs.sort_keys import slot_order
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.rollouts_pb2 import Rollout
+from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, short_name
+from flota.v1.types_pb2 import Dependency, NodeAvailability, NodeState, RestartPolicy, RolloutCause, TaskState
+
+# A slot is in a crash loop after this many failed tasks.
+CRASH_LOOP_FAILURES = 3
+
+_RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
+_FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
+
+
+class Nodes(Protocol):
+    """The nodes by id: a dict, or a table of the store."""
+
+    def get(self, id: str, /) -> Node | None: ...
+
+    def values(self) -> Iterable[Node]: ...
+
+
+class Goal(Enum):
+    """The state of a service to wait for."""
+
+    # All its tasks are ready (a job: complete), and have stayed so for the monitor time.
+    STABLE = "stable"
+    # The conditions of `depends_on`, which need not last.
+    STARTED = "started"
+    HEALTHY = "healthy"
+    COMPLETED = "complete"
+
+
+GOALS = {
+    Dependency.CONDITION_STARTED: Goal.STARTED,
+    Dependency.CONDITION_HEALTHY: Goal.HEALTHY,
+    Dependency.CONDITION_COMPLETED: Goal.COMPLETED,
+}
+
+
+@dataclass(slots=True)
+class Slot:
+    """The state of one slot."""
+
+    # The task that represents the slot, and all tasks that are kept of it.
+    task: Task
+    history: Sequence[Task]
+    node: Node | None
+    is_updated: bool
+    phase: "Rollout.Phase.ValueType" = Rollout.PHASE_PROGRESSING
+    cause: "RolloutCause.ValueType" = RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
+    # The number of failed tasks, and the last of them if it is still kept.
+    failures: int = 0
+    failed: Task | None = None
+
+    @property
+    def is_unavailable(self) -> bool:
+        """Whether the slot only lacks a node that works. Nothing that can do without the slot waits for it."""
+        return self.cause in (RolloutCause.ROLLOUT_CAUSE_NO_NODE, RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE)
+
+
+@dataclass
+class Survey:
+    """The slots of a service that have a task, and how many should have one."""
+
+    slots: list[Slot]
+    desired: int
+    # The nodes on which a global service gets no up-to-date task because they are paused.
+    paused: list[Node]
+
+
+def is_down(node: Node | None) -> bool:
+    """Whether the node is unreachable, so that the last reports about its tasks do not count."""
+    return node is not None and node.status.state == NodeState.NODE_STATE_DOWN
+
+
+def is_ready(task: Task, node: Node | None) -> bool:
+    """Whether the task runs, is wanted, passes its health check, and is on a node that is not down."""
+    runs = task.status.state == _RUNNING and task.desired_state <= _COMPLETE
+    return runs and not task.status.unready and not is_down(node)
+
+
+def may_run(task: Task) -> bool:
+    """Whether the task has a node that has not reported its end."""
+    return TaskState.TASK_STATE_ASSIGNED <= task.status.state <= _RUNNING
+
+
+def is_global(service: Service) -> bool:
+    """Whether the service, or the job, has one task on each node."""
+    return service.spec.WhichOneof("mode") in ("global", "global_job")
+
+
+def survey(service: Service, tasks: Iterable[Task], nodes: Nodes) -> Survey:
+    """Judge each slot. `tasks` are all tasks of the service."""
+    if is_idle(service):
+        return Survey([], 0, [])
+    job, places = is_job(service), dict[int | str, list[Task]]()
+    for task in tasks:
+        is_current = not job or task.job_iteration.index == service.job_status.iteration.index
+        if is_current and task.desired_state != TaskState.TASK_STATE_REMOVE and is_replica(task):
+            places.setdefault(place_of(task), []).append(task)
+    slots = {place: _judge(service, job, own, nodes) for place, own in places.items()}
+    if is_global(service):
+        return _on_nodes(service, slots, nodes)
+    desired = service.spec.replicated_job.total_completions if job else replicas_of(service)
+    return Survey(list(slots.values()), desired, [])
+
+
+def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> Survey:
+    """Leave out the nodes on which the orchestrator will not give a global service an up-to-date task."""
+    empty, paused = 0, []
+    for node in nodes.values():
+        slot, state = slots.get(node.id), availability(node)
+        if slot is not None and slot.phase == Rollout.PHASE_SUCCEEDED and is_job(service):
+            continue
+        is_wanted = slot is not None and slot.task.desired_state <= _COMPLETE
+        fits = may_run_on(service.spec.task, node)
+        if is_down(node) or state == NodeAvailability.NODE_AVAILABILITY_DRAIN or not (fits or is_wanted):
+            slots.pop(node.id, None)
+        elif state == NodeAvailability.NODE_AVAILABILITY_PAUSE:
+            if slot is None or not slot.is_updated or is_terminal(slot.task) or not is_wanted:
+                slots.pop(node.id, None)
+                paused.append(node)
+        elif slot is None:
+            empty += 1
+        elif slot.is_updated and not is_wanted and _was_stopped_for_good(slot.task):
+            # The node left the service and came back, and the restart policy allows no other task.
+            del slots[node.id]
+    return Survey(list(slots.values()), len(slots) + empty, paused)
+
+
+def _was_stopped_for_good(task: Task) -> bool:
+    is_stopped = task.status.state == TaskState.TASK_STATE_SHUTDOWN and not was_stopped_with_its_service(task)
+    return is_stopped and task.spec.restart.condition == RestartPolicy.CONDITION_NONE
+
+
+def _judge(service: Service, job: bool, tasks: list[Task], nodes: Nodes) -> Slot:
+    task = tasks[0] if len(tasks) == 1 else _representative(service, job, tasks, nodes)
+    node = nodes.get(task.node_id)
+    slot = Slot(task, tasks, node, job or not is_outdated(service, task, node))
+    is_done = has_done_its_work(service, task) and (job or not was_stopped_with_its_service(task))
+    if slot.is_updated and (is_done or (not job and is_ready(task, node))):
+        slot.phase = Rollout.PHASE_SUCCEEDED
+        return slot
+    if slot.is_updated:
+        _count_failures(slot)
+    if cause := _cause_of(service, slot):
+        is_final = cause == RolloutCause.ROLLOUT_CAUSE_TASK_FAILED
+        slot.phase, slot.cause = Rollout.PHASE_FAILED if is_final else Rollout.PHASE_BLOCKED, cause
+    return slot
+
+
+def _representative(service: Service, job: bool, tasks: list[Task], nodes: Nodes) -> Task:
+    """A job's completed task; otherwise the newest wanted task, or the newest task if none is wanted."""
+    if job and (completed := next((task for task in tasks if task.status.state == _COMPLETE), None)):
+        return completed
+    wanted = [task for task in tasks if task.desired_state <= _COMPLETE]
+    if len(wanted) == 1:
+        return wanted[0]
+
+    def rank(task: Task) -> tuple[bool, bool, bool]:
+        node = nodes.get(task.node_id)
+        # A task that is being moved represents its slot until the replacement task is ready.
+        is_coming = task.moves and not is_ready(task, node)
+        return not is_terminal(task), not is_outdated(service, task, node), not is_coming
+
+    return max(wanted or tasks, key=lambda one: (bool(wanted) and rank(one), slot_order(one), one.meta.version.index))
+
+
+def _count_failures(slot: Slot) -> None:
+    task = slot.task
+    ended = [one for one in slot.history if has_failed(one)]
+    slot.failed = max(ended, key=lambda one: (slot_order(one), one.meta.version.index), default=None)
+    # The counters also work when the swarm keeps too short a task history.
+    counted = max(task.restarts.attempts, task.restarts.short_runs) + has_failed(task)
+    slot.failures = max(counted, sum(one.spec_version == task.spec_version for one in ended))
+
+
+def has_failed(task: Task) -> bool:
+    """Whether a task that should have kept running has ended by itself, with any status."""
+    return task.status.state in (*_FAILED, _COMPLETE) and not task.interrupted and not task.status.lost
+
+
+def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
+    """What keeps a slot from becoming ready; unspecified if nothing does."""
+    task, state = slot.task, slot.task.status.state
+    is_wanted = task.desired_state <= _COMPLETE
+    if not is_terminal(task) and is_down(slot.node) and (is_wanted or is_presumed_lost(task)):
+        return RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE
+    if is_wanted and state <= TaskState.TASK_STATE_PENDING and task.status.error:
+        return RolloutCause.ROLLOUT_CAUSE_NO_NODE
+    if not slot.is_updated or was_stopped_with_its_service(task):
+        return RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
+    policy = task.spec.restart
+    # A replacement task is stored together with the end of its predecessor, so an unwanted task here gets none.
+    is_given_up = policy.condition == RestartPolicy.CONDITION_NONE or (policy.max_attempts and has_failed(task))
+    if state in (*_FAILED, _COMPLETE) and not is_wanted and is_given_up:
+        return RolloutCause.ROLLOUT_CAUSE_TASK_FAILED
+    if state == _RUNNING:
+        return RolloutCause.ROLLOUT_CAUSE_UNHEALTHY if task.status.unready else RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
+    # The orchestrator has yet to decide whether such a task is restarted.
+    has_just_ended = is_terminal(task) and task.desired_state in (_RUNNING, _COMPLETE)
+    if slot.failures >= CRASH_LOOP_FAILURES and not has_just_ended:
+        return RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP
+    return RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
+
+
+def host_of(task: Task, node: Node | None) -> str:
+    """The name of the task's node, also if the node is unknown."""
+    return node_name(node) if node is not None else task.node_id[:12]
+
+
+def state_word(task: Task) -> str:
+    """The task's state for people."""
+    return "restarting" if awaits_restart(task) else short_name(task.status.state).lower()
+
+
+def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
+    """For people: why the slot is not ready."""
+    task = slot.task
+    name = f"task {service.spec.annotations.name}.{task.slot or host_of(task, slot.node)}"
+    where = f" on {host_of(task, slot.node)}" if task.slot and task.node_id else ""
+    match slot.cause:
+        case RolloutCause.ROLLOUT_CAUSE_NO_NODE:
+            return f"{name} has no node: {task.status.error}"
+        case RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE:
+            return f"{name} waits for node {host_of(task, slot.node)}, which is unreachable"
+        case RolloutCause.ROLLOUT_CAUSE_UNHEALTHY:
+            return f"{name}{where} fails its health check"
+        case RolloutCause.ROLLOUT_CAUSE_TASK_FAILED if task.spec_version != service.spec_version or not slot.failures:
+            return f"{name} has ended and will not be restarted: {reason(task)}"
+        case RolloutCause.ROLLOUT_CAUSE_TASK_FAILED | RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP:
+            times = "once" if slot.failures == 1 else f"{slot.failures} times"
+            if (last := slot.failed) is None:
+                return f"{name} failed {times}"
+            where = f" (last on {host_of(last, nodes.get(last.node_id))})" if last.node_id else ""
+            return f"{name} failed {times}{where}: {reason(last)}"
+    note = task.status.error or task.status.message
+    return f"{name}{where} is {state_word(task)}" + (f": {note}" if note else "")
+
+
+def count_at(service: Service, slots: Collection[Slot], goal: Goal) -> int:
+    """The number of slots that meet a condition of `depends_on`."""
+    return sum(_meets(service, slot, goal) for slot in slots)
+
+
+def is_met(service: Service, found: Survey, goal: Goal) -> bool:
+    """Whether the service meets a condition of `depends_on`.
+
+    Dependents do not wait for slots that lack a node, as long as another slot meets the condition. A job is complete
+    only when all its tasks are.
+    """
+    meeting = [slot for slot in found.slots if _meets(service, slot, goal)]
+    if is_job(service) and goal is not Goal.COMPLETED:
+        return bool(meeting)
+    skipped = sum(_is_dispensable(slot) for slot in found.slots) if meeting and goal is not Goal.COMPLETED else 0
+    if updates.is_under_way(service) and not (skipped and all(slot.task.proven for slot in meeting)):
+        return False
+    return len(meeting) + skipped >= found.desired and bool(meeting or not is_global(service))
+
+
+def _is_dispensable(slot: Slot) -> bool:
+    """Whether the slot lacks a node, and no earlier version serves in it."""
+    others = (task for task in slot.history if task is not slot.task)
+    return slot.is_unavailable and not any(task.status.state == task.desired_state == _RUNNING for task in others)
+
+
+def _meets(service: Service, slot: Slot, goal: Goal) -> bool:
+    task = slot.task
+    if goal is Goal.COMPLETED:
+        completed = (one for one in slot.history if one.status.state == _COMPLETE)
+        return any(is_job(service) or not is_outdated(service, one, None) for one in completed)
+    if slot.phase == Rollout.PHASE_SUCCEEDED or (slot.is_updated and is_ready(task, slot.node)):
+        return True
+    # With a health check a task is STARTING until it is healthy, although its container already runs.
+    is_starting = task.status.state == TaskState.TASK_STATE_STARTING and is_checked(task.spec.container.healthcheck)
+    has_started = (is_starting or task.status.state == _RUNNING) and task.desired_state <= _COMPLETE
+    return goal is Goal.STARTED and has_started and slot.is_updated and not is_down(slot.node)

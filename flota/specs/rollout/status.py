@@ -1,0 +1,323 @@
+"""Decides how far a service's latest change is. This is the only place that does. Pure.
+
+The leader stores the result as the service's `Rollout` (manager/orchestrator/rollout/results.py). Below feature level
+6 readers call `evaluate` on the objects that they watch. The updater and the gate act, and record their result in
+`UpdateStatus`; `evaluate` reads it, and judges the tasks itself when no update is in progress.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from flota.specs.node_names import node_name
+from flota.specs.rollout import updates
+from flota.specs.rollout.slots import Nodes, Slot, Survey, describe, host_of, is_down, is_global, may_run, survey
+from flota.specs.services.service_tasks import is_idle, is_job, is_outdated, is_scheduled
+from flota.specs.services.task_images import may_run_on
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.releases_pb2 import Gate
+from flota.v1.rollouts_pb2 import Rollout
+from flota.v1.task_states import ORCHESTRATED, is_release, is_replica, is_terminal, of_kinds
+from flota.v1.types_pb2 import RolloutCause, TaskState
+from flota.v1.volume_moves import MOVES_TO
+
+_MAX_NAMES = 5
+_RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
+# If slots have different causes, the first of these becomes the service's.
+_CAUSES = (
+    RolloutCause.ROLLOUT_CAUSE_TASK_FAILED,
+    RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP,
+    RolloutCause.ROLLOUT_CAUSE_UNHEALTHY,
+    RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE,
+    RolloutCause.ROLLOUT_CAUSE_NO_NODE,
+)
+
+
+@dataclass(frozen=True)
+class Evaluation:
+    """A service's rollout, and the slots from which it follows."""
+
+    rollout: Rollout
+    survey: Survey
+
+    @property
+    def next_check(self) -> float | None:
+        """The time at which the rollout changes even if no object does."""
+        return seconds_of(self.rollout.stable_at) if is_monitoring(self.rollout) else None
+
+
+def says_it_awaits_a_volume(task: Task) -> bool:
+    """For clients, which see no volume moves: whether the scheduler holds the task back for one."""
+    return MOVES_TO in task.status.error
+
+
+def evaluate(
+    service: Service,
+    tasks: Iterable[Task],
+    nodes: Nodes,
+    previous: Rollout | None,
+    now: float,
+    *,
+    update_counts: bool | None = None,
+    awaits_volume: Callable[[Task], bool] = says_it_awaits_a_volume,
+) -> Evaluation:
+    """The rollout of a service, from all its tasks. `previous` is the last result, by the same clock as `now`.
+
+    `update_counts` says whether a paused or rolled back update is the result; by default an unsuccessful one is.
+    """
+    rollout = Rollout(id=service.id, spec_version=service.spec_version, attempt=attempt_of(service))
+    if is_scheduled(service) and not is_idle(service):
+        # A change starts no run.
+        rollout.phase = Rollout.PHASE_SUCCEEDED
+        return Evaluation(rollout, Survey([], 0, []))
+    if previous is None or not is_about(previous, service):
+        previous = Rollout()
+    own = of_kinds(tasks, ORCHESTRATED)
+    found = survey(service, own, nodes)
+    rollout.desired = found.desired
+    rollout.updated = sum(slot.is_updated for slot in found.slots)
+    rollout.ready = sum(slot.phase == Rollout.PHASE_SUCCEEDED for slot in found.slots)
+    rollout.phase, rollout.step = Rollout.PHASE_PROGRESSING, _step_of(service)
+    _note_progress(rollout, service, own, nodes, awaits_volume)
+    if _is_decided_by_update(service, found, update_counts):
+        _take_update_result(rollout, service)
+    elif not _note_wait(rollout, service, own, found, nodes):
+        rollout.skipped.extend(_skipped(service, own, found, nodes))
+        _monitor(rollout, service, found, previous, now)
+    if previous.HasField("succeeded_at"):
+        rollout.succeeded_at.CopyFrom(previous.succeeded_at)
+    elif rollout.phase == Rollout.PHASE_SUCCEEDED:
+        rollout.succeeded_at.FromNanoseconds(round(now * 1e9))
+    return Evaluation(rollout, found)
+
+
+def attempt_of(service: Service) -> str:
+    """The value of `Rollout.attempt` for the service as it is now."""
+    return f"{service.job_status.iteration.index} {updates.update_mark(service)}"
+
+
+def is_about(rollout: Rollout, service: Service) -> bool:
+    """Whether the rollout judges the service's latest change."""
+    return rollout.spec_version == service.spec_version and rollout.attempt == attempt_of(service)
+
+
+def is_monitoring(rollout: Rollout) -> bool:
+    """Whether all tasks are ready, and the monitor time is not over."""
+    return rollout.phase == Rollout.PHASE_PROGRESSING and rollout.step == Rollout.STEP_MONITORING
+
+
+def is_converged(rollout: Rollout) -> bool:
+    """Whether all tasks are ready, whether or not the monitor time is over."""
+    return rollout.phase == Rollout.PHASE_SUCCEEDED or is_monitoring(rollout)
+
+
+def is_updating(service: Service) -> bool:
+    """Whether an update or a rollback is in progress, or a gate is closed that the orchestrator has yet to see."""
+    is_new_gate = service.gate.stage and not service.update_status.state and not is_idle(service)
+    return updates.is_under_way(service) or bool(is_new_gate)
+
+
+def monitor_time(service: Service) -> float:
+    """Seconds for which the service's tasks have to stay ready."""
+    return 0.0 if is_job(service) or is_idle(service) else updates.monitor_of(service.spec.update)
+
+
+def seconds_of(stamp: Timestamp) -> float:
+    return stamp.seconds + stamp.nanos / 1e9
+
+
+def _step_of(service: Service) -> "Rollout.Step.ValueType":
+    if service.gate.stage and not is_idle(service):
+        is_canary = service.gate.stage == Gate.STAGE_CANARY or service.gate.step > 0
+        return Rollout.STEP_CANARY if is_canary else Rollout.STEP_RELEASE_COMMAND
+    return Rollout.STEP_ROLLBACK if updates.is_rolling_back(service) else Rollout.STEP_REPLICAS
+
+
+def _note_progress(
+    rollout: Rollout,
+    service: Service,
+    tasks: Collection[Task],
+    nodes: Nodes,
+    awaits_volume: Callable[[Task], bool],
+) -> None:
+    """Define progress: a task or the update has advanced, or work is going on that takes as long as it takes."""
+    status, job, container = service.update_status, is_job(service), service.spec.task.container
+    stamps = [status.started_at, status.resumed_at, service.gate.since]
+    rollout.working = bool(is_updating(service) and service.gate.stage and service.gate.HasField("counted_since"))
+    pause = 0.0
+    for task in tasks:
+        state = task.status.state
+        # A health check that fails and succeeds in turn is no progress.
+        has_run = state == _RUNNING and task.HasField("running_since")
+        stamps.append(task.running_since if has_run else task.status.applied_at)
+        if state > _RUNNING or (state == task.desired_state == _RUNNING) or is_down(nodes.get(task.node_id)):
+            continue
+        if task.desired_state > _COMPLETE:
+            pause = max(pause, task.spec.container.stop_grace_period.seconds)
+        elif state == TaskState.TASK_STATE_STARTING:
+            pause = max(pause, container.healthcheck.start_period.seconds)
+        elif state == _RUNNING:
+            rollout.working |= job or is_release(task)
+        else:
+            rollout.working |= state == TaskState.TASK_STATE_PREPARING or awaits_volume(task)
+    rollout.last_progress_at.CopyFrom(max(stamps, key=seconds_of))
+    if is_updating(service) and not service.gate.stage:
+        config = service.spec.rollback if updates.is_rolling_back(service) else service.spec.update
+        pause += config.delay.ToNanoseconds() / 1e9 + updates.monitor_of(config)
+    rollout.expected_pause.FromNanoseconds(round(pause * 1e9))
+
+
+def _is_decided_by_update(service: Service, found: Survey, update_counts: bool | None) -> bool:
+    if updates.is_unsuccessful(service) if update_counts is None else update_counts:
+        return True
+    # Whenever it was paused, an update that has left tasks outdated keeps the service from converging.
+    is_unfinished = bool(service.gate.stage) or not all(slot.is_updated for slot in found.slots)
+    return updates.is_paused(service) and is_unfinished
+
+
+def _take_update_result(rollout: Rollout, service: Service) -> None:
+    status = service.update_status
+    why = status.message if status.paused_by_user else status.failure or status.message
+    rollout.phase = Rollout.PHASE_BLOCKED if updates.awaits_user(service) else Rollout.PHASE_FAILED
+    rollout.failed_task_id = status.failed_task_id
+    if updates.is_paused(service):
+        rollout.cause = updates.cause_of(service)
+        rollout.message = f"service {'rollback' if updates.is_rolling_back(service) else 'update'} paused: {why}"
+    else:
+        rollout.cause, rollout.message = RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK, f"service rolled back: {why}"
+
+
+def _note_wait(rollout: Rollout, service: Service, tasks: Collection[Task], found: Survey, nodes: Nodes) -> bool:
+    """Write what the service waits for into `rollout`. Returns False if it waits for nothing."""
+    updating = is_updating(service)
+    unready = [slot for slot in found.slots if slot.phase != Rollout.PHASE_SUCCEEDED]
+    awaited = [slot for slot in unready if not (rollout.ready and _is_skipped(service, slot))]
+    is_filled = rollout.ready + len(unready) - len(awaited) >= found.desired
+    stopping = next((task for task in tasks if _has_to_stop(service, task, nodes)), None)
+    # The orchestrator has yet to choose the slots that a scale-down removes.
+    has_surplus = len(found.slots) > found.desired and not is_job(service)
+    has_no_node = is_global(service) and not is_idle(service) and not _fits_a_slot(service, found)
+    if is_filled and not (updating or stopping or has_surplus or (has_no_node and is_job(service))):
+        if has_no_node:
+            rollout.cause = RolloutCause.ROLLOUT_CAUSE_NO_NODE
+            rollout.message = "no node takes its tasks now; they start when one does"
+        return False
+    # An update in progress ends with a result of its own about tasks that fail.
+    causes = _CAUSES[2:] if updating else () if has_surplus else _CAUSES
+    worst = next((slot for cause in causes for slot in _newest_failure_first(awaited) if slot.cause == cause), None)
+    if service.waits_for:
+        _block(rollout, RolloutCause.ROLLOUT_CAUSE_DEPENDENCY, f"waits for {service.waits_for}")
+    elif updating and service.gate.stage:
+        _note_gate(rollout, service)
+    elif has_no_node:
+        _block(rollout, RolloutCause.ROLLOUT_CAUSE_NO_NODE, "no available node satisfies its constraints and platforms")
+        if is_job(service) and not any(may_run_on(service.spec.task, node) for node in nodes.values()):
+            rollout.phase, rollout.message = Rollout.PHASE_FAILED, f"the job has not run: {rollout.message}"
+    elif worst is not None:
+        rollout.phase, rollout.cause, rollout.message = worst.phase, worst.cause, describe(service, worst, nodes)
+        rollout.failed_task_id = worst.failed.id if worst.failed is not None and worst.cause in _CAUSES[:2] else ""
+    elif stopping := stopping or next((task for task in tasks if _is_stopping(task, nodes)), None):
+        host = host_of(stopping, nodes.get(stopping.node_id))
+        rollout.message = f"waits for task {service.spec.annotations.name}.{stopping.slot or host} on {host} to stop"
+    elif slot := next((slot for slot in awaited if slot.is_updated), None):
+        rollout.message = describe(service, slot, nodes)
+    elif updating:
+        rollout.message = "waits for the monitor time or the delay of its update"
+    return True
+
+
+def _newest_failure_first(slots: list[Slot]) -> list[Slot]:
+    blocked = (slot for slot in slots if slot.cause)
+    return sorted(blocked, key=lambda slot: -slot.failed.meta.version.index if slot.failed is not None else 0)
+
+
+def _block(rollout: Rollout, cause: "RolloutCause.ValueType", message: str) -> None:
+    rollout.phase, rollout.cause, rollout.message = Rollout.PHASE_BLOCKED, cause, message
+
+
+def _note_gate(rollout: Rollout, service: Service) -> None:
+    steps, gate = service.spec.canary.steps, service.gate
+    rollout.message = service.update_status.message
+    is_counting = gate.stage == Gate.STAGE_CANARY and gate.step < len(steps) and gate.HasField("counted_since")
+    if gate.stage == Gate.STAGE_WAITING:
+        _block(rollout, RolloutCause.ROLLOUT_CAUSE_DEPENDENCY, rollout.message)
+    elif is_counting and not steps[gate.step].duration.ToNanoseconds():
+        _block(rollout, RolloutCause.ROLLOUT_CAUSE_NEEDS_PROMOTION, rollout.message)
+
+
+def _fits_a_slot(service: Service, found: Survey) -> bool:
+    """Whether a global service has a node for its present spec."""
+    is_empty = found.desired > len(found.slots)
+    return is_empty or any(slot.node is None or may_run_on(service.spec.task, slot.node) for slot in found.slots)
+
+
+def _is_skipped(service: Service, slot: Slot) -> bool:
+    """Whether the slot lacks a node, and the latest change neither added it nor still has to update it."""
+    if not slot.is_unavailable or not slot.is_updated or is_job(service) or is_updating(service):
+        return False
+    task, status = slot.task, service.update_status
+    was_skipped_by_update = bool(task.replaces) and seconds_of(task.meta.created_at) <= seconds_of(status.completed_at)
+    return task.spec_version != service.spec_version or (status.HasField("completed_at") and was_skipped_by_update)
+
+
+def _is_stopping(task: Task, nodes: Nodes) -> bool:
+    return task.desired_state > _COMPLETE and _is_awaitable(task, nodes)
+
+
+def _has_to_stop(service: Service, task: Task, nodes: Nodes) -> bool:
+    """Whether the change is over only when this task has stopped: its service was stopped, or its slot removed."""
+    is_removed = task.desired_state == TaskState.TASK_STATE_REMOVE and bool(task.slot)
+    return (is_removed or is_idle(service)) and is_replica(task) and _is_awaitable(task, nodes)
+
+
+def _is_awaitable(task: Task, nodes: Nodes) -> bool:
+    """Whether the task may still run, on a node that will report its end."""
+    node = nodes.get(task.node_id)
+    return may_run(task) and node is not None and not is_down(node)
+
+
+def _monitor(rollout: Rollout, service: Service, found: Survey, previous: Rollout, now: float) -> None:
+    """All tasks are ready. They are monitored, unless an update has done that."""
+    ready = (slot.task for slot in found.slots if slot.phase == Rollout.PHASE_SUCCEEDED)
+    stable_at = now + (0.0 if all(task.proven for task in ready) else monitor_time(service))
+    # The stop of an old task does not restart the monitor time, but a task that has started since does.
+    newest = max((seconds_of(slot.task.running_since) for slot in found.slots), default=0.0)
+    if is_converged(previous) and newest <= seconds_of(previous.last_progress_at):
+        stable_at = min(stable_at, seconds_of(previous.stable_at))
+        rollout.stable_at.CopyFrom(previous.stable_at)
+    if stable_at != seconds_of(rollout.stable_at):
+        rollout.stable_at.FromNanoseconds(round(stable_at * 1e9))
+    rollout.step = Rollout.STEP_MONITORING
+    if stable_at <= now:
+        rollout.phase = Rollout.PHASE_SUCCEEDED
+    completed = sum(is_terminal(slot.task) for slot in found.slots)
+    if completed and not is_job(service):
+        rollout.message = f"{completed} of {found.desired} tasks have exited with status 0, and are not restarted"
+
+
+def _skipped(service: Service, tasks: Collection[Task], found: Survey, nodes: Nodes) -> Iterator[str]:
+    unavailable = [slot for slot in found.slots if slot.is_unavailable]
+    if unavailable:
+        more = f", and {len(unavailable) - 1} more" if len(unavailable) > 1 else ""
+        yield f"skipped {len(unavailable)} of {found.desired} slots: {describe(service, unavailable[0], nodes)}{more}"
+    outdated, removed = set(), set()
+    for task in tasks:
+        node = nodes.get(task.node_id) if task.status.state == _RUNNING and is_replica(task) else None
+        if node is not None and is_down(node):
+            if is_outdated(service, task, node):
+                outdated.add(node_name(node))
+            elif task.desired_state == TaskState.TASK_STATE_REMOVE or is_idle(service):
+                removed.add(node_name(node))
+    if outdated:
+        yield f"an earlier version may still run on unreachable {_listed(outdated)}"
+    if removed:
+        yield f"tasks that should stop may still run on unreachable {_listed(removed)}"
+    if found.paused:
+        yield f"skipped paused {_listed(map(node_name, found.paused))}"
+
+
+def _listed(hosts: Iterable[str]) -> str:
+    names = sorted(hosts)
+    more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+    return f"node{'s' * (len(names) > 1)} {', '.join(names[:_MAX_NAMES])}{more}"

@@ -1,0 +1,88 @@
+"""Reads the `UpdateStatus` that the updater stores in a service. Pure."""
+
+from flota.specs.defaults import MONITOR_SECONDS
+from flota.v1.objects_pb2 import Service
+from flota.v1.releases_pb2 import Gate
+from flota.v1.types_pb2 import RolloutCause, UpdateConfig, UpdateStatus
+
+# Leaders before 0.4.0 store no cause. These are the beginnings of their texts for failures that are not the version's.
+_CAUSE_OF_OLD_TEXT = {
+    "too few requests": RolloutCause.ROLLOUT_CAUSE_NEEDS_PROMOTION,
+    "it waited": RolloutCause.ROLLOUT_CAUSE_DEPENDENCY,
+}
+
+
+def is_under_way(service: Service) -> bool:
+    """Whether an update or a rollback is in progress."""
+    return service.update_status.state in (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+
+
+def is_paused(service: Service) -> bool:
+    """Whether a failure or a user has paused an update or a rollback."""
+    return service.update_status.state in (UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED)
+
+
+def has_failed(service: Service) -> bool:
+    """Whether a failure has paused an update or a rollback."""
+    return is_paused(service) and not service.update_status.paused_by_user
+
+
+def is_rolling_back(service: Service) -> bool:
+    """Whether a rollback is in progress or paused."""
+    return service.update_status.state in (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
+
+
+def is_rolled_back(service: Service) -> bool:
+    """Whether a rollback has completed."""
+    return service.update_status.state == UpdateStatus.STATE_ROLLBACK_COMPLETED
+
+
+def is_unsuccessful(service: Service) -> bool:
+    """Whether the last update is paused, or was rolled back because it failed."""
+    return is_paused(service) or (is_rolled_back(service) and bool(service.update_status.failure))
+
+
+def cause_of(service: Service) -> "RolloutCause.ValueType":
+    """Why the update has failed or is paused."""
+    status = service.update_status
+    if status.paused_by_user:
+        return RolloutCause.ROLLOUT_CAUSE_PAUSED
+    old = (cause for text, cause in _CAUSE_OF_OLD_TEXT.items() if status.failure.startswith(text))
+    return status.cause or next(old, RolloutCause.ROLLOUT_CAUSE_TASK_FAILED)
+
+
+def awaits_user(service: Service) -> bool:
+    """Whether an update is paused without a fault of its version: by a user, a quiet canary, or a dependency."""
+    undecided = (RolloutCause.ROLLOUT_CAUSE_PAUSED, *_CAUSE_OF_OLD_TEXT.values())
+    return service.update_status.state == UpdateStatus.STATE_PAUSED and cause_of(service) in undecided
+
+
+def update_mark(service: Service) -> str:
+    """Identifies an update, its attempt and its state."""
+    status = service.update_status
+    return f"{status.state} {status.started_at.ToNanoseconds()} {status.resumed_at.ToNanoseconds()}"
+
+
+def monitor_of(config: UpdateConfig) -> float:
+    """Seconds for which new tasks are monitored; 0 only if the spec says so."""
+    return config.monitor.seconds + config.monitor.nanos / 1e9 if config.HasField("monitor") else MONITOR_SECONDS
+
+
+def advice(service: Service) -> list[str]:
+    """What the user can do about the result of the last update: lines that end with a command."""
+    status, name = service.update_status, service.spec.annotations.name
+    back = [f"To go back: flota service rollback {name}"] if service.HasField("previous_spec") else []
+    again = f"To {'go on' if status.paused_by_user else 'try again'}: flota service resume {name}"
+    match status.state:
+        case UpdateStatus.STATE_PAUSED if service.gate.stage == Gate.STAGE_CANARY:
+            return [f"To update all the same: flota service promote {name}", again, *back]
+        case UpdateStatus.STATE_PAUSED:
+            return [again, *back]
+        case UpdateStatus.STATE_ROLLBACK_PAUSED:
+            further = f"To go back further: flota service rollback --to REVISION {name} (service history lists them)"
+            return [again, further]
+        case UpdateStatus.STATE_ROLLBACK_COMPLETED:
+            return [f"It is back at its previous version, as after: flota service rollback {name}"]
+        case UpdateStatus.STATE_COMPLETED:
+            return back
+    return []

@@ -1,0 +1,164 @@
+"""Stores each service's `Rollout`, as specs/rollout/status.py decides it."""
+
+import asyncio
+import heapq
+from collections.abc import Iterable, Iterator
+from functools import partial
+
+from flota.manager.clock import Clock
+from flota.manager.orchestrator.tasks import is_news_for_tasks
+from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, ReadTables, Store, StoreError, Transaction
+from flota.manager.volumes.homes import homes_of
+from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.rpc.errors import FlotaError
+from flota.specs.rollout.slots import is_global
+from flota.specs.rollout.status import Evaluation, evaluate, is_about
+from flota.v1 import features
+from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from flota.v1.rollouts_pb2 import Rollout
+from flota.v1.volume_moves import is_moving
+
+# Seconds for which the events of a service are gathered, and the addition for each of its tasks.
+_GATHER, _GATHER_PER_TASK = 0.1, 0.001
+# The minimum time in seconds between writes that change neither phase, step nor cause.
+_WRITE_INTERVAL = 1.0
+# Tasks that one round evaluates: the event loop also carries Raft's heartbeats.
+_TASKS_AT_ONCE = 1000
+
+
+def awaits_volume(tables: ReadTables, task: Task) -> bool:
+    """Whether the task cannot start until one of its volumes has moved."""
+    return bool(task.spec.container.mounts) and any(map(is_moving, homes_of(task, tables)))
+
+
+def rollout_of(store: Store, service: Service, now: float) -> Rollout:
+    """The stored rollout of the service's latest change. It is evaluated if the leader has stored none."""
+    stored = store.rollouts.get(service.id)
+    return stored if stored is not None and is_about(stored, service) else evaluated(store, service, now).rollout
+
+
+def evaluated(store: Store, service: Service, now: float) -> Evaluation:
+    """The service's rollout by the present state of the store."""
+    tasks, previous = store.tasks.by("service", service.id), store.rollouts.get(service.id)
+    return evaluate(service, tasks, store.nodes, previous, now, awaits_volume=partial(awaits_volume, store))
+
+
+class RolloutRecorder(WatchLoop):
+    """A loop of the leader. It does nothing below feature level 6."""
+
+    name = "rollouts"
+    kinds = ("service", "task", "node", "cluster")
+
+    def __init__(self, store: Store, clock: Clock) -> None:
+        super().__init__(store, clock)
+        # When each service is evaluated next, on the event loop's clock. The heap may also have outdated entries.
+        self._due: dict[str, float] = {}
+        self._heap: list[tuple[float, str]] = []
+        self._written_at: dict[str, float] = {}
+
+    def _begin(self) -> Iterator[None]:
+        for thing in (*self._store.services, *self._store.rollouts):
+            self._touch(thing.id)
+            yield
+
+    def _touch(self, service_id: str, delay: float | None = None) -> None:
+        if not service_id or not features.supports(self._store.cluster, features.ROLLOUTS):
+            return
+        if delay is None:
+            delay = _GATHER + _GATHER_PER_TASK * self._store.tasks.count("service", service_id)
+        at = _time() + delay
+        if service_id not in self._due or at < self._due[service_id]:
+            self._due[service_id] = at
+            heapq.heappush(self._heap, (at, service_id))
+
+    def _note(self, events: Iterable[Event]) -> None:
+        ids: dict[str, None] = {}
+        has_node_news = False
+        for event in events:
+            thing, old = event.object, event.old
+            if isinstance(thing, Task):
+                ids[thing.service_id] = None
+            elif isinstance(thing, Service):
+                ids[thing.id] = None
+            elif isinstance(thing, Node):
+                if (
+                    not isinstance(old, Node)
+                    or self._store.nodes.get(thing.id) is None
+                    or is_news_for_tasks(old, thing)
+                ):
+                    ids |= {task.service_id: None for task in self._store.tasks.by("node", thing.id)}
+                    has_node_news = True
+            elif isinstance(thing, Cluster) and isinstance(old, Cluster) and old.feature_level != thing.feature_level:
+                ids |= {service.id: None for service in self._store.services}
+        if has_node_news:
+            ids |= {service.id: None for service in self._store.services if is_global(service)}
+        for id in ids:
+            self._touch(id)
+
+    def _is_due(self) -> bool:
+        return bool(self._heap) and self._heap[0][0] <= _time()
+
+    def _wake_at(self) -> float | None:
+        return self._clock.now() + self._heap[0][0] - _time() if self._heap else None
+
+    async def _round(self) -> float:
+        changes: dict[str, Rollout | None] = {}
+        tasks = 0
+        while self._is_due() and tasks < _TASKS_AT_ONCE and len(changes) < MAX_CHANGES_PER_TRANSACTION:
+            at, id = heapq.heappop(self._heap)
+            if self._due.get(id) == at:
+                del self._due[id]
+                tasks += 5 + self._store.tasks.count("service", id)
+                self._decide(id, changes)
+        try:
+            if changes:
+                await self._store.update(partial(_write, changes=changes))
+        except (StoreError, FlotaError):
+            for id in changes:
+                self._touch(id, RETRY_DELAY)
+        # Changes that become due meanwhile share a transaction.
+        return _GATHER if changes and not self._is_due() else 0.0
+
+    def _decide(self, id: str, changes: dict[str, Rollout | None]) -> None:
+        """Add the service's rollout to `changes` if it has to be written now; None removes it."""
+        service, stored, now = self._store.services.get(id), self._store.rollouts.get(id), self._clock.now()
+        if service is None:
+            self._written_at.pop(id, None)
+            if stored is not None:
+                changes[id] = None
+            return
+        evaluation = evaluated(self._store, service, now)
+        rollout = evaluation.rollout
+        if evaluation.next_check is not None:
+            self._touch(id, max(evaluation.next_check - now, _GATHER))
+        if stored is not None:
+            rollout.meta.CopyFrom(stored.meta)
+            if rollout == stored:
+                return
+            rest = self._written_at.get(id, -_WRITE_INTERVAL) + _WRITE_INTERVAL - _time()
+            if rest > 0 and is_about(stored, service) and _outline(rollout) == _outline(stored):
+                self._touch(id, rest)
+                return
+        changes[id], self._written_at[id] = rollout, _time()
+
+
+def _time() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def _outline(rollout: Rollout) -> tuple[int, int, int]:
+    return rollout.phase, rollout.step, rollout.cause
+
+
+def _write(tx: Transaction, changes: dict[str, Rollout | None]) -> None:
+    for id, rollout in changes.items():
+        stored = tx.rollouts.get(id)
+        if rollout is None:
+            if stored is not None:
+                tx.remove(stored)
+        elif stored is None:
+            tx.create(rollout)
+        else:
+            # A write whose result was unknown may have been applied since the evaluation.
+            rollout.meta.CopyFrom(stored.meta)
+            tx.update(rollout)
