@@ -275,9 +275,10 @@ class Runner:
             raise
 
     def _is_first(self, run: StackRun) -> bool:
-        """Whether the release has created all services of its stack."""
+        """Whether the release has created all services of its stack, and has removed none."""
         created = {member.id for member in run.release.members if not member.before}
-        return is_active(run.release) and all(one.id in created for one in self._store.services.by("stack", run.stack))
+        ids = (one.id for one in (*run.release.members, *self._store.services.by("stack", run.stack)))
+        return is_active(run.release) and created.issuperset(ids)
 
     async def _create_independent(self, seen: StackRun, blocker_id: str) -> None:
         """In a first deploy, move up the services that do not need the blocker. Raises _Redirected if there are any."""
