@@ -152,7 +152,9 @@ class Judge:
     def _worst(self) -> str:
         """The id of the awaited service that is furthest from its goal."""
         progress = self.stability.progress
-        return max(self._wait.goals, key=lambda id: (bool(progress[id].failure), not progress[id].converged), default="")
+        return max(
+            self._wait.goals, key=lambda id: (bool(progress[id].failure), not progress[id].converged), default=""
+        )
 
     def _has_passed(self, id: str) -> bool:
         service = self._services[id].service

@@ -258,7 +258,7 @@ def test_the_wait_continues_after_a_leader_change(swarm: Daemon, flota: Flota) -
     change.result(30)
 
 
-def test_a_global_service_without_an_eligible_node_is_reported_and_not_waited_for(working: Daemon, flota: Flota) -> None:
+def test_a_global_service_without_a_node_is_reported_and_not_waited_for(working: Daemon, flota: Flota) -> None:
     done = create(flota, "--name", "agent", "--mode", "global", "--constraint", "node.labels.x==y", "busybox")
     assert (done.status, done.err) == (0, "")
     assert done.lines[-1] == "agent: no node takes its tasks now; they start when one does"
