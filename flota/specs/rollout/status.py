@@ -315,6 +315,15 @@ def _skipped(service: Service, tasks: Collection[Task], found: Survey, nodes: No
         yield f"tasks that should stop may still run on unreachable {_listed(removed)}"
     if found.paused:
         yield f"skipped paused {_listed(map(node_name, found.paused))}"
+    if closed := next((slot for slot in found.slots if _started_without_listening(slot.task)), None):
+        yield describe(service, closed, nodes)
+
+
+def _started_without_listening(task: Task) -> bool:
+    """Whether the task's node gave up waiting for its ports, and left a warning (worker/tasks/listening.py)."""
+    status, container = task.status, task.status.container
+    has_warning = status.state == _RUNNING and bool(status.error) and not (container.healthy or container.unhealthy)
+    return has_warning and not set(task.predecessor_ports) <= set(container.listening_ports)
 
 
 def _listed(hosts: Iterable[str]) -> str:

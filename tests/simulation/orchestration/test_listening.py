@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from flota.specs.rollout.status import evaluate
 from flota.v1.types_pb2 import NodeAvailability, UpdateConfig, UpdateStatus
 from tests.simulation.orchestration.machines import Kernel, Machine
 from tests.simulation.orchestration.weather import Weather
@@ -85,3 +86,5 @@ async def test_an_update_to_a_version_that_never_listens_completes_with_warnings
         )
         warning = "did not listen on port 80 within 300 s, unlike the task that it replaced"
         assert [task.status.error for task in world.up(web)] == [warning] * REPLICAS
+        rollout = evaluate(world.store.services.get(web), world.tasks(web), world.store.nodes, None, 0.0).rollout
+        assert [text.endswith(warning) for text in rollout.skipped] == [True]
