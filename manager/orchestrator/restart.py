@@ -91,6 +91,12 @@ def should_restart(service: Service, task: Task, slot: Sequence[Task]) -> bool:
     return not policy.max_attempts or not ended_by_itself(task) or _attempts(task, slot)[0] < policy.max_attempts
 
 
+def should_keep_running(task: Task) -> bool:
+    """Whether the task's slot has a long-running program: the task runs, or it replaced one and has not lasted."""
+    ended_early = task.replaces_running and not task.proven and (ran_for(task) or 0.0) < STABLE_AFTER
+    return serves(task) or ended_early
+
+
 def succeed(successor: Task, task: Task) -> None:
     """Write into `successor` whose place it takes, and the failures in the slot so far."""
     successor.replaces = task.id
@@ -98,8 +104,7 @@ def succeed(successor: Task, task: Task) -> None:
     successor.former_node_id = (
         task.node_id if task.status.state >= TaskState.TASK_STATE_ASSIGNED and task.node_id else task.former_node_id
     )
-    ended_early = task.replaces_running and not task.proven and (ran_for(task) or 0.0) < STABLE_AFTER
-    successor.replaces_running = serves(task) or ended_early
+    successor.replaces_running = should_keep_running(task)
     successor.restarts.SetInParent()
     if successor.spec_version == task.spec_version:
         successor.restarts.attempts = task.restarts.attempts

@@ -22,6 +22,7 @@ from flota.manager.orchestrator.restart import (
     no_restart_in_words,
     restarts_in_words,
     schedule,
+    should_keep_running,
     should_restart,
     stopped_at,
     stopping,
@@ -374,9 +375,14 @@ def fill(service: Service, key: Key, world: World, node_id: str = "", why: str =
     task = fresh(service, key, world, TaskState.TASK_STATE_READY if before else running, node_id, why)
     if before:
         task.replaces = before[-1].id
-    if isinstance(key, str) and (former := world.in_slot(service.id, key)):
+    last = max(world.in_slot(service.id, key), key=slot_order, default=None)
+    if last is not None and ended_by_itself(last) and last.desired_state == TaskState.TASK_STATE_SHUTDOWN:
+        # A resumed update or a rollback tries the slot again, by the same rules.
+        task.replaces_running = should_keep_running(last)
+        expect_ports(task, last)
+    elif last is not None and isinstance(key, str):
         # A global service returns to its node after a drain or a reboot.
-        expect_ports(task, max(former, key=slot_order))
+        expect_ports(task, last)
     return Group(service.id, create=[task])
 
 

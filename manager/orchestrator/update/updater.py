@@ -45,7 +45,7 @@ from flota.manager.orchestrator.update.verdicts import (
     proof_of,
     reported_by,
 )
-from flota.specs.services.service_tasks import is_outdated, place_of
+from flota.specs.services.service_tasks import ended_as_expected, is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RolloutCause, TaskState, UpdateConfig, UpdateStatus
@@ -146,7 +146,11 @@ class _Step:
 
     def _first_batch(self) -> set[Key]:
         """The slots that count against parallelism, although their tasks run, because the version is not proven yet."""
-        outcomes = [verdict.outcome for verdict in self.verdicts.values()]
+        verdicts = self.verdicts
+        if any(map(_serves, self.dirty)):
+            # A task that exits with 0, in an added slot for example, does not show that it can replace one that runs.
+            verdicts = {key: one for key, one in verdicts.items() if not ended_as_expected(self.service, one.task)}
+        outcomes = [verdict.outcome for verdict in verdicts.values()]
         # An update that continues on a node which missed it has been completed before.
         is_proven = self.service.update_status.HasField("completed_at")
         # A slot is busy for the delay anyway.
@@ -154,7 +158,7 @@ class _Step:
             return set()
         if Outcome.WATCHED not in outcomes and Outcome.STARTING not in outcomes:
             return set()
-        return {key for key, verdict in self.verdicts.items() if verdict.outcome in (Outcome.WATCHED, Outcome.PROVEN)}
+        return {key for key, verdict in verdicts.items() if verdict.outcome in (Outcome.WATCHED, Outcome.PROVEN)}
 
     def _has_passed(self, at: float | None) -> bool:
         if at is not None and at > self.world.now:
