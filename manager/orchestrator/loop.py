@@ -233,7 +233,7 @@ class Orchestrator(WatchLoop):
             if checked_at >= _TASKS_AT_ONCE:
                 break
             del self._dirty[service_id]
-            tasks = self._store.tasks.count("service", service_id)
+            tasks = self._tasks_to_read(service_id)
             calm = self._decided_at.get(service_id, 0.0) + tasks * _PAUSE_PER_TASK
             # Not if the clock was set back since.
             if self._decided_at.get(service_id, 0.0) <= world.now < calm:
@@ -257,6 +257,14 @@ class Orchestrator(WatchLoop):
         for service_id in sorted(refused | failed):
             self._touch(service_id)
         return RETRY_DELAY if failed else 0.0
+
+    def _tasks_to_read(self, service_id: str) -> int:
+        """The size of a decision. A service that waits also reads the tasks of its dependencies."""
+        store = self._store
+        service = store.services.get(service_id) if service_id in self._waiting else None
+        others = (store.services.by_name(one.service) for one in service.spec.depends_on) if service is not None else ()
+        ids = (service_id, *(other.id for other in others if other is not None))
+        return sum(store.tasks.count("service", id) for id in ids)
 
     def _is_endpoint_coming(self, service_id: str) -> bool:
         service = self._store.services.get(service_id)
