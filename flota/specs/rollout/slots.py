@@ -32,6 +32,8 @@ from flota.v1.types_pb2 import Dependency, NodeAvailability, NodeState, RestartP
 
 # A slot is in a crash loop after this many failed tasks.
 CRASH_LOOP_FAILURES = 3
+# Failures count towards a crash loop only since the last task that ran for this many seconds.
+_LONG_RUN = 600
 
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
@@ -219,15 +221,26 @@ def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
     policy = task.spec.restart
     # A replacement task is stored together with the end of its predecessor, so an unwanted task here gets none.
     is_given_up = policy.condition == RestartPolicy.CONDITION_NONE or (policy.max_attempts and has_failed(task))
-    if state in (*_FAILED, _COMPLETE) and not is_wanted and is_given_up:
+    if is_terminal(task) and not is_wanted and is_given_up:
         return RolloutCause.ROLLOUT_CAUSE_TASK_FAILED
     if state == _RUNNING:
         return RolloutCause.ROLLOUT_CAUSE_UNHEALTHY if task.status.unready else RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
     # The orchestrator has yet to decide whether such a task is restarted.
     has_just_ended = is_terminal(task) and task.desired_state in (_RUNNING, _COMPLETE)
-    if slot.failures >= CRASH_LOOP_FAILURES and not has_just_ended:
+    if slot.failures >= CRASH_LOOP_FAILURES and not has_just_ended and not _has_recovered(service, slot):
         return RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP
     return RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
+
+
+def _has_recovered(service: Service, slot: Slot) -> bool:
+    """Whether a task of the slot ran for a long time, and too few have failed since for a crash loop."""
+    failures = 0
+    for task in sorted(slot.history, key=slot_order, reverse=True) if not is_job(service) else ():
+        failures += has_failed(task)
+        has_run = is_terminal(task) and task.HasField("running_since")
+        if has_run and task.status.applied_at.seconds - task.running_since.seconds >= _LONG_RUN:
+            return max(failures, slot.task.restarts.short_runs) < CRASH_LOOP_FAILURES
+    return False
 
 
 def host_of(task: Task, node: Node | None) -> str:

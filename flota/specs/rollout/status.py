@@ -313,10 +313,21 @@ def _skipped(service: Service, tasks: Collection[Task], found: Survey, nodes: No
         yield f"an earlier version may still run on unreachable {_listed(outdated)}"
     if removed:
         yield f"tasks that should stop may still run on unreachable {_listed(removed)}"
+    if unfinished := _left_unfinished(service, tasks, nodes):
+        yield f"the job has not completed on unreachable {_listed(unfinished)}"
     if found.paused:
         yield f"skipped paused {_listed(map(node_name, found.paused))}"
     if closed := next((slot for slot in found.slots if _started_without_listening(slot.task)), None):
         yield describe(service, closed, nodes)
+
+
+def _left_unfinished(service: Service, tasks: Collection[Task], nodes: Nodes) -> list[str]:
+    """The names of the nodes that went down before their task of a global job had completed."""
+    if not service.spec.HasField("global_job") or is_idle(service):
+        return []
+    run = [task for task in tasks if task.job_iteration.index == service.job_status.iteration.index]
+    ids = {task.node_id for task in run} - {task.node_id for task in run if task.status.state == _COMPLETE}
+    return [node_name(node) for node in map(nodes.get, ids) if node is not None and is_down(node)]
 
 
 def _started_without_listening(task: Task) -> bool:
