@@ -277,7 +277,8 @@ class Runner:
     def _is_first(self, run: StackRun) -> bool:
         """Whether the release has created all services of its stack, and has removed none."""
         created = {member.id for member in run.release.members if not member.before}
-        ids = (one.id for one in (*run.release.members, *self._store.services.by("stack", run.stack)))
+        ids = {member.id for member in run.release.members}
+        ids |= {service.id for service in self._store.services.by("stack", run.stack)}
         return is_active(run.release) and created.issuperset(ids)
 
     async def _create_independent(self, seen: StackRun, blocker_id: str) -> None:
