@@ -5,7 +5,7 @@ SHELL := /bin/bash
 PYTHON := .venv/bin/python
 PROTOS := $(wildcard proto/flota/v1/*.proto)
 # The most cluster tests that run at a time. More than three run only while the cores have spare time.
-JOBS ?= 5
+JOBS ?= 6
 # Unit tests and simulations that run at a time.
 UNIT_JOBS ?= 2
 RUNNER = $(PYTHON) -m tests.runner --jobs $(JOBS) --unit-jobs $(UNIT_JOBS)
@@ -52,7 +52,7 @@ test: setup ## unit tests, simulations and the short tests with real daemons
 test-slow: setup ## the long failure tests
 	@$(RUNNER) --kind slow $(TESTS)
 
-ci: setup ## all tests of `test` and `test-slow` in one run, with lint, types and site beside them
+ci: setup ## all tests of `test` and `test-slow` in one run, with lint, types and site
 	@$(RUNNER) --beside "make --no-print-directory --keep-going lint types site"
 
 durations: python ## update the table that puts long tests first from the last run, and show where its CPU time went

@@ -1,7 +1,7 @@
-"""Run tests in two queues at the same time, run failed cluster tests again, and print the totals.
+"""Run tests in two queues, run failed cluster tests again, and print the totals.
 
-Cluster tests mostly wait. Unit tests and simulations mostly compute, so they run in the gaps, at a lower priority.
-Each queue is a pytest session that collects only its own tests.
+Each queue is a pytest session that collects only its own tests. Unit tests and simulations run first, because they
+report failures soonest. They do not run beside the labs, whose many processes would leave them a few percent of a core.
 
 A cluster test shares the machine with other labs, which can cause a timeout. A failed one therefore runs once more,
 alone. If anything else failed, no test runs again.
@@ -26,8 +26,7 @@ from tests.runner.records import FOLDER, Result
 
 _CLUSTER_FOLDERS = ("tests/cluster", "tests/released")
 _MARKERS = {"short": "not slow and not soak", "slow": "slow and not soak", "all": "not soak"}
-# A background command has a low priority, and ends with the runner. It also has its own session: where the kernel
-# shares the cores by session (autogroup), it then keeps a share under any load, which unit tests with timeouts need.
+# A background command has a low priority, and ends with the runner.
 _BACKGROUND = ("setpriv", "--pdeathsig", "TERM", "nice", "-n", "5")
 
 
@@ -38,10 +37,12 @@ def _parse() -> tuple[argparse.Namespace, list[str]]:
         allow_abbrev=False,
     )
     parser.add_argument("--kind", choices=_MARKERS, default="all")
-    parser.add_argument("--jobs", default="5", help="the most cluster tests that run at a time")
+    parser.add_argument("--jobs", default="6", help="the most cluster tests that run at a time")
     parser.add_argument("--unit-jobs", default="2", help="how many unit tests and simulations run at a time")
     parser.add_argument("--no-cluster", action="store_true", help="run only unit tests and simulations")
-    parser.add_argument("--beside", metavar="COMMAND", help="a command that runs beside the tests, and must succeed")
+    parser.add_argument(
+        "--beside", metavar="COMMAND", help="a command that runs beside the first queue, and must succeed"
+    )
     return parser.parse_known_args()
 
 
@@ -78,13 +79,11 @@ def _queues(settings: argparse.Namespace, arguments: Sequence[str]) -> dict[str,
         if cluster and settings.no_cluster:
             sys.exit(f"{cluster[0]} needs root and real daemons: run it with make test")
     queues = {}
+    if unit:
+        queues["unit"] = _pytest("unit", "-n", settings.unit_jobs, "--dist=worksteal", *options, *unit)
     if cluster and not settings.no_cluster:
         distribution = "-n", settings.jobs, "--dist=loadgroup", "--no-loadscope-reorder", f"--slots={FOLDER}/slots"
         queues["cluster"] = _pytest("cluster", *distribution, *options, *cluster)
-        # Beside busy labs, a simulation gets only a fraction of a core.
-        unit = unit and ["--override-ini=timeout=900", *unit]
-    if unit:
-        queues["unit"] = _pytest("unit", "-n", settings.unit_jobs, "--dist=worksteal", *options, *unit)
     return queues
 
 
@@ -132,11 +131,16 @@ def main() -> int:
     queues = _queues(settings, arguments)
     shutil.rmtree(FOLDER, ignore_errors=True)
     FOLDER.mkdir(parents=True)
-    statuses = _run_together(queues | ({"beside": shlex.split(settings.beside)} if settings.beside else {}))
+    statuses: dict[str, int] = {}
+    for name, command in queues.items():
+        beside = {"beside": shlex.split(settings.beside)} if settings.beside and not statuses else {}
+        statuses |= _run_together({name: command} | beside)
+        if statuses[name] == pytest.ExitCode.INTERRUPTED:
+            break
     results = records.read(*(FOLDER / f"{name}.jsonl" for name in queues))
     failed = _failed(results)
     # One queue may be empty, as long as the other one is not.
-    empty = [name for name in queues if results and statuses[name] == pytest.ExitCode.NO_TESTS_COLLECTED]
+    empty = [name for name in queues if results and statuses.get(name) == pytest.ExitCode.NO_TESTS_COLLECTED]
     errors = {name: status for name, status in statuses.items() if status and name not in empty}
 
     repeated = failed if errors == {"cluster": pytest.ExitCode.TESTS_FAILED} else []

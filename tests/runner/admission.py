@@ -11,7 +11,7 @@ from typing import IO
 
 ALWAYS_ADMITTED = 3
 # A further test starts if the cores were less busy than this for `_WINDOW` seconds.
-_MAX_LOAD = 0.6
+_MAX_LOAD = 0.7
 _WINDOW = 3.0
 _POLL = 0.05
 
@@ -67,6 +67,6 @@ class Slot:
         return self._was_spare
 
     def _ticks(self) -> tuple[int, int]:
-        """Return the busy and the total time of all cores. Time at a low priority, as of unit tests, counts as idle."""
-        _, nice, _, idle, iowait, *_ = ticks = [int(word) for word in self._stat.read_text().split()[1:9]]
-        return sum(ticks) - nice - idle - iowait, sum(ticks)
+        """Return the busy and the total time of all cores."""
+        _, _, _, idle, iowait, *_ = ticks = [int(word) for word in self._stat.read_text().split()[1:9]]
+        return sum(ticks) - idle - iowait, sum(ticks)

@@ -111,7 +111,7 @@ def test_a_run_updates_only_the_durations_of_its_own_files() -> None:
     assert durations.updated(table, results) == {("a.py", False): Duration(4, 6), ("b.py", False): Duration(5, 5)}
 
 
-@pytest.mark.parametrize(("column", "admitted"), [(0, False), (1, True), (3, True)], ids=["user", "nice", "idle"])
+@pytest.mark.parametrize(("column", "admitted"), [(0, False), (1, False), (3, True)], ids=["user", "nice", "idle"])
 def test_a_further_test_starts_only_while_the_cores_have_spare_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, column: int, admitted: bool
 ) -> None:
