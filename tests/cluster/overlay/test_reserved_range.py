@@ -39,7 +39,7 @@ def test_plain_vxlan_reaches_nodes_in_the_range_but_not_tunnel_addresses(machine
     assert "packets 0 " in here.sh("nft list table inet seen")
 
 
-def test_tunnel_routes_do_not_shadow_other_machines_in_the_range(machines: Machines) -> None:
+def test_tunnel_routes_do_not_hide_other_machines_in_the_range(machines: Machines) -> None:
     move_into_the_range(machines)
     told = connect(machines, are_open=True)
     here, there, _ = machines.nodes

@@ -78,7 +78,7 @@ async def test_a_current_copy_is_promoted_by_a_leader_with_another_clock(world, 
 
 @pytest.mark.parametrize("seconds", [-YEAR, -3600, YEAR])
 @with_volume("copies=2,every=5s,on-loss=copy", nodes=2)
-async def test_a_clock_step_does_not_make_an_old_copy_look_new(world, service_id, seconds):
+async def test_a_clock_step_does_not_make_an_old_copy_appear_new(world, service_id, seconds):
     clock, [machine] = LeadersClock(world), machines(world, service_id)
     holder = world.machine(home(world).copies[0].node_id)
     await holder.lose_power()

@@ -47,7 +47,7 @@ async def test_refresh_follows_the_registrys_tag_and_falls_back_to_the_local_cop
     assert (await store.refresh(name), store.here(name)) == ("", TWO.id)
 
 
-async def test_a_local_image_that_shadows_a_registrys_image_causes_a_warning(nodes, registry: OddRegistry) -> None:
+async def test_a_local_image_that_hides_a_registrys_image_causes_a_warning(nodes, registry: OddRegistry) -> None:
     one, two = nodes
     same, other, only = (f"{registry.address}/app:{tag}" for tag in ("1", "2", "3"))
     registry.put(ONE, "2")
