@@ -1,7 +1,7 @@
 """Shows the progress of services until they have converged.
 
-On a terminal a line per task is redrawn in place; elsewhere only what is new is printed. Ctrl-C ends the wait, never
-the work.
+On a terminal, one line per task is redrawn in place. Otherwise only new lines are printed. Ctrl-C stops waiting but
+does not cancel the change.
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ def overall_line(progress: Progress) -> str:
 
 
 def waiting_line(seconds: float) -> str:
-    """Docker's message while tasks must prove stable."""
+    """Docker's message for the period in which tasks are monitored for stability."""
     return f"verify: Waiting {max(1, round(seconds))} seconds to verify that tasks are stable..."
 
 
@@ -141,7 +141,7 @@ async def wait_for(
     rollback_wanted: bool = False,
     stall_timeout: float | None = None,
 ) -> None:
-    """Wait until `services` are stable, with a progress display unless `quiet`. Ctrl-C ends the wait, not the work.
+    """Wait until `services` are stable, with a progress display unless `quiet`. Ctrl-C does not cancel the change.
 
     Raises NotConverged with the reason. `hint` is the command that shows further progress.
     """

@@ -27,7 +27,7 @@ _LOG_LINES = 10
 
 
 async def failure_report(session: Session, reason: str, task_id: str, advice: Sequence[str]) -> str:
-    """The reason, then the last log lines of the failed task if there is one, then the advice."""
+    """Format a failure: the reason, the last log lines of the failed task (if any), and the advice."""
     lines = await last_lines(session, task_id, _LOG_LINES) if task_id else []
     logs = [f"Last log lines of task {task_id[:12]}:", *(f"  {line}" for line in lines)] if lines else []
     return "\n".join([reason, *logs, *advice])
@@ -48,7 +48,7 @@ async def are_confirmed(session: Session, waits: Collection[Stability]) -> bool:
 
 
 class Waiter:
-    """The wait for some services."""
+    """Waits until a set of services has converged."""
 
     def __init__(
         self,

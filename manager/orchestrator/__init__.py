@@ -1,1 +1,1 @@
-"""What should run: pure decisions per service mode, restarts, updates, reaping, and the loops around them."""
+"""Decides which tasks should run: the rules for service modes, restarts, updates and cleanup, and their loops."""

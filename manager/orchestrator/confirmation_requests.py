@@ -11,16 +11,16 @@ from flota.rpc.errors import Unavailable
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 
-# Seconds that the nodes get after the last question.
+# Seconds to wait for the nodes after the last confirmation request.
 _TIMEOUT = 5.0
-# A large service must not occupy the event loop: questions in one pass, and seconds of rest for each open one.
+# Requests per pass, and seconds to sleep per pending request, so that a large service does not block the event loop.
 _AT_ONCE, _REST_PER_TASK = 300, 0.0001
 
 
 async def unconfirmed(store: Store, task_ids: Sequence[str], now: float) -> list[str]:
-    """The tasks that their nodes have not seen running since `now`. Raises Unavailable if they cannot be asked.
+    """Return the tasks that their nodes have not confirmed as running since `now`.
 
-    Each of these tasks has stopped, or keeps an open question.
+    Each returned task has stopped or still has a pending request. Raises Unavailable if the requests cannot be stored.
     """
     loop, waiting = asyncio.get_running_loop(), list(dict.fromkeys(task_ids))
     deadline = loop.time() + _TIMEOUT

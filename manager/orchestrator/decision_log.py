@@ -1,13 +1,14 @@
-"""Short records of what was decided and why, kept in tasks and services for people: `service explain`, `service ps`.
+"""Records the orchestrator's decisions in tasks and services, for `service explain` and `service ps`.
 
-A record costs some tens of bytes and rides on a write that happens anyway. Nothing ever decides by them, but for one
-thing: a task that was stopped with its service (`standing.STOP`) does not fill its slot when that is started again.
+A record takes a few dozen bytes and is added to a write that happens anyway. Records are informational, with one
+exception: a task that was stopped with its service (`service_tasks.STOP`) does not occupy its slot when the service
+starts again.
 """
 
 from flota.manager.clock import timestamp
 from flota.v1.objects_pb2 import Service, Task
 
-# The newest kept for each task and each service.
+# The number of records kept per task and per service. The oldest are dropped.
 KEPT_PER_TASK = 12
 KEPT_PER_SERVICE = 20
 
@@ -24,5 +25,5 @@ def note(thing: Task | Service, by: str, text: str, now: float) -> None:
 
 
 def short(id: str) -> str:
-    """An id as tables show it."""
+    """Shorten an id for display."""
     return id[:12]

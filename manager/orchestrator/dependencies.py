@@ -1,9 +1,8 @@
-"""`depends_on`, kept by the cluster: what a service's first tasks, and its updates, wait for.
+"""Enforces `depends_on` in the cluster. Pure.
 
-Pure. The first tasks of a service (those made while it has none, for a job: none of its present run) are made when all
-that it depends on is as far as it asks for; an update begins to replace tasks then, so that a stack whose services all
-change is replaced in order (only what is gone or was stopped meanwhile is not waited for). A service that runs is left
-alone whatever becomes of what it depends on: restarts and more replicas do not wait.
+A service's first tasks (for a job: the first of its current run) are created only when all its dependencies meet their
+conditions. An update waits in the same way before it replaces tasks, so a stack's services are updated in dependency
+order. Updates do not wait for removed or stopped dependencies. Restarts and scale-ups of a running service never wait.
 """
 
 from flota.manager.orchestrator.rollout.gate_status import is_at_barrier
@@ -24,7 +23,7 @@ from flota.v1.types_pb2 import Dependency, TaskState
 
 
 def waits_for(service: Service, tables: ReadTables) -> str:
-    """For people: the first thing the service waits for; empty = nothing."""
+    """Describe the service's first unmet dependency, or return "" if all are met."""
     first = not has_begun(service, tables)
     for dependency in service.spec.depends_on:
         other = tables.services.by_name(dependency.service)
@@ -57,7 +56,7 @@ def stopped_dependency(service: Service, tables: ReadTables) -> str:
 
 
 def has_begun(service: Service, tables: ReadTables) -> bool:
-    """Whether the service has tasks (a job: in its present run)."""
+    """Whether the service has tasks (for a job: in its current run)."""
     tasks = tasks_of(tables, service.id, ORCHESTRATED)
     if is_job(service):
         return any(task.job_iteration.index == service.job_status.iteration.index for task in tasks)
@@ -68,7 +67,7 @@ def _unmet(dependency: Dependency, tables: ReadTables, first: bool) -> str:
     name = dependency.service
     other = tables.services.by_name(name)
     if other is None or (other.spec.stopped and not first):
-        # A service that runs has no use for it any longer: its update need not wait for what may never come.
+        # A removed or stopped dependency may never return, so it blocks only a service's first tasks, not its updates.
         return f"service {name}, which does not exist" if first else ""
     goal = {
         Dependency.CONDITION_HEALTHY: "to be healthy",
@@ -77,10 +76,10 @@ def _unmet(dependency: Dependency, tables: ReadTables, first: bool) -> str:
     if other.spec.stopped:
         return f"service {name} {goal}: it is stopped"
     if is_asleep(other):
-        # It had been there, and comes when it is asked.
+        # A sleeping service has already run, and wakes up on the next request.
         return ""
     if is_scheduled(other):
-        # Between its runs it has no tasks to start, or to be healthy.
+        # A scheduled job has no tasks between runs, so only the `completed` condition applies.
         has_run = dependency.condition != Dependency.CONDITION_COMPLETED or other.schedule_status.HasField(
             "succeeded_at"
         )

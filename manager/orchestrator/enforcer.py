@@ -1,11 +1,12 @@
-"""The constraint enforcer: evicts tasks from nodes that no longer fulfil their constraints or have room for them.
+"""The constraint enforcer: evicts tasks from nodes that no longer meet their constraints or resource reservations.
 
-When a node changes (label, role, resources), its tasks are checked against the constraints of their own spec and
-against what the node has. A running task that no longer fits is marked (`Task.evicted`), and the orchestrator moves it
-in its service's update order and pace (migration.py); others are told to stop. Either is REJECTED once it has stopped.
-So is a reader of a volume that has got a home on another node.
-Only active nodes: a drained one is emptied anyway, a paused one keeps what it has. Semantics: SwarmKit's
-manager/orchestrator/constraintenforcer, which stops all at once and judges by the service's newest constraints.
+When a node's labels, role or resources change, each of its tasks is checked against the task's own spec. A running task
+that no longer fits is marked (`Task.evicted`), and the orchestrator moves it using the service's update order and pace
+(relocation.py). Other tasks are shut down. Both become REJECTED once they have stopped. A task that reads a volume
+whose home is now another node is also evicted.
+
+Only active nodes are checked: a drained node is emptied anyway, and a paused node keeps its tasks. Based on SwarmKit's
+manager/orchestrator/constraintenforcer, which stops all tasks at once and uses the service's newest constraints.
 """
 
 from collections.abc import Iterable, Iterator
@@ -28,20 +29,20 @@ from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, TaskState
 
-# Tasks that are looked at in one go: some milliseconds of work.
+# Tasks checked per iteration, which takes a few milliseconds.
 _AT_ONCE = 500
 MESSAGE = "assigned node no longer meets constraints"
 
 
 def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
-    """The tasks that have to leave `node`, as copies that say so."""
+    """Return the writes that evict tasks from `node`, or that cancel evictions which no longer apply."""
     if (
         availability(node) != NodeAvailability.NODE_AVAILABILITY_ACTIVE
         or node.status.state == NodeState.NODE_STATE_DOWN
     ):
         return []
     resources = node.description.resources
-    # With the system's reserve: it appears at an upgrade and grows at a promotion, and neither may evict a task.
+    # Do not subtract the system reserve. An upgrade adds it and a promotion increases it, and neither may evict a task.
     cpu, memory = resources.nano_cpus, resources.memory_bytes
     generic = GenericPool(resources)
     groups: list[Group] = []
@@ -49,7 +50,7 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
     for task in tasks:
         if not TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING:
             continue
-        # A debug task is where its target is, and ends with it.
+        # A debug task must stay on its target's node, and stops with its target.
         if task.desired_state > TaskState.TASK_STATE_COMPLETE or task.one_off.target_id:
             continue
         service = tables.services.get(task.service_id)
@@ -80,7 +81,7 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
 
 
 def _can_move(task: Task) -> bool:
-    """Whether it has mounts, and a successor could run beside all other replicas."""
+    """Whether the task is serving, has mounts, and could get a replacement on a node that runs other replicas."""
     if not task.spec.container.mounts or not serves(task):
         return False
     return task.spec.restart.condition != RestartPolicy.CONDITION_NONE and not has_limit_per_node(task)
@@ -96,7 +97,7 @@ def _evict(service: Service | None, task: Task, why: str, now: float) -> list[Gr
 
 
 class ConstraintEnforcer(WatchLoop):
-    """A loop of the leader."""
+    """The leader loop that evicts tasks from nodes that no longer fit them."""
 
     name = "constraint enforcer"
     kinds = ("node", "task", "volume_home")

@@ -1,8 +1,7 @@
-"""Global services: one task on every node that fulfils the constraints, has one of the platforms and takes tasks.
+"""Global services: one task on every available node that matches the constraints and platforms. Pure.
 
-Pure: given a service, its tasks and all nodes, what is to be written. A task's node is fixed when it is made; the
-scheduler only checks that it fits. Semantics: SwarmKit's manager/orchestrator/global, which ignores platforms and
-so leaves a pending task on each node of another one.
+A task's node is fixed at creation, and the scheduler only checks that the task fits. Based on SwarmKit's
+manager/orchestrator/global, which ignores platforms and so leaves a pending task on each node of another platform.
 """
 
 from flota.manager.availability import availability
@@ -17,7 +16,7 @@ from flota.v1.types_pb2 import NodeAvailability, TaskState
 
 
 def decide(service: Service, world: World) -> Decision:
-    """What to write so that the service gets nearer to one task per eligible node."""
+    """Return the writes that move the service towards one task per eligible node."""
     decision = Decision()
     slots = by_slot(service, world.tables.tasks.by("service", service.id), per_node=True)
     live, at_rest = [], []
@@ -33,7 +32,7 @@ def decide(service: Service, world: World) -> Decision:
         if node.id in world.undecided:
             continue
         if availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE:
-            # Neither new tasks nor updates; a successor that is waiting already still gets its turn.
+            # A paused node gets no new tasks or updates, but an existing replacement task may still start.
             if slot is not None and not end_trials(service, slot, world, decision):
                 slot.live = [task for task in slot.live if task.desired_state == TaskState.TASK_STATE_READY]
                 reconcile(service, slot, world, decision)
@@ -47,7 +46,7 @@ def decide(service: Service, world: World) -> Decision:
         if not reconcile(service, slot, world, decision):
             at_rest.append(slot)
     for slot in slots.values():
-        # The node is gone, and with it the worker that could report these tasks stopped.
+        # The node was removed, so no worker will report that these tasks have stopped.
         decision.groups += drop(service, slot.tasks, TaskState.TASK_STATE_REMOVE, world)
     updater.decide(service, live, at_rest, world, decision)
     return decision

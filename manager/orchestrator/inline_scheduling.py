@@ -1,7 +1,8 @@
-"""New tasks get their addresses and a node in the transaction that creates them: one instead of three.
+"""Allocates addresses and a node for new tasks in the transaction that creates them ("equipping").
 
-That is for speed alone: a transaction is work for every manager. What cannot be equipped is created as it is, and goes
-through the loops of allocator and scheduler, which also tell people what it waits for.
+This is only an optimization: it needs one transaction instead of three, and every manager must apply each transaction.
+A task that cannot be equipped is created unchanged. The allocator and scheduler loops then handle it and report why it
+is pending.
 """
 
 from collections.abc import Sequence
@@ -13,18 +14,18 @@ from flota.v1.objects_pb2 import Service, Task
 
 
 class Equipment:
-    """What the orchestrator asks of the two other loops before it commits."""
+    """The orchestrator's interface to the allocator and the scheduler, used before it commits new tasks."""
 
     def __init__(self, allocator: Allocator, scheduler: Scheduler) -> None:
         self._allocator = allocator
         self._scheduler = scheduler
 
     def is_coming(self, service: Service) -> bool:
-        """Whether the service will have its endpoint in a moment: then its tasks can be equipped, too."""
+        """Whether the allocator is about to allocate the service's endpoint, which equipping its tasks requires."""
         return self._allocator.is_at_work_on(service)
 
     def equip(self, groups: Sequence[Group]) -> "Equipped":
-        """Equip the tasks that these groups create, as far as that is possible now."""
+        """Assign addresses and nodes to the tasks that these groups create, where currently possible."""
         equipped = Equipped(self._allocator, self._scheduler)
         creating = [group for group in groups if group.create]
         if not creating or not self._scheduler.catch_up():
@@ -43,7 +44,7 @@ class Equipment:
 
 
 class Equipped:
-    """Tasks on their way into the store."""
+    """Equipped tasks that are not yet committed."""
 
     def __init__(self, allocator: Allocator, scheduler: Scheduler) -> None:
         self.new: list[Task] = []
@@ -52,7 +53,7 @@ class Equipped:
         self._scheduler = scheduler
 
     def settle(self) -> None:
-        """Their transactions are over: what was not committed holds nothing."""
+        """Release the reservations of tasks that were not committed. Call this after the transactions have finished."""
         for task in self.new:
             self._allocator.settle(task)
         self._scheduler.settle(self.new, self.replaced)

@@ -1,9 +1,8 @@
-"""Jobs: tasks that run to completion, either so many times in all, or once on every node.
+"""Jobs: tasks that run to completion, either a fixed number of times or once on every node. Pure.
 
-Pure. A job has iterations: an update begins a new one, and tasks of older ones are removed (runs.py keeps those
-of a scheduled job). Tasks are wanted COMPLETE. A slot whose task failed and may not be restarted is given up; it is not
-filled again in this iteration. Slots are numbered from 1. Semantics otherwise: SwarmKit's
-manager/orchestrator/jobs.
+Each update of a job begins a new iteration, and the tasks of older iterations are removed (runs.py keeps those of a
+scheduled job). Job tasks have the desired state COMPLETE. A slot whose task failed and may not be restarted stays empty
+for the rest of the iteration. Slots are numbered from 1. Otherwise based on SwarmKit's manager/orchestrator/jobs.
 """
 
 from flota.manager.availability import availability
@@ -30,7 +29,7 @@ from flota.v1.types_pb2 import NodeAvailability, TaskState
 
 
 def decide_replicated(service: Service, world: World) -> Decision:
-    """Keep up to `max_concurrent` tasks going until `total_completions` have completed."""
+    """Run up to `max_concurrent` tasks at a time until `total_completions` have completed."""
     decision = Decision()
     slots = _slots(service, world, decision, per_node=False)
     complete = [slot for slot in slots.values() if _is_complete(slot)]
@@ -51,7 +50,7 @@ def decide_replicated(service: Service, world: World) -> Decision:
 
 
 def decide_global(service: Service, world: World) -> Decision:
-    """Run once on every node that takes tasks, fulfils the constraints and has one of the platforms."""
+    """Run the job once on every available node that matches the constraints and platforms."""
     decision = Decision()
     slots = _slots(service, world, decision, per_node=True)
     for node in world.tables.nodes:
@@ -82,7 +81,7 @@ def _slots(service: Service, world: World, decision: Decision, per_node: bool) -
     slots = by_slot(service, current, per_node)
     for slot in slots.values():
         if len(slot.tasks) > 1 and _is_complete(slot):
-            # A task that was given up with its node has succeeded after all.
+            # A task that was presumed lost has completed after all, so stop its replacement.
             needless = [task for task in slot.live if not is_terminal(task)]
             decision.groups += drop(service, needless, TaskState.TASK_STATE_SHUTDOWN, world, "its work is done")
     return slots

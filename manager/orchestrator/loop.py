@@ -1,7 +1,8 @@
-"""The orchestrator's loop: notes which services an event concerns, asks their decision function, commits, waits.
+"""The orchestrator's loop: marks the services that events affect, calls their decision functions and commits the
+results.
 
-One loop for all modes. Decisions are made from the store as it is, never from what an event said; so starting, taking
-over after a failover, and being told twice are all the same. It also lets go of tasks whose service is gone.
+One loop serves all modes. Decisions use the current state of the store, never the content of an event, so startup,
+failover and duplicate events need no special handling. The loop also removes the tasks of deleted services.
 """
 
 import asyncio
@@ -47,25 +48,25 @@ _MODES = {
 }
 # Services decided together, so that one transaction can carry many small decisions.
 _SERVICES_AT_ONCE = 100
-# And no more of their tasks than can be looked at, or made, without holding up the event loop: it carries heartbeats.
+# Tasks examined or created per iteration. More would block the event loop, which sends Raft heartbeats.
 _TASKS_AT_ONCE = 1000
 # Tasks that get addresses and nodes between two transactions.
 _EQUIPPED_AT_ONCE = 100
-# Seconds after which it is looked again whether a service has its endpoint. Usually its event comes first.
+# Seconds before rechecking whether a service has its endpoint. The store event usually arrives sooner.
 _ENDPOINT_WITHIN = 0.1
-# Seconds for each of its tasks in which a service is not decided again: what happens meanwhile is taken together. A
-# service of 1,000 tasks on nodes that come and go would otherwise keep this loop busy for good.
+# The minimum interval between decisions for a service, in seconds per task. Without it, a service with 1,000 tasks on
+# flapping nodes would keep this loop permanently busy.
 _PAUSE_PER_TASK = 0.000_1
 
 
 def decide(service_id: str, world: World) -> Decision:
-    """What to write for one service, whatever its mode; also for one that is gone but has tasks left."""
+    """Return the writes for one service of any mode, including a deleted service that still has tasks."""
     service = world.tables.services.get(service_id)
     tasks = world.tables.tasks.by("service", service_id)
     if service is None:
         return Decision(drop(Service(id=service_id), tasks, TaskState.TASK_STATE_REMOVE, world))
     if mode_of(service.spec) == UNKNOWN_MODE:
-        # A newer leader's: its tasks stay as they are until there is one again.
+        # A newer release created this mode. Leave the tasks unchanged until a manager of that release leads again.
         return Decision()
     decision = _decide_replicas(service, of_kinds(tasks, ORCHESTRATED), world)
     one_offs.tidy(service, world, decision)
@@ -76,7 +77,7 @@ def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decis
     aside = returned.to_decide(service, tasks, world)
     returns = returned.decide(service, aside, world)
     if returns.groups:
-        # The rest is decided when that is committed.
+        # Defer all other decisions until these writes are committed.
         returns.waits = bool(service.waits_for)
         return returns
     if is_idle(service):
@@ -114,7 +115,7 @@ def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decis
 
 
 def _update_in_place(service: Service, tasks: Iterable[Task], world: World, decision: Decision) -> None:
-    """Give tasks the changes of their service's spec that need no restart."""
+    """Apply the spec changes that need no restart to the service's tasks."""
     if mode_of(service.spec) not in ("replicated", "global") or is_scheduled(service):
         return
     busy = {changed.id for group in decision.groups for changed in group.update}
@@ -127,7 +128,9 @@ def _update_in_place(service: Service, tasks: Iterable[Task], world: World, deci
 
 
 def _ask_nodes(service: Service, world: World, decision: Decision) -> None:
-    """Write the decision's questions. A task that it changes otherwise is left to the next decision."""
+    """Add the writes for the decision's confirmation requests. Tasks that it already updates are deferred to the next
+    decision.
+    """
     busy = {changed.id for group in decision.groups for changed in group.update}
     for task_id in sorted(decision.questions):
         if task_id in busy:
@@ -137,7 +140,9 @@ def _ask_nodes(service: Service, world: World, decision: Decision) -> None:
 
 
 def _is_held(service: Service, tables: ReadTables) -> bool:
-    """Whether what it depends on matters now: before its first tasks, and while outdated ones are to be replaced."""
+    """Whether dependencies currently apply: before the service's first tasks, and while it has outdated tasks to
+    replace.
+    """
     if not dependencies.has_begun(service, tables):
         return True
     if service.update_status.state == UpdateStatus.STATE_UPDATING:
@@ -151,7 +156,7 @@ def _is_held(service: Service, tables: ReadTables) -> bool:
 
 
 def _parts(groups: list[Group]) -> Iterator[list[Group]]:
-    """Groups in order, with no more new tasks in a part than can be equipped without holding up the event loop."""
+    """Split the groups, in order, into batches whose new tasks can be equipped without blocking the event loop."""
     part: list[Group] = []
     new = 0
     for group in groups:
@@ -165,7 +170,7 @@ def _parts(groups: list[Group]) -> Iterator[list[Group]]:
 
 
 class Orchestrator(WatchLoop):
-    """A loop of the leader."""
+    """The leader loop that reconciles services with their tasks."""
 
     name = "orchestrator"
     kinds = ("service", "task", "node", "cluster")
@@ -182,19 +187,20 @@ class Orchestrator(WatchLoop):
         self._rollback_refusal = rollback_refusal
         self._rng = rng
         self._equipment = equipment
-        # Services whose last decision was refused: the next one goes without equipment, which may have been why.
+        # Services whose last commit was refused. Their next decision skips inline scheduling, which may have caused the
+        # refusal.
         self._refused: set[str] = set()
-        # In the order in which they were touched; the values mean nothing.
+        # The ids of services that need a decision, as an ordered set.
         self._dirty: dict[str, None] = {}
         self._alarms: list[tuple[float, str]] = []
         self._alarm_of: dict[str, float] = {}
-        # On the event loop's clock, so that a step of the wall clock does not change how long this manager has led.
+        # The start of this manager's leadership, on the monotonic clock so that wall clock jumps do not affect it.
         self._began: float | None = None
         self._decided_at: dict[str, float] = {}
-        # Names of services that others wait for → those.
+        # Maps a dependency's name to the ids of the services that wait for it.
         self._waited_for: dict[str, set[str]] = {}
         self._waiting: set[str] = set()
-        # Moves that have no node yet → their services: whether they go on depends on all nodes.
+        # Maps the ids of unscheduled move tasks to their service ids. A change to any node can affect these tasks.
         self._unplaced_moves: dict[str, str] = {}
 
     def _begin(self) -> Iterator[None]:
@@ -235,7 +241,7 @@ class Orchestrator(WatchLoop):
             del self._dirty[service_id]
             tasks = self._tasks_to_read(service_id)
             calm = self._decided_at.get(service_id, 0.0) + tasks * _PAUSE_PER_TASK
-            # Not if the clock was set back since.
+            # Rate-limit the service, unless the clock was set back since its last decision.
             if self._decided_at.get(service_id, 0.0) <= world.now < calm:
                 self._set_alarm(service_id, calm)
                 continue
@@ -244,7 +250,7 @@ class Orchestrator(WatchLoop):
                 continue
             decision = decide(service_id, world)
             checked_at += max(tasks, len(decision.groups))
-            # One that is to go on at once has not been decided yet.
+            # A decision that asks to continue immediately is incomplete, so it is not rate-limited.
             is_whole = decision.wake_at is None or decision.wake_at > world.now
             self._decided_at[service_id] = world.now if is_whole else 0.0
             if not tasks and self._store.services.get(service_id) is None:
@@ -287,7 +293,7 @@ class Orchestrator(WatchLoop):
         return refused, failed
 
     def _set_waiting(self, service_id: str, waits: bool) -> None:
-        """Remember which services a service waits for, so that news of those concern it."""
+        """Record the dependencies that a service waits for, so that their events trigger a decision for it."""
         if service_id in self._waiting:
             self._waiting.discard(service_id)
             for name, waiting in list(self._waited_for.items()):
@@ -349,7 +355,7 @@ class Orchestrator(WatchLoop):
             return
         moved = old.status.state != task.status.state
         ended = moved and is_terminal(task)
-        # A move or an update waits for it, and minds why it has no node and whether it is healthy.
+        # Moves and updates react to these changes in a task's state, scheduling error and health.
         told = (
             moved
             or old.status.error != task.status.error
@@ -385,7 +391,8 @@ class Orchestrator(WatchLoop):
         old = event.old
         matters = not isinstance(old, Node) or event.kind != StoreAction.KIND_UPDATE or is_news_for_tasks(old, node)
         for task in self._store.tasks.by("node", node.id):
-            # Where a task moves to has to be ready.
+            # Moves, presumed-lost tasks and non-replica tasks depend on every change to their node, such as its
+            # readiness.
             if matters or task.moves or is_presumed_lost(task) or not is_replica(task):
                 self._touch(task.service_id)
         if matters:

@@ -1,7 +1,7 @@
-"""Ends the tasks of `flota run` and `flota debug` (control/one_offs.py creates them). Pure.
+"""Shuts down the one-off tasks of `flota run` and `flota debug`, which control/one_offs.py creates. Pure.
 
-Such a task may be a migration. So it is never replaced, and goes on when its service is updated, scaled, stopped or put
-to sleep. Its node ends it when its client is gone (worker/tasks/clients.py).
+A one-off task may be a database migration. It is therefore never replaced, and keeps running when its service is
+updated, scaled, stopped or put to sleep. Its node stops it when its client disconnects (worker/tasks/clients.py).
 """
 
 from collections.abc import Iterable
@@ -19,14 +19,14 @@ PLACEMENT_TIMEOUT = 60.0
 
 
 def tidy(service: Service, world: World, decision: Decision) -> None:
-    """Make history of the service's one-off tasks that are over, or cannot go on."""
+    """Shut down the service's one-off tasks that have finished or cannot continue."""
     for task in tasks_of(world.tables, service.id, ONE_OFFS):
         if task.desired_state <= TaskState.TASK_STATE_COMPLETE and (why := _why_over(task, world, decision)):
             decision.groups += drop(service, [task], TaskState.TASK_STATE_SHUTDOWN, world, why)
 
 
 def waits_for(tasks: Iterable[Task]) -> str:
-    """The one-off task that has a volume in the place of its one writer, in words; empty if there is none."""
+    """Describe the one-off task that has exclusive use of one of the service's volumes. Empty if there is none."""
     for task in filter(is_one_off, tasks):
         if task.one_off.sole_volumes and not is_terminal(task):
             name = f"{task.service_annotations.name}.{slot_name(task.slot)}"

@@ -1,8 +1,8 @@
-"""The task reaper: deletes tasks that were to be removed and have stopped, and history beyond the limit.
+"""The task reaper: deletes stopped tasks that are marked for removal, and task history beyond the retention limit.
 
-A slot (or node, for global services) keeps as many tasks as the cluster says, the live one included; with a limit on
-restarts `max_attempts` + 1. Only tasks that have ended are ever deleted, oldest first, and none that a decision rests
-on (`_still_needed`): the limit never decides what runs. Semantics: SwarmKit's manager/orchestrator/taskreaper.
+A slot (or node, for global services) keeps as many tasks as the cluster's limit, including the live one. With a restart
+limit it keeps `max_attempts` + 1. Only terminated tasks are deleted, oldest first. Tasks that a decision depends on are
+kept (`_still_needed`), so the limit never affects scheduling. Based on SwarmKit's manager/orchestrator/taskreaper.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,9 +24,9 @@ from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import TaskState
 
 DEFAULT_LIMIT = 5
-# Seconds in which deletions gather; nothing waits for them.
+# Seconds for which deletions are batched. Deletions are not urgent.
 _GATHER = 0.25
-# Slots looked at in one go.
+# Slots checked per iteration.
 _SLOTS_AT_ONCE = 2000
 
 SlotKey = tuple[str, int | str]
@@ -38,7 +38,7 @@ def slot_of(task: Task) -> SlotKey:
 
 
 def limit_for(cluster: Cluster | None, service: Service | None) -> int:
-    """How many tasks a slot keeps; negative = all."""
+    """Return the number of tasks that a slot keeps. A negative number means no limit."""
     orchestration = cluster.spec.orchestration if cluster is not None else None
     limit = DEFAULT_LIMIT
     if orchestration is not None and orchestration.HasField("task_history_retention_limit"):
@@ -48,7 +48,7 @@ def limit_for(cluster: Cluster | None, service: Service | None) -> int:
 
 
 def may_go(task: Task, node: Node | None) -> bool:
-    """Whether no report of this task can come any more."""
+    """Whether the task can be deleted because no further status report can arrive for it."""
     if task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task):
         return False
     return (
@@ -59,18 +59,18 @@ def may_go(task: Task, node: Node | None) -> bool:
 
 
 def surplus(slot: Sequence[Task], limit: int, tables: ReadTables) -> list[Task]:
-    """Which tasks of a slot's history go, oldest first."""
+    """Return the tasks to delete from a slot's history, oldest first."""
     too_many = len(slot) - limit
     if limit < 0 or too_many <= 0:
         return []
     oldest_first = sorted(slot, key=lambda task: (creation_order(task.meta), task.meta.version.index))
-    # No decision rests on one-off tasks.
+    # No decision depends on one-off tasks.
     service = None if is_one_off(slot[0]) else tables.services.get(slot[0].service_id)
     if service is not None and is_scheduled(service):
-        # Its tasks go run by run (runs.py).
+        # runs.py removes a scheduled job's tasks one run at a time.
         return []
     needed = _still_needed(service, oldest_first) if service is not None else set()
-    # What is still wanted is never history, even if it has ended: its successor is yet to be made.
+    # A terminated task that is still wanted must be kept, because its replacement has not been created yet.
     old = [
         task
         for task in oldest_first
@@ -82,8 +82,8 @@ def surplus(slot: Sequence[Task], limit: int, tables: ReadTables) -> list[Task]:
 
 
 def _still_needed(service: Service, slot: Sequence[Task]) -> set[str]:
-    """The ids of the tasks of a slot (oldest first) that are kept whatever the limit is."""
-    # The newest says whether the slot is given up, complete or stopped.
+    """Return the ids of the tasks that are kept regardless of the limit. `slot` is sorted oldest first."""
+    # The newest task shows whether the slot has failed permanently, completed or been stopped.
     needed = {slot[-1].id, service.update_status.failed_task_id}
     resumed = [task for task in slot if task.HasField("resumed_at")]
     if resumed:
@@ -93,21 +93,21 @@ def _still_needed(service: Service, slot: Sequence[Task]) -> set[str]:
         needed.add(first.id)
     if is_job(service):
         needed |= {task.id for task in slot if task.status.state == TaskState.TASK_STATE_COMPLETE}
-    # The rebalancer avoids the nodes where a move failed lately.
+    # The rebalancer avoids nodes on which a move failed recently.
     lately = seconds(slot[-1].meta.created_at) - FAILURES_COUNT_FOR
     needed |= set({task.node_id: task.id for task in slot if failed_to_move(task, lately)}.values())
     return needed
 
 
 class TaskReaper(WatchLoop):
-    """A loop of the leader."""
+    """The leader loop that deletes old tasks."""
 
     name = "task reaper"
     kinds = ("task", "node", "cluster", "service")
 
     def __init__(self, store: Store, clock: Clock) -> None:
         super().__init__(store, clock)
-        # Dicts keep their order, so that a simulation does the same each time; the values mean nothing.
+        # Dicts are used as ordered sets, so that simulations are deterministic.
         self._to_remove: dict[str, None] = {}
         self._slots: dict[SlotKey, None] = {}
 
@@ -132,13 +132,13 @@ class TaskReaper(WatchLoop):
                         self._note_task(task)
             elif isinstance(event.object, Service):
                 if isinstance(event.old, Service) and event.old.update_status != event.object.update_status:
-                    # Its witnesses may go now.
+                    # The tasks that the update was judged by may no longer be needed.
                     self._slots |= {slot_of(task): None for task in self._store.tasks.by("service", event.object.id)}
             elif event.kind == StoreAction.KIND_UPDATE:
                 do_at_once(self._begin())
 
     def _note_task(self, task: Task) -> None:
-        # A place on a network that its container has left is of no use any more.
+        # A terminated network attachment task of a standalone container is removed immediately.
         is_left = bool(task.attachment_of) and is_terminal(task)
         if task.desired_state == TaskState.TASK_STATE_REMOVE or is_left:
             self._to_remove[task.id] = None
@@ -147,7 +147,7 @@ class TaskReaper(WatchLoop):
         return bool(self._to_remove or self._slots)
 
     async def _round(self) -> float:
-        """Delete what may go now."""
+        """Delete the tasks that are no longer needed."""
         tables = self._store
         slots = list(islice(self._slots, _SLOTS_AT_ONCE))
         for key in slots:

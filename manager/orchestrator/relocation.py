@@ -1,17 +1,17 @@
-"""Moves running tasks to other nodes, in their service's update order and at its pace.
+"""Moves running tasks to other nodes, using their service's update order and pace. Pure.
 
-Moves for drains, reboots and evictions begin here (relocation_policy.py says which), a rebalance's in
-rebalance/loop.py. The new
-task (`Task.moves`) is on standby until it has a node and its turn has come: at most `parallelism` slots are changing at
-a time, by a move or by an update, and each counts for `delay` after its new task runs.
+This module starts the moves for drains, reboots and evictions (see relocation_policy.py). rebalance/loop.py starts
+rebalancing moves. The new task (`Task.moves`) is on standby until it has a node and parallelism allows it to proceed.
+At most `parallelism` slots change at a time, counting both moves and updates. A slot counts until `delay` after its new
+task starts.
 
-- stop-first: the old task is told to stop, and the restart rules start the new one when it has.
-- start-first: the new task starts, and the old one stops when that has started (start_time.py). If the new one fails,
-the
-  old one runs on: a drain or an eviction tries again after the restart delay, a rebalance does not.
+With stop-first, the old task is shut down, and the restart rules start the new task once it has stopped.
 
-Pure. Only replicated services move: a global service's task belongs to its node. (Docker's drain stops all tasks at
-once, moby#34139.)
+With start-first, the old task stops once the new task has started (start_time.py). If the new task fails, the old task
+keeps running. A drain or an eviction then retries after the restart delay, but a rebalance does not.
+
+Only tasks of replicated services move, because a global service's task belongs to its node. Docker's drain stops all
+tasks at once (moby#34139).
 """
 
 import math
@@ -49,7 +49,7 @@ _READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_R
 
 
 def pair_of(slot: Slot) -> tuple[Task, Task] | None:
-    """The task that is being moved and still wanted, and the one that takes its place; None when there is none."""
+    """Return the slot's (old, new) tasks if a move is in progress and the old task is still wanted."""
     for new in slot.live:
         if new.moves and new.desired_state <= _RUNNING:
             for old in slot.live:
@@ -59,7 +59,7 @@ def pair_of(slot: Slot) -> tuple[Task, Task] | None:
 
 
 def failed_to_move(task: Task, since: float) -> bool:
-    """Whether the task was moved to its node and failed there at once, after `since` (wall seconds)."""
+    """Whether the task was created by a move and failed soon after starting, later than the Unix time `since`."""
     failed = task.moves and ended_by_itself(task) and task.status.state != TaskState.TASK_STATE_COMPLETE
     return failed and (ran_for(task) or 0.0) < STABLE_AFTER and stopped_at(task) > since
 
@@ -80,7 +80,7 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
         slot.key: drop(service, [task], _SHUTDOWN, world, f"the move is off: {task.status.error}", MOVE)
         for slot in live
         for task in slot.live
-        # The one node that it was meant for cannot take it after all.
+        # The move's chosen target node turned out not to fit the task.
         if task.moves and task.node_id and has_no_room(task)
     }
     if pairs or leaving:
@@ -90,7 +90,7 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
             if slot.key not in groups:
                 may_go = free > 0 or _cannot_wait(old, world)
                 groups[slot.key] = _continue(service, slot, old, new, may_go, world, decision)
-                # One that the scheduler has yet to look at will want its turn in a moment.
+                # A task that the scheduler has not processed yet also counts, because it will soon be ready.
                 free -= new.standby and (standby.has_place(new) or not has_no_room(new))
         for slot, old in leaving:
             if len(slot.live) > 1:
@@ -103,7 +103,7 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
 
 
 def begin(service: Service, old: Task, world: World, node_id: str, why: str) -> Group:
-    """Make the task that takes the place of `old`: on a given node, or ("") wherever there is room."""
+    """Create the replacement for `old` on `node_id`, or on any suitable node if `node_id` is empty."""
     new = successor_of(service, old.slot, old, world, _READY, node_id, why, MOVE)
     succeed(new, old)
     new.moves = True
@@ -113,7 +113,7 @@ def begin(service: Service, old: Task, world: World, node_id: str, why: str) -> 
 
 
 def is_changing(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> bool:
-    """Whether the slot counts against parallelism: a move, or the update in progress, has begun and is not over."""
+    """Whether the slot counts against parallelism, because a move or the current update is in progress in it."""
     for task in slot.live:
         if task.desired_state > _RUNNING or not (task.moves or (task.replaces and is_under_way(service))):
             continue
@@ -145,7 +145,10 @@ def _why(service: Service, old: Task, world: World) -> str:
 
 
 def _clear_the_way(service: Service, slot: Slot, old: Task, world: World) -> list[Group]:
-    """An update has a second task in the slot. It ends what it began, unless it has failed, or is held without room."""
+    """Cancel an update's new task in a slot whose old task must move.
+
+    The new task is kept unless the update has failed, is at its gate, or is paused while the task is unschedulable.
+    """
     tried = [task for task in slot.live if task is not old]
     if not (has_failed(service) or service.gate.stage) and not (is_paused(service) and all(map(has_no_room, tried))):
         return []
@@ -157,7 +160,7 @@ def _continue(
 ) -> list[Group]:
     needed = is_moved(service, old, world.tables)
     if has_ended(old, world) and not needed:
-        # Lost, or to be stopped at once: the restart rules see that its successor is there already.
+        # The old task is lost or must stop immediately. The restart rules will use the existing replacement.
         return []
     if has_ended(new, world):
         if needed and is_terminal(new) and waits(new, world.now):
@@ -191,7 +194,7 @@ def _give_up(service: Service, slot: Slot, old: Task, new: Task, needed: bool, w
         schedule(again, new, world.node(new.node_id), world.now, slot.tasks)
         again.replaces = old.id
         again.moves = again.standby = True
-        # The slot's task runs all the while: no restart attempt is used up.
+        # The old task is still running, so a failed move does not use up a restart attempt.
         again.restarts.attempts = old.restarts.attempts
         again.restarts.recent[:] = old.restarts.recent
     return group

@@ -1,4 +1,4 @@
-"""Which running tasks that have to leave their node are moved (migration.py); the others are stopped at once. Pure."""
+"""Decides whether a task that must leave its node is moved (relocation.py) or stopped immediately. Pure."""
 
 from collections.abc import Iterator
 
@@ -19,7 +19,7 @@ from flota.v1.volume_moves import outlasts_drain
 
 
 def is_draining(node: Node | None) -> bool:
-    """Whether the node is to be emptied, and can still run what it has."""
+    """Whether the node is being drained and is not down, so that its tasks can keep running until they move."""
     return (
         node is not None
         and availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN
@@ -33,10 +33,10 @@ def starts_first(service: Service) -> bool:
 
 
 def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
-    """Whether a task has to leave its node, and runs on until its move is due.
+    """Whether the task must leave its node but keeps running until it is moved.
 
-    Not when the machine cannot wait, as it shuts down. And a task that stops first and that no other node may run is
-    not moved but stopped: that is what was asked for by draining its only node, or taking the label away.
+    A stop-first task is stopped instead if its machine is shutting down. It is also stopped if no other node can run
+    it, because the operator asked for that by draining its only node or removing the label.
     """
     if not serves(task):
         return False
@@ -51,15 +51,15 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
         is_up = (other.status.state != NodeState.NODE_STATE_DOWN for other in _other_nodes(node, tables))
         return starts_first(service) and any(is_up)
     if is_away(node):
-        # Its daemon is stopped, so the task cannot stop first.
+        # The node is unreachable, so the task cannot be stopped first.
         return starts_first(service)
     return starts_first(service) or any(_may_run(task, node, other, tables) for other in _other_nodes(node, tables))
 
 
 def moves_before_reboot(service: Service, task: Task, node: Node, tables: ReadTables) -> bool:
-    """Whether the task leaves a node that is to be rebooted. The others run until the machine shuts down.
+    """Whether the task moves before its node is rebooted. Other tasks run until the machine shuts down.
 
-    A task that has to be beside another service stays, because that one may.
+    A task with an affinity to another service stays, because that service's task may stay.
     """
     if not _gets_successor(service, task) or not is_replica(task):
         return False
@@ -73,16 +73,17 @@ def _gets_successor(service: Service, task: Task) -> bool:
 
 
 def leaves_with_its_volume(task: Task, tables: ReadTables) -> bool:
-    """Whether a task that has to leave its node runs on until controllers/moves takes it along with its volume.
+    """Whether a task that must leave its node keeps running until it is moved together with its volume.
 
-    Not if no other node may run it, as above; nor when the machine shuts down: then it waits for its return.
+    False if no other node can run the task. Also false if the machine is shutting down, in which case the task waits
+    for it.
     """
     node = tables.nodes.get(task.node_id) if task.spec.container.mounts else None
     if node is None or node.status.state == NodeState.NODE_STATE_DOWN or node.description.shutting_down:
         return False
     here = [home for home in binding_homes(task, tables) if home.node_id == node.id]
     if not is_draining(node):
-        # A volume does not follow those that only read it.
+        # A volume moves only with its writers, not with its readers.
         here = [home for home in here if task.service_annotations.name in home.writers]
     if not here or task.HasField("job_iteration"):
         return False
@@ -91,7 +92,7 @@ def leaves_with_its_volume(task: Task, tables: ReadTables) -> bool:
 
 
 def _other_nodes(node: Node, tables: ReadTables) -> Iterator[Node]:
-    """Silent ones too: their silence must not end a task that waits for a place on them."""
+    """Yield the other active nodes. Unreachable nodes count, so that a task waiting to move there is not stopped."""
     return (
         other
         for other in tables.nodes
@@ -102,7 +103,7 @@ def _other_nodes(node: Node, tables: ReadTables) -> Iterator[Node]:
 
 
 def _may_run(task: Task, node: Node, other: Node, tables: ReadTables) -> bool:
-    """Whether `other` could take the task from `node`, given resources."""
+    """Whether the task could move from `node` to `other`, ignoring CPU and memory."""
     if not _suits(task, other, tables) or any(other.id not in one.node_ids for one in bindings(task, tables)):
         return False
     bound = followed_volumes(task)
@@ -111,7 +112,7 @@ def _may_run(task: Task, node: Node, other: Node, tables: ReadTables) -> bool:
 
 
 def _suits(task: Task, other: Node, tables: ReadTables) -> bool:
-    """Likewise, given its volumes too."""
+    """Whether `other` meets the task's placement rules, ignoring CPU, memory and volumes."""
     placement = task.spec.placement
     if not task_fits(task, other):
         return False
@@ -126,7 +127,7 @@ def _suits(task: Task, other: Node, tables: ReadTables) -> bool:
 
 
 def has_limit_per_node(task: Task) -> bool:
-    """Whether a node takes only some of its service's tasks."""
+    """Whether the number of the service's tasks per node is limited."""
     return bool(task.spec.placement.max_replicas) or _is_one_per_node(task)
 
 

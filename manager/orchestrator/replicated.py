@@ -1,7 +1,6 @@
-"""Replicated services: have as many live slots as the service wants.
+"""Replicated services: keeps the number of live slots equal to the replica count. Pure.
 
-Pure: given a service, its tasks and its nodes, what is to be written. Semantics: SwarmKit's
-manager/orchestrator/replicated.
+Based on SwarmKit's manager/orchestrator/replicated.
 """
 
 from flota.manager.orchestrator import relocation
@@ -13,12 +12,12 @@ from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import TaskState
 
-# Slots that one decision fills: a tenth of a second's work. The next one goes on.
+# The maximum number of slots that one decision fills, about 0.1 s of work. The next decision fills the rest.
 AT_ONCE = 2000
 
 
 def decide(service: Service, world: World) -> Decision:
-    """What to write so that the service gets nearer to its spec."""
+    """Return the writes that move the service towards its spec."""
     decision = Decision()
     slots = by_slot(service, world.tables.tasks.by("service", service.id), per_node=False)
     live = [slot for slot in slots.values() if slot.live]

@@ -1,16 +1,15 @@
-"""The restart supervisor: whether a task that ended gets a successor, when the successor may start, and when it does.
+"""The restart supervisor: decides whether a terminated task is replaced, and when its replacement starts. Pure.
 
-A task is never restarted. Its successor is made at once, wanted READY (so that its image and network can be prepared),
-and names the one it `replaces` and the time it may not start `not_before`. It becomes wanted RUNNING when that time
-has come and the slot's former tasks have stopped, are on nodes that are down, or have had their own grace period and a
-minute more to stop; a task that writes to a mount is awaited without that limit. All of this is stored in the tasks,
-so a new leader continues it.
+A task is never restarted in place. Its replacement is created immediately with desired state READY, so that its image
+and network can be prepared. The replacement stores the old task's id (`replaces`) and its earliest start
+(`not_before`). Its desired state becomes RUNNING after that time, once each earlier task of the slot has stopped, is on
+a down node, or has exceeded its grace period by a minute. There is no time limit for a task that writes to a mount. All
+of this state is stored in the tasks, so it survives a failover.
 
-Only a task that ended by itself uses up a restart attempt or makes its successor wait. After short runs in a row the
-wait doubles. The counts are handed from task to task (`Task.restarts`).
+Only a task that terminated on its own uses up a restart attempt or causes a restart delay. The delay doubles after
+consecutive short runs. Each task inherits the counters from its predecessor (`Task.restarts`).
 
-Pure functions. Semantics: SwarmKit's manager/orchestrator/restart, which counts drains and lost nodes too, and has no
-backoff.
+Based on SwarmKit's manager/orchestrator/restart, which also counts drains and lost nodes, and has no backoff.
 """
 
 import math
@@ -26,8 +25,8 @@ from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, RestartPolicy, TaskState
 
-# Seconds a successor waits for its predecessor to stop, beyond the grace that one has (SwarmKit's TaskTimeout, which
-# knows no grace).
+# Seconds that a replacement waits for the old task to stop, in addition to the grace period. This is SwarmKit's
+# TaskTimeout, which ignores the grace period.
 STOP_TIMEOUT = 60.0
 
 _BY_ITSELF = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
@@ -36,15 +35,15 @@ NodeOf = Callable[[str], Node | None]
 
 
 def stopped_at(task: Task) -> float:
-    """When the managers learned that the task had stopped (their clock, not the worker's)."""
+    """Return the time at which the managers learned that the task had stopped, on the managers' clock."""
     status = task.status
     return seconds(status.applied_at if status.HasField("applied_at") else status.timestamp)
 
 
 def ran_for(task: Task) -> float | None:
-    """Seconds for which a task that has ended ran; None if it never did.
+    """Return how many seconds a terminated task ran, or None if it never started.
 
-    By its node's clock: reports that come late, because no manager led, do not make a run longer.
+    Uses the node's clock, so that reports delayed by a leader election do not lengthen the run.
     """
     if not task.HasField("running_since_on_node"):
         return None
@@ -55,20 +54,20 @@ def ran_for(task: Task) -> float | None:
 
 
 def ended_by_itself(task: Task) -> bool:
-    """Whether the task's program ended, or could not start: it was neither told to stop nor lost with its node."""
+    """Whether the task exited or failed to start, rather than being shut down or lost with its node."""
     return task.status.state in _BY_ITSELF and not (task.interrupted or task.status.lost)
 
 
 def _attempts(task: Task, slot: Iterable[Task]) -> tuple[int, list[float]]:
-    """How many restarts after failures came before `task` and count at its end, and when those in the window were."""
+    """Return the number of earlier restarts that count against `max_attempts`, and their times if there is a window."""
     if task.HasField("restarts") or not task.HasField("not_before"):
         count, times = task.restarts.attempts, list(task.restarts.recent)
     else:
-        # An older release made it, which counted from the history.
+        # An older release created the task and stored no counters, so count the slot's history.
         before = [one for one in slot if one.id != task.id and one.spec_version == task.spec_version]
         times = [stopped_at(one) for one in before if ended_by_itself(one)]
         count = len(times)
-    # Its node restarted it while no manager answered.
+    # Add the restarts that the node performed locally while no manager was reachable.
     container = task.status.container
     window = task.spec.restart.window.ToNanoseconds() / 1e9
     if not window:
@@ -79,7 +78,7 @@ def _attempts(task: Task, slot: Iterable[Task]) -> tuple[int, list[float]]:
 
 
 def should_restart(service: Service, task: Task, slot: Sequence[Task]) -> bool:
-    """Whether `task`, which has ended or has to leave its node, gets a successor. `slot` has its slot's kept tasks."""
+    """Whether `task`, which has terminated or must leave its node, is replaced. `slot` is its slot's history."""
     policy = task.spec.restart
     condition = policy.condition
     if condition == RestartPolicy.CONDITION_ANY and is_job(service):
@@ -98,7 +97,7 @@ def should_keep_running(task: Task) -> bool:
 
 
 def succeed(successor: Task, task: Task) -> None:
-    """Write into `successor` whose place it takes, and the failures in the slot so far."""
+    """Link `successor` to the task that it replaces, and copy the restart counters."""
     successor.replaces = task.id
     expect_ports(successor, task)
     successor.former_node_id = (
@@ -112,14 +111,14 @@ def succeed(successor: Task, task: Task) -> None:
 
 
 def schedule(successor: Task, task: Task, node: Node | None, now: float, slot: Iterable[Task] = ()) -> None:
-    """Write into `successor` which task it waits for and how long, and count that one's failure.
+    """Link `successor` to `task`, set its earliest start time, and update the restart counters.
 
-    The restart delay applies only to a task that ended by itself, while SwarmKit applies it to every task. A task that
-    was drained, evicted or lost is replaced at once, unless that happens repeatedly.
+    The restart delay applies only to a task that terminated on its own, whereas SwarmKit applies it to every task. A
+    task that was drained, evicted or lost is replaced immediately, unless that happens repeatedly.
     """
     succeed(successor, task)
     successor.standby = task.standby
-    # A move is not over until a task has run in the new place.
+    # A move is complete only once a task has run on the new node.
     successor.moves = task.moves and not task.HasField("running_since") and ended_by_itself(task)
     delay = _delay(task, now)
     successor.not_before.CopyFrom(timestamp(now + delay))
@@ -153,7 +152,7 @@ def _delay(task: Task, now: float) -> float:
 
 
 def why_ended(task: Task, node: Node | None) -> str:
-    """For people: why a task needs a successor."""
+    """Return a human-readable reason why the task needs a replacement."""
     status = task.status
     match status.state:
         case TaskState.TASK_STATE_COMPLETE:
@@ -172,7 +171,7 @@ def why_ended(task: Task, node: Node | None) -> str:
 
 
 def restarts_in_words(service: Service, task: Task, slot: Iterable[Task], now: float) -> str:
-    """For people: when the successor starts, and how many there may be."""
+    """Describe when the replacement task starts, and how many restart attempts are used."""
     delay = _delay(task, now)
     text = f"starts {delay:g} s later" if delay else "starts at once"
     if ended_by_itself(task) and delay > delay_of(task.spec.restart):
@@ -182,7 +181,7 @@ def restarts_in_words(service: Service, task: Task, slot: Iterable[Task], now: f
 
 
 def no_restart_in_words(service: Service, task: Task) -> str:
-    """For people: why a task that ended gets no successor."""
+    """Describe why a terminated task is not replaced."""
     policy = task.spec.restart
     if has_done_its_work(service, task):
         return "it has done its work"
@@ -194,11 +193,11 @@ def no_restart_in_words(service: Service, task: Task) -> str:
 
 
 def may_start_at(task: Task, slot: Iterable[Task], node_of: NodeOf, waits_restart_at: float = 0.0) -> float:
-    """When a task that is wanted READY may become wanted RUNNING (wall seconds; 0 = at once).
+    """Return the Unix time at which a task with desired state READY may start. 0 means immediately.
 
-    It waits for every task of its slot that is to stop: the one it replaces may itself never have run, and have
-    waited for yet another. The time is an upper bound: they may have stopped before. A task on standby
-    waits without a bound while another one is wanted in its slot (standby.py).
+    The task waits for every stopping task in its slot, because its direct predecessor may itself have been waiting for
+    another. The time is an upper bound, as these tasks may stop sooner. A standby task waits indefinitely while another
+    task in its slot is wanted (standby.py).
     """
     slot = list(slot)
     if task.standby and any(one.id != task.id and one.desired_state <= TaskState.TASK_STATE_RUNNING for one in slot):
@@ -209,15 +208,15 @@ def may_start_at(task: Task, slot: Iterable[Task], node_of: NodeOf, waits_restar
 
 
 def _gone_by(task: Task, node: Node | None, waits_restart_at: float) -> float:
-    """When a task that was told to stop counts as gone even if its node, which is there, never says so."""
+    """Return the time after which a stopping task counts as stopped, even if its node never reports it."""
     container = task.spec.container
     if any(map(is_written_storage, container.mounts)):
-        # It may still complete a write. Its node reports it as stuck meanwhile.
+        # The task may still be writing to its storage. Its node reports it as stuck in the meantime.
         return math.inf
     grace = float(STOP_GRACE_SECONDS)
     if container.HasField("stop_grace_period"):
         grace = container.stop_grace_period.seconds + container.stop_grace_period.nanos / 1e9
-    # It was written last when it was told to stop, or later. A node that was away hears of it on its return.
+    # The task's last update is no earlier than the stop request. An unreachable node gets the request when it returns.
     told = max(seconds(task.meta.updated_at), seconds(node.status.since) if node is not None else 0.0)
     return max(told, waits_restart_at) + grace + STOP_TIMEOUT
 
@@ -234,9 +233,10 @@ def stopping(task_id: str, slot: Iterable[Task], node_of: NodeOf) -> list[Task]:
 
 
 def waits(task: Task, now: float) -> bool:
-    """Whether a task is a successor whose own delay is not over.
+    """Whether the task is a replacement whose restart delay has not elapsed.
 
-    If it ends before (its image cannot be pulled, say), its successor is not made yet: no tight loop.
+    If such a task fails early, for example on an image pull, it is not replaced until the delay is over. This avoids a
+    tight loop.
     """
     return (
         task.desired_state == TaskState.TASK_STATE_READY

@@ -1,6 +1,7 @@
-"""The tasks of a scheduled job: those of its active run, with the spec that the run began with, and those of past runs.
+"""Manages the tasks of a scheduled job's active and past runs. Pure.
 
-Pure. controllers/schedules/ starts and ends runs; within a run the rules of jobs.py hold.
+controllers/schedules/ starts and ends runs. A run keeps the spec that it started with, and follows the rules in
+jobs.py.
 """
 
 import copy
@@ -17,12 +18,12 @@ from flota.v1.schedules_pb2 import JobRun
 from flota.v1.task_states import ORCHESTRATED, is_one_off
 from flota.v1.types_pb2 import TaskState
 
-# In the environment of a run's tasks: a retry has the same value, so a program can tell what it has done already.
+# The environment variable with the run's name. Retries get the same value, so a program can detect work already done.
 RUN_VARIABLE = "FLOTA_RUN"
 
 
 def decide(service: Service, world: World) -> Decision:
-    """Stop what is left of earlier runs, then go on with the active one."""
+    """Stop the remaining tasks of earlier runs, then reconcile the active run."""
     if retired := retire(service, world):
         return Decision(retired)
     status = service.schedule_status
@@ -61,7 +62,7 @@ def as_job(service: Service) -> Service:
 
 
 def retire(service: Service, world: World) -> list[Group]:
-    """Stop the tasks of runs that are over. Those of the newest, and of the last failed one, stay for their logs."""
+    """Stop the tasks of finished runs. Tasks of the newest runs and of the last failed run are kept for their logs."""
     status = service.schedule_status
     started = [run for run in status.history if run.HasField("started_at")]
     failed = [run for run in started if run.state in (JobRun.STATE_FAILED, JobRun.STATE_TIMED_OUT)]
@@ -75,7 +76,7 @@ def retire(service: Service, world: World) -> list[Group]:
         if (run := kept.get(task.job_iteration.index)) is None:
             groups += drop(service, [task], TaskState.TASK_STATE_REMOVE, world)
         elif task.HasField("set_aside"):
-            # Its worker shall stop it as soon as it is back.
+            # Clear the presumed-lost mark, so that the worker stops the task when it reconnects.
             released = copy.deepcopy(task)
             released.ClearField("set_aside")
             groups.append(Group(service.id, update=[released]))

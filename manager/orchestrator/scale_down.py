@@ -1,4 +1,4 @@
-"""Which slots go when a service has too many: first those that serve least. Pure."""
+"""Chooses the slots to remove in a scale-down, least useful first. Pure."""
 
 from collections import Counter
 
@@ -10,15 +10,15 @@ from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
 
-# How much a task serves, most first.
+# Task ranks, from most to least useful.
 _SERVES, _LEAVES, _CRASHES, _UNREACHABLE, _STARTS, _ENDED, _NO_NODE = range(7)
 
 
 def keep_order(service: Service, slots: list[Slot], world: World) -> list[Slot]:
-    """Slots in the order in which they are kept; the last ones go first.
+    """Sort slots from most to least worth keeping.
 
-    Among those that serve alike, the nth copy on a node goes before any (n-1)th, then outdated tasks before others,
-    then higher numbers before lower ones.
+    Among equally useful slots, tasks on nodes with more replicas are removed first, then outdated tasks, then higher
+    slot numbers.
     """
     ranked = []
     for slot in slots:
@@ -32,7 +32,7 @@ def keep_order(service: Service, slots: list[Slot], world: World) -> list[Slot]:
         order.append((use, copies[node_id], slot))
     order.sort(key=lambda entry: entry[:2])
     kept = [slot for _, _, slot in order]
-    # A single replica that was scaled up, and is scaled down again, goes on with its data.
+    # Keep the slot that is on its volume's node, so that scaling up and back down preserves a single replica's data.
     at_home = next((slot for slot in kept if any(_is_at_home(task, world) for task in slot.live)), None)
     return sorted(kept, key=lambda slot: slot is not at_home)
 

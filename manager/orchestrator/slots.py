@@ -1,8 +1,8 @@
-"""Slots: the places of a service that hold one task at a time, and what every kind of service does with them.
+"""Slot handling shared by all service modes. A slot is a position in a service that runs one task at a time.
 
-A replicated service has numbered slots, a global one has a slot per node. A slot keeps its old tasks as history. Here
-is how slots are read, how ended tasks get successors and how waiting successors are let go; which slots there should
-be is decided in `replicated`, `global_services` and `jobs`, and replacing outdated tasks in `update`.
+A replicated service has numbered slots, and a global service has one slot per node. A slot keeps its old tasks as
+history. This module groups tasks into slots, replaces terminated tasks and starts waiting replacements. `replicated`,
+`global_services` and `jobs` decide which slots exist, and `update` replaces outdated tasks.
 """
 
 import math
@@ -63,20 +63,20 @@ Key = int | str
 
 @dataclass
 class World:
-    """What a decision may look at: the tables, the time and chance."""
+    """The inputs of a decision: the store's tables, the current time and a random source."""
 
     tables: ReadTables
     now: float
     rng: Random
-    # Since when this manager leads (wall seconds): deadlines wait until the nodes could report to it.
+    # The Unix time at which this manager became leader. Deadlines are extended until the nodes can report to it.
     leads_since: float = 0.0
-    # What the service at hand waits for before its update goes on; "" = nothing.
+    # The unmet dependency that blocks the current service's update. Empty if there is none.
     held: str = ""
-    # From when on every worker can have found this leader (wall seconds).
+    # The Unix time by which every reachable worker should have connected to this leader.
     found_by: float = 0.0
-    # Slots of the service at hand that wait for returned.py: a task was set aside, and its node is back or may be.
+    # Slots of the current service that returned.py must decide first, because a presumed-lost task's node may be back.
     undecided: frozenset[Key] = frozenset()
-    # Why a service cannot go back to its previous spec; "" = it can.
+    # Returns the reason why a service cannot be rolled back, or "" if it can.
     rollback_refusal: Callable[[Service], str] = lambda _: ""
 
     @property
@@ -84,7 +84,7 @@ class World:
         return next(iter(self.tables.clusters), None)
 
     def in_slot(self, service_id: str, key: Key) -> list[Task]:
-        """All tasks of a slot, also those that are to be deleted."""
+        """Return all tasks of a slot, including tasks marked for removal."""
         return self.tables.tasks.by("slot", (service_id, key))
 
     def make_newest(self, task: Task, slot: Iterable[Task]) -> None:
@@ -94,28 +94,28 @@ class World:
             task.resumed_index = max(one.meta.version.index for one in (task, *slot)) + 1
 
     def node(self, node_id: str) -> Node | None:
-        """A node by its id; None when it is gone."""
+        """Return the node, or None if it was removed."""
         return self.tables.nodes.get(node_id)
 
 
 @dataclass
 class Decision:
-    """What is to be written, and when to look again even if nothing happens (wall seconds)."""
+    """The writes to commit, and the Unix time at which to decide again even without an event."""
 
     groups: list[Group] = field(default_factory=list)
     wake_at: float | None = None
-    # Whether it waits for other services (dependencies.py).
+    # Whether the service is waiting for its dependencies (dependencies.py).
     waits: bool = False
-    # Ids of the tasks whose nodes are to be asked whether they still run.
+    # Ids of the tasks that their nodes should be asked to confirm as running.
     questions: set[str] = field(default_factory=set)
 
     def wake(self, at: float) -> None:
-        """Look again at `at`, or earlier."""
+        """Request another decision at `at` or earlier."""
         if at < (math.inf if self.wake_at is None else self.wake_at):
             self.wake_at = at
 
     def has_confirmation(self, task: Task, until: float, world: World) -> bool:
-        """Whether the task's node has confirmed that it ran until a time that has passed; if not, it is asked."""
+        """Whether the node has confirmed that the task ran until `until`. If not, request a confirmation."""
         if is_confirmed(task, until, world.tables):
             return True
         if not is_asked(task):
@@ -123,7 +123,7 @@ class Decision:
         return False
 
     def has_started(self, task: Task, monitor: float, world: World) -> bool:
-        """Whether the task may take another's place (start_time.py); if not, the decision is made again when it may."""
+        """Whether the task may replace another (start_time.py). If not, schedule a decision for when it may."""
         at = started_at(task, monitor)
         if at is None:
             return False
@@ -135,7 +135,7 @@ class Decision:
 
 @dataclass
 class Slot:
-    """All kept tasks of one place of a service, oldest first; `live` are those that make the place count as filled."""
+    """All stored tasks of one slot, oldest first. `live` are the tasks that occupy the slot."""
 
     key: Key
     tasks: list[Task]
@@ -147,10 +147,10 @@ class Slot:
 
 
 def by_slot(service: Service, tasks: Iterable[Task], per_node: bool) -> dict[Key, Slot]:
-    """Group a service's tasks, without those that are on their way out, and find out which are live.
+    """Group a service's tasks by slot, excluding tasks marked for removal, and determine the live ones.
 
-    A slot is live when it has a wanted task, or when its newest task has ended and is not to be restarted: a finished
-    task fills its place. A rollback refills such a slot once, so that it ends with tasks of the old spec.
+    A slot is live if it has a wanted task, or if its newest task has terminated and will not be restarted. A rollback
+    refills the latter kind of slot once, so that it ends with tasks of the old spec.
     """
     slots: dict[Key, Slot] = {}
     for task in tasks:
@@ -184,7 +184,7 @@ def _ended_in_this_attempt(service: Service, task: Task) -> bool:
 
 
 def _is_tried_again(service: Service, task: Task) -> bool:
-    """Whether the task failed in the update that a user has resumed since."""
+    """Whether the task failed during an update that a user has since resumed."""
     status = service.update_status
     if status.state != UpdateStatus.STATE_UPDATING or task.proven or ended_as_expected(service, task):
         return False
@@ -197,7 +197,7 @@ def _age(task: Task) -> tuple[int, int, int, str]:
 
 
 def _serves_beside(slot: Slot, task: Task, world: World) -> bool:
-    """Whether visitors have another task in the slot."""
+    """Whether another task in the slot is receiving traffic."""
     return any(
         other.status.state == TaskState.TASK_STATE_RUNNING
         and not other.on_trial
@@ -208,17 +208,17 @@ def _serves_beside(slot: Slot, task: Task, world: World) -> bool:
 
 
 def end_trials(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
-    """Have visitors sent to a task that was to take another's place, when that one is gone. True when there was one."""
+    """Route traffic to on-trial tasks whose predecessor is gone. Returns whether there were any."""
     alone = [task for task in slot.live if task.on_trial and not task.standby and not _serves_beside(slot, task, world)]
     decision.groups += [Group(service.id, update=[trusted(task, world.now)]) for task in alone]
     if alone:
-        # The task that is gone may need a successor, and the end of a trial is no event for the loop.
+        # The predecessor may still need a replacement, and ending a trial does not trigger another decision.
         decision.wake(world.now)
     return bool(alone)
 
 
 def has_ended(task: Task, world: World) -> bool:
-    """Whether a wanted task needs a successor: it stopped, or it cannot stay where it is."""
+    """Whether a wanted task needs a replacement, because it has terminated or must leave its node."""
     if is_terminal(task):
         return True
     leaves = task.evicted or (task.node_id and must_leave(world.node(task.node_id)))
@@ -226,7 +226,7 @@ def has_ended(task: Task, world: World) -> bool:
 
 
 def _awaited_until(service: Service, task: Task, world: World) -> float:
-    """Until when a task counts as running on a node that does not answer (wall seconds; 0 = its node is not away)."""
+    """Return the Unix time until which a task on an unreachable node counts as running. 0 for other tasks."""
     node = world.node(task.node_id) if task.node_id else None
     if node is None or node.status.state == NodeState.NODE_STATE_READY:
         return 0.0
@@ -235,7 +235,7 @@ def _awaited_until(service: Service, task: Task, world: World) -> float:
     at = replacing.lost_at(service, node, world.cluster)
     if task.desired_state <= TaskState.TASK_STATE_COMPLETE and node.status.HasField("silent_since"):
         at = max(at, world.tables.waits_restart_at + replacing.lost_after(service, world.cluster))
-    # A node that was DOWN under an earlier leader may have come back while there was none.
+    # A node that was DOWN under an earlier leader may have recovered during the election.
     is_open = task.desired_state <= TaskState.TASK_STATE_COMPLETE or at > world.leads_since
     return max(at, world.found_by) if is_open and seconds(node.status.since) < world.leads_since else at
 
@@ -258,10 +258,9 @@ def give_up(service: Service, tasks: Iterable[Task], world: World, decision: Dec
 
 
 def reconcile(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
-    """Give ended tasks of a live slot their successors and start those whose turn has come.
+    """Replace the terminated tasks of a live slot, and start replacements that are due.
 
-    True when something was done here, so that the updater keeps its hands off until that is committed; and while the
-    slot waits for a node that does not answer.
+    Returns True if the updater must skip the slot: it has uncommitted writes, or waits for an unreachable node.
     """
     if slot.key not in world.undecided and len(slot.live) == 1 and _is_settled(slot.live[0], world):
         return False
@@ -296,7 +295,7 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision) ->
 
 
 def _is_settled(task: Task, world: World) -> bool:
-    """Whether it runs and may stay, as nearly all tasks do: this spares a large service the other checks."""
+    """Whether the task is running and can stay. This fast path covers nearly all tasks of a large service."""
     if not serves(task) or task.on_trial or task.evicted:
         return False
     node = world.node(task.node_id)
@@ -304,7 +303,7 @@ def _is_settled(task: Task, world: World) -> bool:
 
 
 def _stopped_by(service: Service, in_slot: Iterable[Task], world: World) -> float:
-    """When the unwanted tasks of a slot whose nodes do not answer count as stopped (wall seconds)."""
+    """Return the Unix time at which the slot's unwanted tasks on unreachable nodes count as stopped."""
     unwanted = (task for task in in_slot if task.desired_state > TaskState.TASK_STATE_COMPLETE)
     return max((_awaited_until(service, task, world) for task in unwanted), default=0.0)
 
@@ -325,7 +324,8 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
     if replacing.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world):
         replacing.set_aside(stopped, task)
     if not replaced_already and not restarts and task is not slot.newest:
-        # An update or a move gave up a newer task beside it. This one says whether the slot stays empty.
+        # An update or move abandoned a newer task in this slot, but this task must determine whether the slot is
+        # refilled.
         world.make_newest(stopped, slot.tasks)
     group = Group(service.id, update=[stopped])
     if restarts:
@@ -339,7 +339,7 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
 
 
 def _takes_over(service: Service, other: Task, task: Task, world: World) -> bool:
-    """Whether `other` makes a successor of `task` needless: not if an update made it, and it does not get to run."""
+    """Whether `other` already serves as the replacement for `task`. False if `other` is outdated or stuck."""
     if other.moves and other.replaces == task.id:
         return True
     is_stable = serves(other) and world.now - ran_since(other) >= STABLE_AFTER
@@ -351,22 +351,23 @@ def successor_of(
     service: Service, key: Key, task: Task, world: World, desired: Desired, node_id: str = "", why: str = "",
     by: str = ORCHESTRATOR,
 ) -> Task:  # fmt: skip
-    """A new task in the place of `task`; with the spec of that one, while an update has not reached it."""
+    """Create a replacement for `task`. It keeps the old task's spec if an update has not reached the slot."""
     return fresh(version_for(service, task, world.tables), key, world, desired, node_id, why, by)
 
 
 def fresh(
     service: Service, key: Key, world: World, desired: Desired, node_id: str = "", why: str = "", by: str = ORCHESTRATOR
 ) -> Task:
-    """A new task for a slot; `why` is recorded."""
+    """Create a task for a slot. `why` is added to its decision log."""
     number = key if isinstance(key, int) else 0
     return new_task(world.cluster, service, number, node_id, desired, world.now, world.rng, why, by)
 
 
 def fill(service: Service, key: Key, world: World, node_id: str = "", why: str = "") -> Group:
-    """Make the first task of a slot that has none; it waits if tasks that were here before still run.
+    """Create a task for an empty slot. It waits for earlier tasks of the slot to stop.
 
-    Not if a request may wait for it, because the service was falling asleep.
+    A service with `sleep_after` does not wait unless it writes to shared files, because a request may be waiting for
+    the task.
     """
     running = TaskState.TASK_STATE_COMPLETE if is_job(service) else TaskState.TASK_STATE_RUNNING
     at_once = service.spec.HasField("sleep_after") and not _writes_to_shared_files(service)
@@ -387,7 +388,7 @@ def fill(service: Service, key: Key, world: World, node_id: str = "", why: str =
 
 
 def _writes_to_shared_files(service: Service) -> bool:
-    """Whether two tasks of one slot could write to the same files: a database allows that to one program at a time."""
+    """Whether two tasks of one slot could write to the same files, which would corrupt a database."""
     return any(
         mount.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and mount.source and not mount.read_only
         for mount in service.spec.task.container.mounts
@@ -397,7 +398,7 @@ def _writes_to_shared_files(service: Service) -> bool:
 def drop(
     service: Service, tasks: Iterable[Task], desired: Desired, world: World, why: str = "", by: str = ORCHESTRATOR
 ) -> list[Group]:
-    """Make tasks unwanted: SHUTDOWN keeps them as history, REMOVE does not. One group each; `why` is recorded."""
+    """Return one write per task that sets its desired state. SHUTDOWN keeps the task as history, REMOVE does not."""
     return [
         Group(service.id, update=[wanted(task, desired, world.now, why, by)])
         for task in tasks

@@ -1,7 +1,7 @@
-"""Since when a task runs, and from when on it counts as started: only then may it take another's place.
+"""Decides when a new task counts as started. Only a started task may replace another.
 
-A program that is about to fail runs for a moment, too. So a new task counts as started once it is healthy, or, without
-a health check, once it has run for the time in which an update watches for failures. (Swarm takes any task that runs.)
+A program that is about to fail also runs briefly. A new task therefore counts as started once it is healthy or, without
+a health check, once it has run for the update's monitor time. Swarm accepts any running task.
 """
 
 from flota.manager.clock import seconds
@@ -11,12 +11,12 @@ from flota.v1.types_pb2 import TaskState
 
 
 def ran_since(task: Task) -> float:
-    """When the managers learned that a task runs; of one that never ran, that it had ended (wall seconds)."""
+    """Return the Unix time at which the managers learned that the task was running, or else that it had terminated."""
     return seconds(task.running_since) if task.HasField("running_since") else stopped_at(task)
 
 
 def started_at(task: Task, monitor: float) -> float | None:
-    """When the task counts as started (wall seconds, perhaps yet to come); None while it does not run."""
+    """Return the Unix time, possibly in the future, at which the task counts as started. None if it is not running."""
     if task.status.state != TaskState.TASK_STATE_RUNNING or task.status.unready:
         return None
     since = ran_since(task)

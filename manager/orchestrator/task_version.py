@@ -1,8 +1,8 @@
-"""A task lives by its own spec until an update reaches it. Pure.
+"""Decides which spec version applies to a task. A task keeps its own spec until an update reaches it. Pure.
 
-It is judged by its own constraints, and what takes its place after a crash, a drain or a lost node is of its version:
-only the updater brings a new version into a slot, so a bad one gets no further than the update does. Changes that need
-no restart (configs, constraints that the node fulfils) reach a task in place.
+A task is checked against its own constraints, and its replacement after a crash, drain or node loss has the same
+version. Only the updater introduces a new version into a slot, so a bad version spreads no further than the update.
+Changes that need no restart (configs, and constraints that the node meets) are applied in place.
 """
 
 from collections.abc import Iterable
@@ -19,7 +19,7 @@ _GOING_BACK = (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_
 
 
 def fits_its_node(service: Service | None, task: Task, node: Node) -> bool:
-    """Whether the node fulfils the task's constraints, or those that it is about to get in place."""
+    """Whether the node meets the task's constraints, or the new constraints that will be applied to it in place."""
     if task_fits(task, node):
         return True
     return service is not None and service_fits(service.spec, node) and not is_outdated(service, task, node)
@@ -36,13 +36,13 @@ def awaits_update(service: Service, tasks: Iterable[Task], node: Node) -> bool:
 
 
 def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
-    """The service from which a successor of `task` is made: as it is, or with the spec of that task."""
+    """Return the service to create a replacement for `task` from: unchanged, or with the task's own spec."""
     if (
         is_job(service)
         or service.update_status.state in _GOING_BACK
         or not is_outdated(service, task, tables.nodes.get(task.node_id))
         or task.spec == service.spec.task
-        # Ports are allocated for the service's present spec alone, and those of the host lead to one task's program.
+        # Ports are allocated only for the current spec, and host ports are tied to one version of the program.
         or _host_ports(task.endpoint.spec) != _host_ports(service.spec.endpoint)
         or not _can_be_made_again(task, tables)
     ):
@@ -50,13 +50,15 @@ def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
     former = Service(id=service.id, spec=service.spec, spec_version=task.spec_version, image_limits=task.image_limits)
     former.spec.task.CopyFrom(task.spec)
     if task.endpoint.spec != service.spec.endpoint:
-        # The old program with the new ports is of neither version: a rollback replaces it, too.
+        # The old task spec with the new ports matches neither version, so a rollback must replace it too.
         former.ClearField("spec_version")
     return former
 
 
 def awaits_gate(service: Service, task: Task, tables: ReadTables) -> bool:
-    """Whether `task` can have no successor now: its version cannot be made again, and the new one has yet to pass."""
+    """Whether replacing `task` must wait, because its version cannot be recreated and the new one has not passed its
+    gate.
+    """
     return (
         bool(service.gate.stage)
         and task.spec != service.spec.task
@@ -66,9 +68,9 @@ def awaits_gate(service: Service, task: Task, tables: ReadTables) -> bool:
 
 
 def version_for_new_slots(service: Service, tables: ReadTables) -> Service | None:
-    """The service from which further replicas are made: the old version while the new one has to pass its gate.
+    """Return the service to create additional replicas from. While the gate is closed, this is the old version.
 
-    None if they must wait for that, because there is no old version that could be made.
+    Returns None if new replicas must wait for the gate, because no old version can be recreated.
     """
     if not service.gate.stage:
         return service
@@ -82,7 +84,7 @@ def _host_ports(endpoint: EndpointSpec) -> list[PortConfig]:
 
 
 def _can_be_made_again(task: Task, tables: ReadTables) -> bool:
-    """Whether all that its spec refers to still exists."""
+    """Whether all networks, secrets and configs in the task's spec still exist."""
     container = task.spec.container
     return (
         all(tables.networks.get(one.target) is not None for one in task.spec.networks)
@@ -92,7 +94,7 @@ def _can_be_made_again(task: Task, tables: ReadTables) -> bool:
 
 
 def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task | None:
-    """A copy with the service's configs and constraints, if the task needs nothing else; None if it has them."""
+    """Return a copy with the service's current configs and constraints, or None if no in-place update applies."""
     if task.desired_state > TaskState.TASK_STATE_RUNNING:
         return None
     if task.measured != (is_replica(task) and bool(service.spec.autoscale.target_cpu)):

@@ -1,6 +1,6 @@
-"""Making and changing tasks: a new one from a service's spec, a copy with another desired state.
+"""Helpers that create tasks from a service's spec, copy them with changes, and test their state.
 
-Nothing here decides; nothing here writes. Semantics: SwarmKit's manager/orchestrator/task.go.
+They make no decisions and do not write to the store. Based on SwarmKit's manager/orchestrator/task.go.
 """
 
 from collections.abc import Sequence
@@ -35,7 +35,7 @@ def new_task(
     why: str = "",
     by: str = ORCHESTRATOR,
 ) -> Task:
-    """A fresh task of `service` in a slot (or, for global services, on a node) with slot 0. `why` is recorded."""
+    """Create a task of `service`. Tasks of global services have slot 0. `why` is added to the decision log."""
     task = Task(
         id=new_id(rng),
         spec=service.spec.task,
@@ -66,7 +66,7 @@ def new_task(
     elif cluster is not None and cluster.spec.HasField("default_log_driver"):
         task.log_driver.CopyFrom(cluster.spec.default_log_driver)
     if cluster is not None and cluster.recovery.drill and task.log_driver.name in log_drivers.REMOTE:
-        # A drill's lines must not reach the production swarm's log collector.
+        # Logs from a recovery drill must not reach the production swarm's log collector.
         task.ClearField("log_driver")
     if why:
         note(task, by, why, now)
@@ -74,7 +74,7 @@ def new_task(
 
 
 def expect_ports(task: Task, predecessor: Task) -> None:
-    """Have a new task wait until it listens where `predecessor` did (worker/tasks/listening.py).
+    """Make a new task wait until it listens on the same ports as `predecessor` (worker/tasks/listening.py).
 
     A predecessor that never started passes on the ports that it was waiting for.
     """
@@ -84,7 +84,10 @@ def expect_ports(task: Task, predecessor: Task) -> None:
 
 
 def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = False) -> None:
-    """Have a new task run `command` once, without what only one task can have, or what would lead clients to it."""
+    """Turn a new task into a one-time run of `command`, without ports, aliases, fixed addresses or health check.
+
+    Volumes are also removed, unless `keeps_volumes` is set.
+    """
     task.measured = False
     task.ClearField("endpoint")
     spec, container = task.spec, task.spec.container
@@ -103,10 +106,10 @@ def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = Fa
 
 
 def wanted(task: Task, desired: Desired, now: float, why: str = "", by: str = ORCHESTRATOR) -> Task:
-    """A copy with another desired state; `why` is recorded.
+    """Return a copy with a new desired state. `why` is added to the decision log.
 
-    A task that has no node yet, or that no worker has been told of, ends here: no worker would ever report it stopped.
-    (SwarmKit leaves that to its scheduler; such tasks once stayed Pending for ever.)
+    An unassigned task that becomes unwanted is marked SHUTDOWN immediately, because no worker would report it as
+    stopped and it would stay pending forever. SwarmKit leaves this to its scheduler.
     """
     copy = Task()
     copy.CopyFrom(task)
@@ -130,19 +133,19 @@ def wanted(task: Task, desired: Desired, now: float, why: str = "", by: str = OR
 
 
 def trusted(task: Task, now: float) -> Task:
-    """A copy that gets traffic: its trial is over, as it proved to work, or is the only task left."""
+    """Return a copy that is no longer on trial, and therefore receives traffic."""
     copy = wanted(task, task.desired_state, now)
     copy.on_trial = False
     return copy
 
 
 def serves(task: Task) -> bool:
-    """Whether the task runs and is wanted running."""
+    """Whether the task's actual and desired states are both RUNNING."""
     return task.status.state == task.desired_state == TaskState.TASK_STATE_RUNNING
 
 
 def has_no_room(task: Task) -> bool:
-    """Whether allocator or scheduler looked at the task, and it has to wait."""
+    """Whether the allocator or scheduler has tried and failed to place the task."""
     return task.status.state <= TaskState.TASK_STATE_PENDING and bool(task.status.error)
 
 
@@ -156,9 +159,9 @@ def must_leave(node: Node | None) -> bool:
 
 
 def is_news_for_tasks(old: Node, node: Node) -> bool:
-    """Whether what changed of a node matters to tasks that are there, or could be.
+    """Whether a node update can affect tasks that run, or could run, on the node.
 
-    That nothing was heard of it for a moment does not: when another leader takes over, that is so for each node.
+    A brief disconnect does not count, because every node disconnects during a failover.
     """
     down = NodeState.NODE_STATE_DOWN
     return (
@@ -167,7 +170,7 @@ def is_news_for_tasks(old: Node, node: Node) -> bool:
         or old.status.replace_after != node.status.replace_after
         or is_restarting(old) != is_restarting(node)
         or awaits_reboot(old) != awaits_reboot(node)
-        # There are constraints on it.
+        # Constraints can refer to the node's address.
         or old.status.address != node.status.address
         or old.description != node.description
         or old.role != node.role
@@ -175,7 +178,7 @@ def is_news_for_tasks(old: Node, node: Node) -> bool:
 
 
 def is_gone(task: Task, node: Node | None) -> bool:
-    """Whether no other task need wait for this one: it has stopped, or its node cannot report it."""
+    """Whether other tasks no longer need to wait for this one: it is not running, or its node is down or removed."""
     if is_terminal(task) or task.status.state < TaskState.TASK_STATE_ASSIGNED:
         return True
     return node is None or node.status.state == NodeState.NODE_STATE_DOWN
@@ -189,5 +192,5 @@ def may_run(task: Task, node: Node | None) -> bool:
 
 
 def is_node_ready(node: Node | None) -> bool:
-    """Whether what the store says of the node's tasks is up to date."""
+    """Whether the node is READY, so that the stored states of its tasks are current."""
     return node is not None and node.status.state == NodeState.NODE_STATE_READY

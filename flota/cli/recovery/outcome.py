@@ -1,4 +1,4 @@
-"""Waits until each service of a recovered swarm runs, or is known not to."""
+"""Waits until each service of a recovered swarm is running, has failed or is skipped."""
 
 import time
 from collections.abc import Mapping
@@ -35,7 +35,7 @@ class Outcome:
         self._waits: dict[str, tuple[Convergence, Stability]] = {}
 
     async def wait(self, session: Session) -> None:
-        """Return when every service has a verdict."""
+        """Wait until every service is running, has failed or is skipped."""
         selectors = [Selector(kind=kind) for kind in ("service", "task", "node")]
         while True:
             await watch_with_rollouts(session, selectors, (), self._is_decided, lambda: _POLL_INTERVAL)

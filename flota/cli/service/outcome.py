@@ -25,11 +25,11 @@ class FollowOptions(NamedTuple):
     detach: bool = False
     quiet: bool = False
     form: str | None = None
-    # The wait ends after so many seconds without progress; None = never.
+    # Seconds without progress after which the wait fails. None means no limit.
     stall_timeout: float | None = None
 
     def tell(self, service: Service, shown: str, warnings: Sequence[str] = ()) -> None:
-        """Print the name that the user gave, or the result through a template; also warnings."""
+        """Print the warnings, then the service name as the user typed it, or the result formatted with the template."""
         for warning in warnings:
             click.echo(f"Warning: {warning}", err=True)
         if self.form:
@@ -65,7 +65,7 @@ class FollowOptions(NamedTuple):
         for name in (each.spec.annotations.name for each in services if each.update_status.state in paused):
             click.echo(f"Warning: the update of {name} stays paused; to go on: flota service resume {name}", err=True)
         services = [each for each in services if each.update_status.state not in paused]
-        # A change of a scheduled job starts nothing to wait for.
+        # Changing a scheduled job starts no tasks, so there is nothing to wait for.
         scheduled = [each for each in services if each.HasField("schedule_status") and not each.spec.stopped]
         services = [each for each in services if each not in scheduled]
         if not self.detach and (services or not scheduled):
@@ -75,7 +75,7 @@ class FollowOptions(NamedTuple):
             )
 
     async def history(self, session: Session, *service_ids: str) -> list[Task]:
-        """The tasks before a change, whose failures do not count. Empty with --detach."""
+        """Return the tasks that exist before a change, so that their failures can be ignored. Empty with --detach."""
         from flota.v1.control_pb2 import ListFilters, ListTasksRequest
 
         if self.detach:

@@ -1,6 +1,6 @@
-"""Waits until a drained node runs no tasks, shows which are left and why, and warns of services that lack tasks.
+"""Waits until a drained node runs no tasks. Shows the remaining tasks, and warns about services that lack replicas.
 
-Ctrl-C ends the wait, never the drain.
+Ctrl-C stops waiting but does not cancel the drain.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ if TYPE_CHECKING:
     from flota.cli.session import Session
     from flota.v1.objects_pb2 import Node
 
-# Seconds between checks of the moves of volumes, and of the time limits below.
+# Seconds between checks of volume moves and of the time limits below.
 _POLL = 0.5
-# Seconds after which a task that still waits for the same thing is named, and the most that are named at a time.
+# Seconds that a task must be blocked before the reason is printed, and the maximum number of reasons printed at once.
 _EXPLAIN_AFTER, _MAX_EXPLAINED = 1.0, 5
 # Seconds for which the replacement tasks are watched after the node is empty.
 _MAX_VERIFY = 15.0
 
 
 async def tasks_without_room(session: Session, node: Node) -> list[str]:
-    """Before a drain: a warning for each task that no other node can take. Older managers cannot tell."""
+    """Return a warning for each task that fits on no other node. Empty if the managers cannot plan a drain."""
     try:
         plan = await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=True))
     except grpc.aio.AioRpcError:
@@ -84,12 +84,15 @@ class _Tasks:
     def __init__(self, session: Session, node: Node, service_ids: Collection[str]) -> None:
         self._session, self._node, self._service_ids = session, node, service_ids
         self.drain = Drain()
-        # By line: since when it has been true.
+        # The time at which each status line first appeared.
         self._since: dict[str, float] = {}
         self._shown: set[str] = set()
 
     async def until_gone(self) -> bool:
-        """Returns False if the node is unreachable. Raises CommandFailed for a crash loop."""
+        """Wait until the node has no tasks.
+
+        Returns False if it is unreachable. Raises CommandFailed for a crash loop.
+        """
         ids = [self._node.id]
         selectors = [Selector(kind="node", ids=ids), Selector(kind="task", node_ids=ids)]
         selectors += [Selector(kind="task", service_ids=sorted(self._service_ids))] if self._service_ids else []
@@ -101,7 +104,7 @@ class _Tasks:
         return not self.drain.skipped
 
     def why(self) -> str:
-        """The remaining tasks, and what they wait for."""
+        """Describe the remaining tasks and the reason why each is still on the node."""
         parts = sorted(f"{display_name(task)} ({why})" for task, why in self.drain.left)
         return ", ".join(parts) + (" is" if len(parts) == 1 else " are") + " still there"
 
@@ -154,13 +157,13 @@ async def _shortfalls(session: Session, service_ids: Collection[str], seconds: f
 
 
 async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emptying: Awaitable[bool]) -> None:
-    """Wait for `emptying`, and for the volumes that leave the node; `shown` has a line for each that has not."""
+    """Wait for `emptying` and for the node's volumes to move. `shown` holds a status line per remaining volume."""
     waiting = asyncio.ensure_future(emptying)
     try:
         while True:
             await asyncio.wait([waiting], timeout=_POLL)
             was_empty = waiting.done()
-            # No volume leaves an unreachable node.
+            # Volumes cannot be moved off an unreachable node.
             is_unreachable = was_empty and not waiting.result()
             lines, is_busy = await _volumes(session, node)
             for name, line in lines.items():

@@ -82,7 +82,7 @@ async def deploy(
 
 
 async def remove(session: Session, name: str, detach: bool, reporter: Reporter) -> None:
-    """Remove a stack; `reporter` gets what could not be removed."""
+    """Remove a stack. Objects that cannot be removed are reported to `reporter`."""
     async with deploy_lock(session, name, reporter.say):
         await _Executor(session, name, reporter, None).run(
             planned.removal_changes(await inventory(session, name), detach)
@@ -126,7 +126,7 @@ async def first_refusal(
         if change.action == planned.CREATE or (change.kind == "service" and change.action in planned.WRITES):
             call = _request(change, versions.get(change.object_id, 0))
             if change.kind in ("secret", "config"):
-                # Contents are large, or secret.
+                # Omit the data, which may be large or confidential.
                 call.spec.ClearField("data")
             request.changes.add(**{f"{_VERBS[change.action].lower()}_{change.kind}": call})
     try:
@@ -145,7 +145,7 @@ async def first_refusal(
 
 
 def _request(change: StackChange, version: int = 0) -> Any:
-    """The request of the call that makes a change, such as CreateNetworkRequest."""
+    """Build the RPC request for a change, such as a CreateNetworkRequest."""
     request = getattr(api, f"{_VERBS[change.action]}{change.kind.title()}Request")()
     if change.action != planned.CREATE:
         setattr(request, f"{change.kind}_id", change.object_id)
@@ -214,7 +214,7 @@ class _Executor:
                     self._reporter.warn(f"service {change.name}: {warning}")
 
     async def _call(self, change: StackChange) -> tuple[bool, Any]:
-        """Whether anything changed, and the answer."""
+        """Apply the change by RPC. Returns whether anything changed, and the response."""
         control, kind, version = self._session.control, change.kind, 0
         if change.action == planned.UPDATE:
             get = getattr(api, f"Get{kind.title()}Request")(**{f"{kind}_id": change.object_id})
@@ -264,7 +264,7 @@ class _Executor:
             self._revision_id = (await self._session.control.CreateConfig(request)).config.id
 
     async def _set_outcome(self, outcome: str) -> None:
-        """Never fails, as the outcome is only information."""
+        """Record the outcome in the revision. RPC errors are ignored, because the outcome is only informational."""
         if not self._revision_id:
             return
         with suppress(grpc.aio.AioRpcError):

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Config
 
 BEAT_SECONDS = 3.0
-# A manager failed: retry on the next one.
 
 
 class LockLost(Conflict):
@@ -192,9 +191,9 @@ class DeployLock:
 
 @asynccontextmanager
 async def deploy_lock(session: Session, stack: str, say: Callable[[str], None]) -> AsyncIterator[DeployLock]:
-    """Hold the lock of `stack`; `say` prints what it waits for.
+    """Hold the deploy lock of `stack`. `say` prints messages while waiting for the lock.
 
-    Raises LockLost when another process takes over the lock, as this one did not renew it in time.
+    Raises LockLost if the lease was not renewed in time and another process took over the lock.
     """
     lock = DeployLock(session, stack)
     await lock.take(say)

@@ -1,4 +1,4 @@
-"""Watches rollouts, which a leader before release 0.4.0 does not know."""
+"""Watches rollouts, with a fallback for leaders before release 0.4.0, which do not store them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def watch_with_rollouts(
     is_done: Callable[[View], bool],
     next_check: Callable[[], float | None],
 ) -> None:
-    """Like `watch_until`. The view also has the rollouts of these services (none = all), if the leader stores them."""
+    """Like `watch_until`, but also watch the rollouts of `service_ids` (all if empty), if the leader stores them."""
     try:
         await watch_until(session, [*selectors, Selector(kind="rollout", ids=service_ids)], is_done, next_check)
     except Exception as error:

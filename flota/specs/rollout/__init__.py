@@ -1,1 +1,1 @@
-"""Decides how far a change of a service is: its rollout, its update and its canary."""
+"""Evaluates the progress of a service change: its rollout, its update and its canary."""

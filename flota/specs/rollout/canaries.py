@@ -1,7 +1,7 @@
-"""Compares the requests that a canary answered with those that the old version answered in the same time. Pure.
+"""Compares a canary's error rate and latency with those of the old version over the same period. Pure.
 
-A canary is worse only if the difference is both larger than allowed and statistically significant.
-`python -m bench.canaries` measures how often that verdict is wrong.
+A canary is worse only if the difference is both larger than allowed and statistically significant. `python -m
+bench.canaries` measures how often that verdict is wrong.
 """
 
 import math
@@ -11,23 +11,24 @@ from flota.specs.rollout.significance import mann_whitney, proportions
 from flota.v1.releases_pb2 import CanaryConfig, Gate, RequestCounts
 
 MIN_REQUESTS, MAX_ERRORS, MAX_LATENCY = 100, 1.0, 2.0
-# The histogram of RequestCounts.latencies: buckets for each doubling, and the highest bucket (over an hour).
+# The histogram in RequestCounts.latencies: buckets per doubling of latency, and the highest bucket (over an hour).
 BUCKETS_PER_DOUBLING, MAX_BUCKET = 8, 180
-# The z-score that counts as significant. A running step is checked many times, so those checks need a higher one.
+# The z-score that counts as significant. Checks during a step are repeated many times, so they use a higher threshold.
 _SIGNIFICANT_AT_END, _SIGNIFICANT_EARLY = 2.9, 4.0
 _MIN_ERRORS_AT_END, _MIN_ERRORS_EARLY = 3, 5
 # Latency differences below this many seconds are ignored, whatever the factor.
 _NOTICEABLE = 0.05
 # Before the end of a step, latency is judged only with this many times the minimum number of requests.
 _EARLY_REQUESTS_FACTOR = 10
-# The quantile of the old version that defines the tail, and the extra share of requests that may be far beyond it.
+# The old version's latency quantile at which the tail begins, and the extra share of canary requests that may far
+# exceed it.
 _TAIL, _MAX_EXTRA_IN_TAIL = 0.95, 0.05
-# Latency is not counted at the start of a step, while caches are cold: for this share of it, or these seconds at most.
+# Latency is ignored while caches warm up: for this fraction of a step, up to this many seconds.
 _WARM_UP_SHARE, _MAX_WARM_UP = 0.2, 30.0
 
 
 def min_requests(config: CanaryConfig) -> int:
-    """Requests that a step needs for a verdict."""
+    """The minimum number of requests needed to judge a step."""
     return config.min_requests if config.HasField("min_requests") else MIN_REQUESTS
 
 
@@ -37,7 +38,7 @@ def warm_up(step: CanaryConfig.Step) -> float:
 
 
 def fault_of(gate: Gate, config: CanaryConfig, *, at_end: bool) -> str:
-    """How the canary is worse than allowed, for people; empty if it is not."""
+    """Describe how the canary exceeds its error or latency limit. Empty if it is within both."""
     new, old = gate.canary, gate.baseline
     significant = _SIGNIFICANT_AT_END if at_end else _SIGNIFICANT_EARLY
     allowed = (config.max_errors if config.HasField("max_errors") else MAX_ERRORS) / 100
@@ -55,7 +56,7 @@ def fault_of(gate: Gate, config: CanaryConfig, *, at_end: bool) -> str:
 
 
 def comparison(gate: Gate) -> str:
-    """The figures of the current step, for people."""
+    """A human-readable summary of the current step's error rates and latencies."""
     if not gate.canary.requests:
         return "no requests"
     return f"{_errors(gate)}, {_latencies(gate)} in {gate.canary.requests:,} requests"
@@ -78,8 +79,8 @@ def _slowness(gate: Gate, factor: float, significant: float, at_end: bool) -> st
         mean, old_mean = _typical(gate.canary), _typical(gate.baseline)
         return _latencies(gate) if not new and not old and mean > _limit(old_mean, factor) else ""
     if _quantile(new, 0.5) > _limit(_quantile(old, 0.5), math.sqrt(factor)) and mann_whitney(new, old) >= significant:
-        # At the end, a canary that is clearly slower must have shown that it is within the factor. Earlier, it is
-        # rejected only once it has shown that it is not.
+        # At the end of a step, a clearly slower canary fails unless it is significantly within the factor. During the
+        # step, it fails only if it is significantly beyond the factor.
         shift = round(BUCKETS_PER_DOUBLING * math.log2(factor))
         at_limit = {bucket + shift: count for bucket, count in old.items()}
         if mann_whitney(new, at_limit) >= (-significant if at_end else significant):
@@ -110,7 +111,7 @@ def _quantile(histogram: Mapping[int, int], share: float) -> float:
 
 
 def _beyond(histogram: Mapping[int, int], limit: float) -> tuple[int, int]:
-    """The number of requests that took longer than `limit`, and of all requests."""
+    """Return the number of requests that took longer than `limit`, and the total number of requests."""
     return sum(count for bucket, count in histogram.items() if _seconds(bucket) > limit), sum(histogram.values())
 
 

@@ -1,4 +1,4 @@
-"""Says how far a drain is: which tasks are left on the node, and what each waits for. Pure."""
+"""Reports the progress of a drain: the tasks that remain on the node, and the reason for each. Pure."""
 
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -14,16 +14,16 @@ from flota.v1.types_pb2 import TaskState
 class Drain:
     """The state of one node's drain."""
 
-    # The tasks that are left, each with what it waits for.
+    # The remaining tasks, each with the reason why it is still on the node.
     left: list[tuple[Task, str]] = field(default_factory=list)
-    # The tasks that are left because their replacement tasks are in a crash loop, each with the last that failed.
+    # The remaining tasks whose replacements are in a crash loop, each with its most recently failed replacement.
     crash_loops: list[tuple[Task, Task]] = field(default_factory=list)
-    # The tasks that are not waited for, because the node is down and cannot report that they have stopped.
+    # Tasks that the drain does not wait for, because the node is down and cannot report that they have stopped.
     skipped: list[Task] = field(default_factory=list)
 
 
 def drain_of(node: Node, tasks: Collection[Task]) -> Drain:
-    """`tasks` are those of the node, and all other tasks of their services."""
+    """Compute the drain's progress. `tasks` must include the node's tasks and all other tasks of their services."""
     own = [task for task in tasks if task.node_id == node.id and may_run(task)]
     if is_down(node):
         return Drain(skipped=own)

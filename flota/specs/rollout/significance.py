@@ -1,7 +1,7 @@
-"""The two statistical tests by which a canary is compared with the old version. Pure.
+"""The two statistical tests that compare a canary with the old version. Pure.
 
-Each returns a z-score: about normal with mean 0 and deviation 1 if both versions behave alike, and larger the worse the
-first argument is.
+Each returns a z-score, which is approximately standard normal if both versions behave the same. A larger score means
+that the first sample is worse.
 """
 
 import math

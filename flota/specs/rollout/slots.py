@@ -1,4 +1,4 @@
-"""Gives each slot of a service a phase and a cause, and defines when a task is ready. Pure.
+"""Computes the phase and cause of each slot of a service, and defines when a task is ready. Pure.
 
 The slots of a global service are its nodes. status.py combines the slots into the service's rollout.
 """
@@ -50,9 +50,9 @@ class Nodes(Protocol):
 class Goal(Enum):
     """The state of a service to wait for."""
 
-    # All its tasks are ready (a job: complete), and have stayed so for the monitor time.
+    # All tasks are ready (for a job: complete) and have stayed ready for the monitor time.
     STABLE = "stable"
-    # The conditions of `depends_on`, which need not last.
+    # The conditions of `depends_on`. They have no monitor time.
     STARTED = "started"
     HEALTHY = "healthy"
     COMPLETED = "complete"
@@ -69,35 +69,35 @@ GOALS = {
 class Slot:
     """The state of one slot."""
 
-    # The task that represents the slot, and all tasks that are kept of it.
+    # The task that represents the slot, and all of the slot's stored tasks.
     task: Task
     history: Sequence[Task]
     node: Node | None
     is_updated: bool
     phase: "Rollout.Phase.ValueType" = Rollout.PHASE_PROGRESSING
     cause: "RolloutCause.ValueType" = RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
-    # The number of failed tasks, and the last of them if it is still kept.
+    # The number of failed tasks, and the most recent failed task if it is still stored.
     failures: int = 0
     failed: Task | None = None
 
     @property
     def is_unavailable(self) -> bool:
-        """Whether the slot only lacks a node that works. Nothing that can do without the slot waits for it."""
+        """Whether the slot is blocked only because it has no usable node. Waits skip such a slot where possible."""
         return self.cause in (RolloutCause.ROLLOUT_CAUSE_NO_NODE, RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE)
 
 
 @dataclass
 class Survey:
-    """The slots of a service that have a task, and how many should have one."""
+    """The slots of a service that have a task, and the desired number of slots."""
 
     slots: list[Slot]
     desired: int
-    # The nodes on which a global service gets no up-to-date task because they are paused.
+    # Paused nodes that have no up-to-date task of a global service.
     paused: list[Node]
 
 
 def is_down(node: Node | None) -> bool:
-    """Whether the node is unreachable, so that the last reports about its tasks do not count."""
+    """Whether the node is unreachable, in which case the stored states of its tasks may be stale."""
     return node is not None and node.status.state == NodeState.NODE_STATE_DOWN
 
 
@@ -108,7 +108,7 @@ def is_ready(task: Task, node: Node | None) -> bool:
 
 
 def may_run(task: Task) -> bool:
-    """Whether the task has a node that has not reported its end."""
+    """Whether the task is assigned to a node and has not been reported as terminated."""
     return TaskState.TASK_STATE_ASSIGNED <= task.status.state <= _RUNNING
 
 
@@ -118,7 +118,7 @@ def is_global(service: Service) -> bool:
 
 
 def survey(service: Service, tasks: Iterable[Task], nodes: Nodes) -> Survey:
-    """Judge each slot. `tasks` are all tasks of the service."""
+    """Compute the state of each slot. `tasks` must be all tasks of the service."""
     if is_idle(service):
         return Survey([], 0, [])
     job, places = is_job(service), dict[int | str, list[Task]]()
@@ -134,7 +134,7 @@ def survey(service: Service, tasks: Iterable[Task], nodes: Nodes) -> Survey:
 
 
 def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> Survey:
-    """Leave out the nodes on which the orchestrator will not give a global service an up-to-date task."""
+    """Build the survey of a global service, excluding nodes that will not get an up-to-date task."""
     empty, paused = 0, []
     for node in nodes.values():
         slot, state = slots.get(node.id), availability(node)
@@ -151,7 +151,7 @@ def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> S
         elif slot is None:
             empty += 1
         elif slot.is_updated and not is_wanted and _was_stopped_for_good(slot.task):
-            # The node left the service and came back, and the restart policy allows no other task.
+            # The task stopped while the node was ineligible, and the restart policy forbids a new task.
             del slots[node.id]
     return Survey(list(slots.values()), len(slots) + empty, paused)
 
@@ -178,7 +178,7 @@ def _judge(service: Service, job: bool, tasks: list[Task], nodes: Nodes) -> Slot
 
 
 def _representative(service: Service, job: bool, tasks: list[Task], nodes: Nodes) -> Task:
-    """A job's completed task; otherwise the newest wanted task, or the newest task if none is wanted."""
+    """Return a job's completed task, else the newest wanted task, else the newest task."""
     if job and (completed := next((task for task in tasks if task.status.state == _COMPLETE), None)):
         return completed
     wanted = [task for task in tasks if task.desired_state <= _COMPLETE]
@@ -198,18 +198,18 @@ def _count_failures(slot: Slot) -> None:
     task = slot.task
     ended = [one for one in slot.history if has_failed(one)]
     slot.failed = max(ended, key=lambda one: (slot_order(one), one.meta.version.index), default=None)
-    # The counters also work when the swarm keeps too short a task history.
+    # The restart counters stay correct when the task history limit has removed older tasks.
     counted = max(task.restarts.attempts, task.restarts.short_runs) + has_failed(task)
     slot.failures = max(counted, sum(one.spec_version == task.spec_version for one in ended))
 
 
 def has_failed(task: Task) -> bool:
-    """Whether a task that should have kept running has ended by itself, with any status."""
+    """Whether the task terminated on its own, with any exit code, rather than being interrupted or lost."""
     return task.status.state in (*_FAILED, _COMPLETE) and not task.interrupted and not task.status.lost
 
 
 def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
-    """What keeps a slot from becoming ready; unspecified if nothing does."""
+    """Return the reason why the slot cannot become ready, or UNSPECIFIED if it is not blocked."""
     task, state = slot.task, slot.task.status.state
     is_wanted = task.desired_state <= _COMPLETE
     if not is_terminal(task) and is_down(slot.node) and (is_wanted or is_presumed_lost(task)):
@@ -219,13 +219,14 @@ def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
     if not slot.is_updated or was_stopped_with_its_service(task):
         return RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
     policy = task.spec.restart
-    # A replacement task is stored together with the end of its predecessor, so an unwanted task here gets none.
+    # A replacement is created in the transaction that shuts down its predecessor, so an unwanted task here will never
+    # be replaced.
     is_given_up = policy.condition == RestartPolicy.CONDITION_NONE or (policy.max_attempts and has_failed(task))
     if is_terminal(task) and not is_wanted and is_given_up:
         return RolloutCause.ROLLOUT_CAUSE_TASK_FAILED
     if state == _RUNNING:
         return RolloutCause.ROLLOUT_CAUSE_UNHEALTHY if task.status.unready else RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
-    # The orchestrator has yet to decide whether such a task is restarted.
+    # The orchestrator has not yet decided whether to restart a task that has just terminated.
     has_just_ended = is_terminal(task) and task.desired_state in (_RUNNING, _COMPLETE)
     if slot.failures >= CRASH_LOOP_FAILURES and not has_just_ended and not _has_recovered(service, slot):
         return RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP
@@ -244,17 +245,17 @@ def _has_recovered(service: Service, slot: Slot) -> bool:
 
 
 def host_of(task: Task, node: Node | None) -> str:
-    """The name of the task's node, also if the node is unknown."""
+    """Return the name of the task's node, or its short id if the node is unknown."""
     return node_name(node) if node is not None else task.node_id[:12]
 
 
 def state_word(task: Task) -> str:
-    """The task's state for people."""
+    """Return the task's state for display."""
     return "restarting" if awaits_restart(task) else short_name(task.status.state).lower()
 
 
 def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
-    """For people: why the slot is not ready."""
+    """Return a human-readable reason why the slot is not ready."""
     task = slot.task
     name = f"task {service.spec.annotations.name}.{task.slot or host_of(task, slot.node)}"
     where = f" on {host_of(task, slot.node)}" if task.slot and task.node_id else ""
@@ -298,7 +299,7 @@ def is_met(service: Service, found: Survey, goal: Goal) -> bool:
 
 
 def _is_dispensable(slot: Slot) -> bool:
-    """Whether the slot lacks a node, and no earlier version serves in it."""
+    """Whether the slot has no usable node and no older task is still running in it."""
     others = (task for task in slot.history if task is not slot.task)
     return slot.is_unavailable and not any(task.status.state == task.desired_state == _RUNNING for task in others)
 

@@ -1,8 +1,8 @@
-"""Decides how far a service's latest change is. This is the only place that does. Pure.
+"""Evaluates the progress of a service's latest change. All other code relies on this evaluation. Pure.
 
 The leader stores the result as the service's `Rollout` (manager/orchestrator/rollout/results.py). Below feature level
-6 readers call `evaluate` on the objects that they watch. The updater and the gate act, and record their result in
-`UpdateStatus`; `evaluate` reads it, and judges the tasks itself when no update is in progress.
+6, readers call `evaluate` on the objects that they watch. The updater and the gate record their results in
+`UpdateStatus`. `evaluate` reads that status, and judges the tasks itself when no update is in progress.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -24,7 +24,7 @@ from flota.v1.volume_moves import MOVES_TO
 
 _MAX_NAMES = 5
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
-# If slots have different causes, the first of these becomes the service's.
+# Slot causes in order of priority. The service reports the first cause that any slot has.
 _CAUSES = (
     RolloutCause.ROLLOUT_CAUSE_TASK_FAILED,
     RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP,
@@ -36,7 +36,7 @@ _CAUSES = (
 
 @dataclass(frozen=True)
 class Evaluation:
-    """A service's rollout, and the slots from which it follows."""
+    """A service's rollout, and the slots from which it was computed."""
 
     rollout: Rollout
     survey: Survey
@@ -48,7 +48,7 @@ class Evaluation:
 
 
 def says_it_awaits_a_volume(task: Task) -> bool:
-    """For clients, which see no volume moves: whether the scheduler holds the task back for one."""
+    """Whether the task's status says that it waits for a volume move. For clients, which cannot see the moves."""
     return MOVES_TO in task.status.error
 
 
@@ -62,13 +62,14 @@ def evaluate(
     update_counts: bool | None = None,
     awaits_volume: Callable[[Task], bool] = says_it_awaits_a_volume,
 ) -> Evaluation:
-    """The rollout of a service, from all its tasks. `previous` is the last result, by the same clock as `now`.
+    """Compute a service's rollout from all its tasks. `previous` is the last result and must use the clock of `now`.
 
-    `update_counts` says whether a paused or rolled back update is the result; by default an unsuccessful one is.
+    `update_counts` says whether a paused or rolled back update determines the result. By default an unsuccessful update
+    does.
     """
     rollout = Rollout(id=service.id, spec_version=service.spec_version, attempt=attempt_of(service))
     if is_scheduled(service) and not is_idle(service):
-        # A change starts no run.
+        # Changing a scheduled job does not start a run.
         rollout.phase = Rollout.PHASE_SUCCEEDED
         return Evaluation(rollout, Survey([], 0, []))
     if previous is None or not is_about(previous, service):
@@ -93,12 +94,12 @@ def evaluate(
 
 
 def attempt_of(service: Service) -> str:
-    """The value of `Rollout.attempt` for the service as it is now."""
+    """Return the current value of `Rollout.attempt` for the service."""
     return f"{service.job_status.iteration.index} {updates.update_mark(service)}"
 
 
 def is_about(rollout: Rollout, service: Service) -> bool:
-    """Whether the rollout judges the service's latest change."""
+    """Whether the rollout describes the service's latest change."""
     return rollout.spec_version == service.spec_version and rollout.attempt == attempt_of(service)
 
 
@@ -113,7 +114,7 @@ def is_converged(rollout: Rollout) -> bool:
 
 
 def is_updating(service: Service) -> bool:
-    """Whether an update or a rollback is in progress, or a gate is closed that the orchestrator has yet to see."""
+    """Whether an update or rollback is in progress, or is about to start with a release command or canary."""
     is_new_gate = service.gate.stage and not service.update_status.state and not is_idle(service)
     return updates.is_under_way(service) or bool(is_new_gate)
 
@@ -141,14 +142,14 @@ def _note_progress(
     nodes: Nodes,
     awaits_volume: Callable[[Task], bool],
 ) -> None:
-    """Define progress: a task or the update has advanced, or work is going on that takes as long as it takes."""
+    """Record the last progress, the expected pause, and whether open-ended work such as a pull is running."""
     status, job, container = service.update_status, is_job(service), service.spec.task.container
     stamps = [status.started_at, status.resumed_at, service.gate.since]
     rollout.working = bool(is_updating(service) and service.gate.stage and service.gate.HasField("counted_since"))
     pause = 0.0
     for task in tasks:
         state = task.status.state
-        # A health check that fails and succeeds in turn is no progress.
+        # A flapping health check does not count as progress.
         has_run = state == _RUNNING and task.HasField("running_since")
         stamps.append(task.running_since if has_run else task.status.applied_at)
         if state > _RUNNING or (state == task.desired_state == _RUNNING) or is_down(nodes.get(task.node_id)):
@@ -171,7 +172,7 @@ def _note_progress(
 def _is_decided_by_update(service: Service, found: Survey, update_counts: bool | None) -> bool:
     if updates.is_unsuccessful(service) if update_counts is None else update_counts:
         return True
-    # Whenever it was paused, an update that has left tasks outdated keeps the service from converging.
+    # A paused update with outdated tasks blocks convergence, even if it was paused before the latest change.
     is_unfinished = bool(service.gate.stage) or not all(slot.is_updated for slot in found.slots)
     return updates.is_paused(service) and is_unfinished
 
@@ -189,7 +190,7 @@ def _take_update_result(rollout: Rollout, service: Service) -> None:
 
 
 def _note_wait(rollout: Rollout, service: Service, tasks: Collection[Task], found: Survey, nodes: Nodes) -> bool:
-    """Write what the service waits for into `rollout`. Returns False if it waits for nothing."""
+    """Record in `rollout` why the service has not converged. Returns False if there is nothing to wait for."""
     updating = is_updating(service)
     unready = [slot for slot in found.slots if slot.phase != Rollout.PHASE_SUCCEEDED]
     awaited = [slot for slot in unready if not (rollout.ready and _is_skipped(service, slot))]
@@ -203,7 +204,7 @@ def _note_wait(rollout: Rollout, service: Service, tasks: Collection[Task], foun
             rollout.cause = RolloutCause.ROLLOUT_CAUSE_NO_NODE
             rollout.message = "no node takes its tasks now; they start when one does"
         return False
-    # An update in progress ends with a result of its own about tasks that fail.
+    # During an update, the updater handles failed tasks and reports the result itself.
     causes = _CAUSES[2:] if updating else () if has_surplus else _CAUSES
     worst = next((slot for cause in causes for slot in _newest_failure_first(awaited) if slot.cause == cause), None)
     if service.waits_for:
@@ -247,13 +248,15 @@ def _note_gate(rollout: Rollout, service: Service) -> None:
 
 
 def _fits_a_slot(service: Service, found: Survey) -> bool:
-    """Whether a global service has a node for its present spec."""
+    """Whether at least one node can run the current spec of a global service."""
     is_empty = found.desired > len(found.slots)
     return is_empty or any(slot.node is None or may_run_on(service.spec.task, slot.node) for slot in found.slots)
 
 
 def _is_skipped(service: Service, slot: Slot) -> bool:
-    """Whether the slot lacks a node, and the latest change neither added it nor still has to update it."""
+    """Whether the slot has no usable node and can be ignored, because the latest change does not need to create or
+    update its task.
+    """
     if not slot.is_unavailable or not slot.is_updated or is_job(service) or is_updating(service):
         return False
     task, status = slot.task, service.update_status
@@ -266,22 +269,22 @@ def _is_stopping(task: Task, nodes: Nodes) -> bool:
 
 
 def _has_to_stop(service: Service, task: Task, nodes: Nodes) -> bool:
-    """Whether the change is over only when this task has stopped: its service was stopped, or its slot removed."""
+    """Whether the change must wait for this task to stop, because its service was stopped or its slot was removed."""
     is_removed = task.desired_state == TaskState.TASK_STATE_REMOVE and bool(task.slot)
     return (is_removed or is_idle(service)) and is_replica(task) and _is_awaitable(task, nodes)
 
 
 def _is_awaitable(task: Task, nodes: Nodes) -> bool:
-    """Whether the task may still run, on a node that will report its end."""
+    """Whether the task may still be running on a reachable node, which will report its termination."""
     node = nodes.get(task.node_id)
     return may_run(task) and node is not None and not is_down(node)
 
 
 def _monitor(rollout: Rollout, service: Service, found: Survey, previous: Rollout, now: float) -> None:
-    """All tasks are ready. They are monitored, unless an update has done that."""
+    """Apply the monitor time once all tasks are ready, unless an update has already monitored them."""
     ready = (slot.task for slot in found.slots if slot.phase == Rollout.PHASE_SUCCEEDED)
     stable_at = now + (0.0 if all(task.proven for task in ready) else monitor_time(service))
-    # The stop of an old task does not restart the monitor time, but a task that has started since does.
+    # A newly started task restarts the monitor time. An old task that stops does not.
     newest = max((seconds_of(slot.task.running_since) for slot in found.slots), default=0.0)
     if is_converged(previous) and newest <= seconds_of(previous.last_progress_at):
         stable_at = min(stable_at, seconds_of(previous.stable_at))

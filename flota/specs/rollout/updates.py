@@ -5,7 +5,7 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.types_pb2 import RolloutCause, UpdateConfig, UpdateStatus
 
-# Leaders before 0.4.0 store no cause. These are the beginnings of their texts for failures that are not the version's.
+# Leaders before 0.4.0 store no cause. These prefixes identify failure messages that do not blame the new version.
 _CAUSE_OF_OLD_TEXT = {
     "too few requests": RolloutCause.ROLLOUT_CAUSE_NEEDS_PROMOTION,
     "it waited": RolloutCause.ROLLOUT_CAUSE_DEPENDENCY,
@@ -52,13 +52,15 @@ def cause_of(service: Service) -> "RolloutCause.ValueType":
 
 
 def awaits_user(service: Service) -> bool:
-    """Whether an update is paused without a fault of its version: by a user, a quiet canary, or a dependency."""
+    """Whether the update was paused by a user, a canary with too few requests, or a dependency, rather than by a
+    failure.
+    """
     undecided = (RolloutCause.ROLLOUT_CAUSE_PAUSED, *_CAUSE_OF_OLD_TEXT.values())
     return service.update_status.state == UpdateStatus.STATE_PAUSED and cause_of(service) in undecided
 
 
 def update_mark(service: Service) -> str:
-    """Identifies an update, its attempt and its state."""
+    """Return a string that changes whenever an update starts, resumes or changes state."""
     status = service.update_status
     return f"{status.state} {status.started_at.ToNanoseconds()} {status.resumed_at.ToNanoseconds()}"
 
@@ -69,7 +71,7 @@ def monitor_of(config: UpdateConfig) -> float:
 
 
 def advice(service: Service) -> list[str]:
-    """What the user can do about the result of the last update: lines that end with a command."""
+    """Return hints, each ending with a command, on how to proceed after the last update."""
     status, name = service.update_status, service.spec.annotations.name
     back = [f"To go back: flota service rollback {name}"] if service.HasField("previous_spec") else []
     again = f"To {'go on' if status.paused_by_user else 'try again'}: flota service resume {name}"

@@ -1,4 +1,4 @@
-"""One service as a wait sees it: turns its rollout (specs/rollout/status.py) into the progress that is shown."""
+"""Converts one service's rollout (specs/rollout/status.py) into the progress shown while waiting for the service."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import RolloutCause, TaskState
 
-# How far a task has come, in tenths.
+# The length of the progress bar for each task state, in tenths.
 _STEPS = {
     TaskState.TASK_STATE_NEW: 1,
     TaskState.TASK_STATE_PENDING: 2,
@@ -30,7 +30,7 @@ _STEPS = {
 
 @dataclass(frozen=True)
 class TaskLine:
-    """One slot (or node, for global services) as it is now."""
+    """The progress line of one slot (or one node, for a global service)."""
 
     place: str
     state: str
@@ -48,9 +48,9 @@ class Progress:
     word: str
     lines: tuple[TaskLine, ...]
     converged: bool
-    # Why the wait should end without success; empty while the service may converge.
+    # The reason why the wait has failed. Empty while the service may still converge.
     failure: str
-    # What the service waits for, for the user.
+    # A message that tells the user what the service is waiting for.
     message: str
     # The task whose logs may explain the failure.
     failed_task_id: str = ""
@@ -58,10 +58,10 @@ class Progress:
 
 @dataclass
 class Convergence:
-    """Follows one service. Give it every object, then ask for `progress()`."""
+    """Tracks the convergence of one service. The caller keeps its objects up to date and calls `progress()`."""
 
     service: Service
-    # A crash loop ends the wait only with a failure that is not among these.
+    # Ids of tasks that had terminated before the wait. Only a newer failure counts as a crash loop.
     old_failures: set[str] = field(default_factory=set)
     # The `update_mark` when the wait began. The result of an update that had ended by then is ignored.
     old_update: str = ""
@@ -70,12 +70,12 @@ class Convergence:
     goal: Goal = Goal.STABLE
     tasks: dict[str, Task] = field(default_factory=dict)
     nodes: Nodes = field(default_factory=dict[str, Node])
-    # The leader's result; None below feature level 6.
+    # The rollout stored by the leader. None below feature level 6.
     stored: Rollout | None = None
     awaits_volume: Callable[[Task], bool] = status.says_it_awaits_a_volume
-    # Tasks that their nodes did not confirm in time. Each counts again when its node has answered.
+    # Ids of tasks that their nodes did not confirm as running in time. They count as not ready until confirmed.
     doubted: set[str] = field(default_factory=set)
-    # The result that the last call of `progress` was based on.
+    # The rollout used by the last call of `progress`.
     rollout: Rollout = field(default_factory=Rollout)
     _own: status.Evaluation = field(default_factory=lambda: status.Evaluation(Rollout(), Survey([], 0, [])))
 
@@ -84,14 +84,14 @@ class Convergence:
         self.old_failures |= {task.id for task in tasks if is_terminal(task)}
 
     def observe_task(self, task: Task, removed: bool = False) -> None:
-        """A task was created, changed state, or was removed."""
+        """Record that a task was created, updated or removed."""
         if removed:
             self.tasks.pop(task.id, None)
         else:
             self.tasks[task.id] = task
 
     def progress(self, now: float = 0.0, *, lines: bool = True) -> Progress:
-        """Read the rollout. Without `lines` the result has no line for each task."""
+        """Return the current progress. If `lines` is false, omit the per-task lines."""
         self._read(now)
         service, rollout, found = self.service, self.rollout, self._own.survey
         is_replicated_job = service.spec.HasField("replicated_job") or is_scheduled(service)
@@ -114,7 +114,7 @@ class Convergence:
         )
 
     def _read(self, now: float) -> None:
-        """Take the leader's result, unless it is missing or older than the objects that this wait has seen."""
+        """Use the leader's stored rollout, or evaluate it locally if it is missing or out of date."""
         service, stored = self.service, self.stored
         is_unwanted = updates.is_paused(service) or (updates.is_rolled_back(service) and not self.rollback_wanted)
         counts = is_unwanted and self._update_is_news
@@ -141,13 +141,13 @@ class Convergence:
         return is_paused or rollout.phase == Rollout.PHASE_FAILED
 
     def seconds_left(self, now: float) -> float:
-        """For a service that has converged: the rest of its monitor time, by the caller's clock."""
+        """Return the remaining monitor time of a converged service, in seconds on the caller's clock."""
         if self.goal is not Goal.STABLE or Rollout.PHASE_SUCCEEDED in (self.rollout.phase, self._own.rollout.phase):
             return 0.0
         return max(0.0, status.seconds_of(self._own.rollout.stable_at) - now)
 
     def standing(self, progress: Progress) -> str:
-        """The progress in words: how many tasks are ready, and what the first other one waits for."""
+        """Describe the progress: the number of ready tasks, and the state of the first task that is not running."""
         text = f"{progress.done} of {progress.wanted} {progress.word} are there"
         for line in map(self._line, sorted(self._own.survey.slots, key=_order)):
             if line.tenths < _STEPS[TaskState.TASK_STATE_RUNNING]:
@@ -171,18 +171,18 @@ class Convergence:
         return f"service {name} {left}: {describe(self.service, slot, self.nodes)}{last}"
 
     def to_confirm(self) -> list[str]:
-        """The running tasks on which the result rests. A stored RUNNING only says that no end has been reported."""
+        """Return the ids of tasks to confirm with their nodes. A stored RUNNING state may be stale."""
         if self.goal is not Goal.STABLE or not status.monitor_time(self.service):
             return []
         ready = (slot.task for slot in self._own.survey.slots if slot.phase == Rollout.PHASE_SUCCEEDED)
         return [task.id for task in ready if not is_terminal(task) and task.id not in self.doubted]
 
     def warnings(self) -> list[str]:
-        """What a successful wait has skipped."""
+        """Return warnings about the slots and nodes that a successful wait skipped."""
         return [f"service {self.service.spec.annotations.name}: {text}" for text in self._own.rollout.skipped]
 
     def advice(self) -> list[str]:
-        """What the user can do about a failure: lines that end with a command."""
+        """Return hints, each ending with a command, on how to proceed after a failure."""
         is_wanted = self.rollback_wanted and updates.is_rolled_back(self.service)
         applies = updates.is_paused(self.service) or (self._update_is_news and not is_wanted)
         return updates.advice(self.service) if applies else []
@@ -197,7 +197,7 @@ class Convergence:
         return is_open and slot.phase == Rollout.PHASE_SUCCEEDED and not is_terminal(task)
 
     def _message(self) -> str:
-        """The message that is shown at once. `Stability` adds any other when the service stops making progress."""
+        """Return the message to show immediately. `Stability` shows other messages only once progress stalls."""
         rollout, service = self.rollout, self.service
         is_at_gate = bool(service.gate.stage) and status.is_updating(service)
         if service.waits_for or is_at_gate or (status.is_converged(rollout) and not rollout.cause):

@@ -1,4 +1,4 @@
-"""Health checks that the worker makes over the network: their syntax, and the Host header. Pure."""
+"""Parses the worker's network health checks and chooses their Host header. Pure."""
 
 import re
 
@@ -18,12 +18,12 @@ def parse_http_target(text: str) -> tuple[int, str]:
 
 
 def is_checked(health: HealthConfig) -> bool:
-    """Whether the spec itself says how health is checked."""
+    """Whether the spec defines a health check."""
     return bool(health.test or health.http or health.tcp)
 
 
 def health_host(spec: ServiceSpec) -> str:
-    """The host that an HTTP check asks for: that of the first route, by preference one to the checked port."""
+    """Return the Host header for an HTTP check: the first route's host, preferring a route to the checked port."""
     port = spec.task.container.healthcheck.http.partition("/")[0]
     routes = [route for route in spec.routes if port and route.host and "*" not in route.host]
     return min(routes, key=lambda route: str(route.port or 80) != port).host if routes else ""

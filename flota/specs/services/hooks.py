@@ -1,7 +1,8 @@
-"""Decides which task runs the steps of `pre_start` that run once for a service. Pure.
+"""Decides which task runs the `pre_start` steps that run once per service. Pure.
 
-As a rule the task of the release command does. It has no volumes of a node, and must not write beside a
-replica. So a service's only task runs the steps itself if it has a volume, after its predecessor has stopped.
+Normally the release command's task runs them. That task mounts no node-local volumes and must not write concurrently
+with a replica. A service with a single task and a volume therefore runs the steps in that task, after its predecessor
+has stopped.
 """
 
 from flota.specs.services.replicas import max_replicas
@@ -9,7 +10,7 @@ from flota.specs.volumes.writers import is_on_server, lasting_volumes
 from flota.v1.specs_pb2 import Hook, ServiceSpec
 from flota.v1.types_pb2 import Mount
 
-# The fields of a container, and the keys of a Compose service.
+# The hook names, used both as ContainerSpec fields and as Compose service keys.
 HOOKS = ("pre_start", "post_start", "pre_stop")
 
 
@@ -19,12 +20,12 @@ def service_steps(spec: ServiceSpec) -> list[Hook]:
 
 
 def local_volumes(spec: ServiceSpec) -> list[Mount]:
-    """The named volumes that differ from node to node."""
+    """Return the mounts of named volumes that are local to a node."""
     return [one for one in lasting_volumes(spec.task.container.mounts) if not is_on_server(one.volume_driver.options)]
 
 
 def runs_service_steps_in_task(spec: ServiceSpec) -> bool:
-    """Whether the service's own task runs them. Validation has made sure that it has at most one."""
+    """Whether the once-per-service steps run in the service's own task. Validation allows only one such task."""
     if not service_steps(spec):
         return False
     if spec.HasField("replicated_job") or spec.HasField("global_job") or local_volumes(spec):
@@ -33,5 +34,5 @@ def runs_service_steps_in_task(spec: ServiceSpec) -> bool:
 
 
 def has_release_task(spec: ServiceSpec) -> bool:
-    """Whether each new version begins with a task for its release command, or for its steps."""
+    """Whether each new version first runs a separate task for its release command or its once-per-service steps."""
     return bool(spec.release.command) or (bool(service_steps(spec)) and not runs_service_steps_in_task(spec))

@@ -1,4 +1,4 @@
-"""The names under which nodes may have a service's images without a registry. Pure."""
+"""Lists the references by which a node can find a service's images locally, without a registry. Pure."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -10,7 +10,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 
 
 def local_references(spec: ServiceSpec, *, only_needed: bool = False) -> Iterator[str]:
-    """The digests and the full tags of the spec's images. With `only_needed`, no tag of an image that has a digest."""
+    """Yield the digests and full tags of the spec's images. `only_needed` omits a tag if there is a digest."""
     for image in images_of(spec.task):
         with suppress(ValueError):
             name = ImageReference.parse(image).tagged()

@@ -1,9 +1,9 @@
-"""How long a restart waits: the policy's delay, and longer in a crash loop. Shared by managers and workers. Pure."""
+"""Computes restart delays, including the backoff in a crash loop. Shared by managers and workers. Pure."""
 
 from flota.specs.defaults import RESTART_DELAY_SECONDS
 from flota.v1.types_pb2 import RestartPolicy
 
-# Seconds: the wait after two runs in a row that were shorter than STABLE_AFTER. It doubles with each further one.
+# The backoff in seconds after two consecutive runs shorter than STABLE_AFTER. Each further short run doubles it.
 FIRST_BACKOFF = 0.2
 MAX_BACKOFF = 60.0
 STABLE_AFTER = 10.0
@@ -15,7 +15,7 @@ def delay_of(policy: RestartPolicy) -> float:
 
 
 def short_runs_after(before: int, ran_for: float) -> int:
-    """How many runs in a row were short, after one of `ran_for` seconds."""
+    """Return the new count of consecutive short runs after a run of `ran_for` seconds."""
     return before + 1 if ran_for < STABLE_AFTER else 0
 
 
@@ -25,7 +25,7 @@ def backoff_after(short_runs: int) -> float:
 
 
 def delay_after(policy: RestartPolicy, short_runs: int, succeeded: bool) -> float:
-    """Seconds until the next start after so many short runs in a row; the last one `succeeded` or failed."""
-    # A program that succeeds may be meant to run again and again, at the pace of its restart delay.
+    """Return the seconds until the next start. `succeeded` says whether the last run succeeded."""
+    # A program that exits successfully may be designed to run repeatedly, so its backoff is capped lower.
     longest = RESTART_DELAY_SECONDS if succeeded else MAX_BACKOFF
     return max(delay_of(policy), min(longest, backoff_after(short_runs)))

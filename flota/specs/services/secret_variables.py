@@ -13,7 +13,7 @@ _REFERENCE = re.compile(r"\{\{-?\s*secret\s")
 
 
 def reference(target: str) -> str:
-    """The value of a variable that consists of the service's secret `target`."""
+    """Return the template that expands to the service's secret `target`."""
     return f"{{{{secret {json.dumps(target, ensure_ascii=False)}}}}}"
 
 
@@ -34,26 +34,26 @@ def _parsed_secrets(value: str) -> tuple[str | None, ...]:
 
 
 def unexpanded_reference(spec: ServiceSpec) -> str:
-    """A warning if a command has a reference, which the program would take for the password itself; else empty."""
+    """Return a warning if a command contains a secret reference, which is not expanded there. Otherwise return ""."""
     container = spec.task.container
     hooks = (*container.pre_start, *container.post_start, *container.pre_stop)
     commands = (container.command, container.args, container.healthcheck.test, *(hook.command for hook in hooks))
-    # A command line may have been split into words within the braces.
+    # Join the words, because shell splitting may have broken up a reference.
     if any(_REFERENCE.search(" ".join(words)) for words in (*commands, spec.release.command)):
         return "a command gets {{secret …}} as it is written: only variables are filled in, so use one through a shell"
     return ""
 
 
 def find_secret(container: ContainerSpec, wanted: str) -> int | None:
-    """The index of the secret that a template means."""
+    """Return the index of the secret that a template refers to."""
     return find_file(wanted, [(each.file.name, each.secret_name) for each in container.secrets], SECRETS_DIRECTORY)
 
 
 def find_file(wanted: str, references: Sequence[tuple[str, str]], directory: str) -> int | None:
-    """The index of the reference (target, name) that a template means.
+    """Return the index of the (target, name) pair that a template refers to.
 
-    First the target as it is written, as in Docker; then the object's name; then another spelling of the target's path,
-    since a stack gives the config `site` the target `/site`.
+    Matches the exact target first, as Docker does, then the object's name, then the target's absolute path. The last is
+    needed because a stack gives the config `site` the target `/site`.
     """
     targets = [target or name for target, name in references]
     for key, keys in (

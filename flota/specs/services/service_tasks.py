@@ -1,7 +1,6 @@
-"""Compares a service's tasks with its spec: shared by managers, which act on the result, and clients, which show it.
+"""Compares a service's tasks with its spec. Shared by managers and clients.
 
-Decides whether a task still matches its service's spec, and which slots are given up: their task ended and is not
-replaced.
+Decides whether a task is outdated, and which slots have a terminated task that will not be replaced.
 """
 
 from collections.abc import Collection
@@ -13,7 +12,7 @@ from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.task_states import is_replica, is_terminal
 from flota.v1.types_pb2 import ConfigChange, ConfigReference, RestartPolicy, TaskState
 
-# The author of the record (`Task.decisions`) of a task that ended with its service (`service stop`).
+# The `by` value in `Task.decisions` for a task that was shut down by `service stop`.
 STOP = "stop"
 _ENDED_BY_ITSELF = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 
@@ -21,33 +20,33 @@ _ENDED_BY_ITSELF = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, 
 def is_outdated(service: Service, task: Task, node: Node | None) -> bool:
     """Whether the task must be replaced to match the service's spec (SwarmKit's IsTaskDirty).
 
-    Not when only constraints or the image's platforms changed and its node still fulfils them, nor for registry
-    credentials (they matter only while the image is pulled), nor for new configs at the same targets if the service
-    allows updating them in place (takes_configs).
+    These changes need no replacement: constraints or platforms that the task's node still satisfies, registry
+    credentials (used only for pulls), and new configs at the same targets if the service updates them in place
+    (`takes_configs`).
     """
     if task.spec_version == service.spec_version:
         return False
     if task.endpoint.spec != service.spec.endpoint:
         return True
     if service.spec.allow_from and not task.allow_from and not (node and node.description.enforces_policy):
-        # Its node cannot enforce the list; or it has none yet, and might get such a node.
+        # The task's node cannot enforce `allow_from`, or the task is unassigned and might be placed on such a node.
         return True
     if service.spec.routes and len(task.networks) == len(task.spec.networks):
-        # The front door cannot reach the task: it is attached only to the networks in its spec.
+        # The reverse proxy cannot reach the task, which is attached only to the networks in its spec.
         return True
     if task.spec == service.spec.task:
         return False
     wanted = service.spec.task
     placement = wanted.placement
     if not task.node_id and task.spec.placement != placement:
-        # It would be placed by its own.
+        # The scheduler would place the task according to its old placement spec.
         return True
     fits = node is None or service_fits(service.spec, node)
     return not fits or is_another(task.spec, wanted)
 
 
 def takes_configs(service: Service, task: Task) -> bool:
-    """Whether the task, which is not outdated, still needs the new configs of the service's spec."""
+    """Whether an otherwise up-to-date task needs its configs updated in place."""
     wanted, has = service.spec.task.container, task.spec.container
     return wanted.on_config_change != has.on_config_change or (
         wanted.on_config_change != ConfigChange.CONFIG_CHANGE_RESTART and wanted.configs != has.configs
@@ -55,17 +54,17 @@ def takes_configs(service: Service, task: Task) -> bool:
 
 
 def is_another(old: TaskSpec, new: TaskSpec) -> bool:
-    """Whether running tasks of `old` must be replaced for `new`, apart from changes that concern only their node."""
+    """Whether changing the spec from `old` to `new` replaces running tasks, ignoring constraints and platforms."""
     return comparable(old, new) != comparable(new, new)
 
 
 def comparable(spec: TaskSpec, wanted: TaskSpec) -> TaskSpec:
-    """The fields of `spec` that matter to running tasks of a service with the spec `wanted`."""
+    """Return a normalized copy of `spec` with only the fields whose change to `wanted` would replace tasks."""
     copy = TaskSpec()
     copy.CopyFrom(spec)
     copy.container.registry_auth = ""
     copy.container.ClearField("on_config_change")
-    # Docker's client and flota's write these differently, with the same meaning.
+    # Docker's client and flota's client encode these fields differently, with the same meaning.
     copy.resources.limits.SetInParent()
     copy.resources.reservations.SetInParent()
     for config in copy.container.configs:
@@ -88,7 +87,7 @@ def is_idle(service: Service) -> bool:
 
 
 def is_asleep(service: Service) -> bool:
-    """Whether it has no tasks because no request came for so long (`sleep_after`)."""
+    """Whether the service was scaled to zero after receiving no requests for `sleep_after`."""
     return service.HasField("asleep_since") and not service.spec.stopped
 
 
@@ -98,7 +97,7 @@ def is_job(service: Service) -> bool:
 
 
 def is_scheduled(service: Service) -> bool:
-    """Whether only a schedule, or `service run`, starts its tasks. With swarm-cronjob's labels it has any mode."""
+    """Whether only a schedule or `service run` starts the service's tasks. swarm-cronjob labels allow any mode."""
     return service.HasField("schedule_status")
 
 
@@ -113,12 +112,12 @@ def was_stopped_with_its_service(task: Task) -> bool:
 
 
 def may_end(service: Service) -> bool:
-    """Whether a successful task of the service is complete and will not run again."""
+    """Whether a task of the service that exits successfully is not restarted."""
     return is_job(service) or service.spec.task.restart.condition != RestartPolicy.CONDITION_ANY
 
 
 def has_done_its_work(service: Service, task: Task) -> bool:
-    """Whether the task ended successfully and is complete."""
+    """Whether the task exited successfully and needs no restart."""
     return task.status.state == TaskState.TASK_STATE_COMPLETE and may_end(service)
 
 
@@ -128,7 +127,7 @@ def ended_as_expected(service: Service, task: Task) -> bool:
 
 
 def given_up(service: Service, tasks: Collection[Task]) -> list[Task]:
-    """Tasks that ended, should run, and will not be restarted. `tasks` must be all of the service."""
+    """Return the failed tasks that their restart policy does not restart. `tasks` must be all tasks of the service."""
     return [task for task in at_rest(service, tasks).values() if _will_not_restart(service, task)]
 
 
@@ -147,10 +146,10 @@ def _will_not_restart(service: Service, task: Task) -> bool:
 
 
 def at_rest(service: Service, tasks: Collection[Task]) -> dict[int | str, Task]:
-    """The last task of each slot or node where one ended by itself and is not replaced.
+    """Return the last task of each slot (or node) whose task terminated on its own and was not replaced.
 
-    A replacement is stored together with the end of the previous task. So an ended task without one will get none: it
-    is complete, or its restart policy allows no more.
+    A replacement is created in the transaction that shuts down its predecessor. A terminated task without a replacement
+    is therefore final: it is complete, or its restart policy is exhausted.
     """
     wanted = {place_of(task) for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE}
     last: dict[int | str, Task] = {}
@@ -175,13 +174,13 @@ def _age(task: Task) -> tuple[int, int, int]:
 
 
 def is_to_restart(task: Task) -> bool:
-    """Whether the task is held back to replace one that ended by itself, however far it is prepared."""
+    """Whether the task is a pending restart of a terminated task, in any state of preparation."""
     is_held = task.desired_state == TaskState.TASK_STATE_READY
     return is_held and task.restarts.attempts > 0 and not task.moves and not task.standby
 
 
 def awaits_restart(task: Task) -> bool:
-    """Whether the task only waits to replace one that ended by itself. Its state READY is no good news then."""
+    """Whether the task is prepared and waiting to restart a terminated task. READY is not healthy here."""
     return is_to_restart(task) and task.status.state == TaskState.TASK_STATE_READY
 
 

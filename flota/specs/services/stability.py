@@ -12,7 +12,7 @@ from flota.specs.services.convergence import Convergence, Progress
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.rollouts_pb2 import Rollout
 
-# Seconds without progress after which the observer is told what a service waits for.
+# Seconds without progress after which the observer is shown why a service is waiting.
 _EXPLAIN_AFTER = 1.0
 _SHORTEST_WAIT = 0.1
 
@@ -21,13 +21,13 @@ class Stuck(Exception):
     """The services will not converge; the message is for the user."""
 
     def __init__(self, reason: str, task_id: str = "", advice: Sequence[str] = ()) -> None:
-        """`task_id` is the task whose logs may explain it; `advice` says what the user can do."""
+        """`task_id` is the task whose logs may explain the failure. `advice` has hints for the user."""
         super().__init__(reason)
         self.task_id, self.advice = task_id, advice
 
 
 class Observer(Protocol):
-    """Gets the progress at each check."""
+    """Receives the progress at each check."""
 
     def show(self, name: str, progress: Progress, seconds_left: float | None) -> None: ...
 
@@ -35,13 +35,15 @@ class Observer(Protocol):
 
 
 def failure_of(convergence: Convergence, progress: Progress) -> Stuck:
-    """The error for a service whose progress has a failure."""
+    """Build the error for a service that has failed to converge."""
     reason = f"service {convergence.service.spec.annotations.name} does not converge: {progress.failure}"
     return Stuck(reason, progress.failed_task_id, convergence.advice())
 
 
 class Stability:
-    """One wait. The caller keeps `services` up to date, and calls `check` after changes and after `next_check`."""
+    """The state of one wait. The caller keeps `services` up to date, and calls `check` on changes and when `next_check`
+    expires.
+    """
 
     def __init__(
         self,
@@ -50,15 +52,16 @@ class Stability:
         stall_timeout: float | None,
         awaited: Collection[str] | None = None,
     ) -> None:
-        """The wait fails after `stall_timeout` seconds without progress, plus the expected pauses; None = never.
+        """The wait fails after `stall_timeout` seconds without progress, plus expected pauses. None means no limit.
 
-        It is over when the services with the ids `awaited` (default: all) are stable. Others only count as progress.
+        The wait is over when the services in `awaited` (ids, by default all) are stable. Progress of the other services
+        only resets the timeout.
         """
         self._services, self._stall_timeout = services, stall_timeout
         self._awaited = services.keys() if awaited is None else awaited
         # By service id: the result of the last `observe`.
         self.progress: dict[str, Progress] = {}
-        # By service id: the leader's time of its last progress, and when this wait saw that.
+        # By service id: the leader's timestamp of the last progress, and the local time at which it was observed.
         self._moved: dict[str, tuple[float, float]] = {}
         self._began = self._now = now
 
@@ -69,7 +72,7 @@ class Stability:
 
     @property
     def stalled_since(self) -> float:
-        """The time from which the wait counts as making no progress; it may be in the future."""
+        """The time from which the stall timeout is measured. It may be in the future."""
         rollouts = [each.rollout for each in self._services.values()]
         if any(rollout.working for rollout in rollouts):
             return math.inf
@@ -85,12 +88,12 @@ class Stability:
         return max(0.0, min(dues) - now) if dues else None
 
     def check(self, now: float, observer: Observer | None = None) -> bool:
-        """True when all services are stable by their last reports; then see `to_confirm`. Raises Stuck."""
+        """Whether all services are stable according to their last reports (see `to_confirm`). Raises Stuck."""
         self.observe(now, observer)
         return self.is_over()
 
     def observe(self, now: float, observer: Observer | None = None) -> None:
-        """Read the rollouts."""
+        """Refresh the progress of each service, and show it to `observer`."""
         self._now = now
         for id, convergence in self._services.items():
             was_working = convergence.rollout.working
@@ -120,7 +123,7 @@ class Stability:
         return [task_id for id in self._awaited for task_id in self._services[id].to_confirm()]
 
     def doubt(self, task_ids: Collection[str]) -> None:
-        """These tasks were not confirmed. Their services wait for an answer or a replacement task."""
+        """Mark tasks as unconfirmed. Their services do not converge until the tasks are confirmed or replaced."""
         for convergence in self._services.values():
             convergence.doubted |= convergence.tasks.keys() & task_ids
 

@@ -1,4 +1,4 @@
-"""The images that a task needs, and the nodes that may have them."""
+"""Lists the images that a task needs, and the nodes that can run them."""
 
 import copy
 from collections.abc import Iterable
@@ -12,18 +12,18 @@ from flota.v1.types_pb2 import Mount
 
 
 def images_of(spec: TaskSpec) -> list[str]:
-    """The container's image, those of its mounts and steps, and their variants for other architectures."""
+    """Return the images of the container, its mounts and its steps, plus their variants for other architectures."""
     return [*_named(spec), *map(reference_of, variants_of(spec))]
 
 
 def images_on(spec: TaskSpec, node: Node | None) -> list[str]:
-    """The container's image, then those of its mounts and steps, as the node gets them."""
+    """Return the images of the container, its mounts and its steps, using the variants for the node's architecture."""
     own = _replacements(spec, node)
     return [own.get(image, image) for image in _named(spec)]
 
 
 def for_node(task: Task, node: Node | None) -> Task:
-    """The task with the images for the node's architecture. Workers know nothing of variants."""
+    """Return the task with the images for the node's architecture. Workers are unaware of variants."""
     if not task.spec.container.image_variants:
         return task
     changed = copy.deepcopy(task)
@@ -39,12 +39,12 @@ def for_node(task: Task, node: Node | None) -> Task:
 
 
 def variants_of(spec: TaskSpec) -> list[ImageVariant]:
-    """The variants that have an effect: a change of the image leaves the others behind."""
+    """Return the variants of images that the spec still uses. Changing an image leaves stale variants in the spec."""
     return [one for one in spec.container.image_variants if one.image in _named(spec)]
 
 
 def reference_of(variant: ImageVariant) -> str:
-    """NAME@ID."""
+    """Return the variant's reference as NAME@ID."""
     return f"{variant.image.partition('@')[0]}@{variant.id}"
 
 
@@ -60,7 +60,7 @@ def _named(spec: TaskSpec) -> list[str]:
 
 
 def is_pinned(image: str) -> bool:
-    """Whether the name means the same image for ever: it has a digest, or is an id."""
+    """Whether the image reference is immutable: it has a digest or is an image id."""
     try:
         return image.startswith("sha256:") or bool(ImageReference.parse(image).digest)
     except ValueError:
@@ -74,7 +74,7 @@ def may_run_on(spec: TaskSpec, node: Node) -> bool:
 
 
 def platform_warnings(spec: ServiceSpec, nodes: Iterable[Node]) -> list[str]:
-    """A line if only its platforms keep a global service or job off some nodes."""
+    """Return a warning if a global service or job skips some nodes only because of its platforms."""
     placement = spec.task.placement
     if not placement.platforms or spec.WhichOneof("mode") not in ("global", "global_job"):
         return []
@@ -86,7 +86,7 @@ def platform_warnings(spec: ServiceSpec, nodes: Iterable[Node]) -> list[str]:
 
 
 def only_copy_warnings(service: Service) -> list[str]:
-    """A line for each of its images that would be lost with one node."""
+    """Return a warning for each image of the service that exists on only one node."""
     return [
         f"only node {node} has the image {image.partition('@')[0]} of service {service.spec.annotations.name}, and no "
         "other can keep a copy: push it to a registry"

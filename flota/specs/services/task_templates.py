@@ -1,4 +1,4 @@
-"""The values of templates in a task's spec, the same for workers and managers: those of SwarmKit's template package."""
+"""The data for templates in a task's spec, as in SwarmKit's template package. Shared by workers and managers."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -16,12 +16,12 @@ class NodeFacts:
     id: str
     hostname: str
     platform: Platform
-    # The labels that managers know, as in placement constraints.
+    # The node labels stored by the managers, as used in placement constraints.
     labels: Mapping[str, str] = field(default_factory=dict)
 
 
 def template_data(task: Task, node: NodeFacts, slot: str = "") -> Row:
-    """What templates may ask for; `slot` takes the place of the task's."""
+    """Return the fields available to templates. A non-empty `slot` overrides the task's slot."""
     return Row(
         {
             "Service": Row(
@@ -45,7 +45,7 @@ def template_data(task: Task, node: NodeFacts, slot: str = "") -> Row:
 
 
 def expand(text: str, task: Task, node: Node | None, slot: str = "") -> str:
-    """The text as the task's worker expands it; empty if it would reject the task for it."""
+    """Expand the templates in `text` as the task's worker would. Returns "" for an invalid template."""
     if "{{" not in text:
         return text
     node = node if node is not None else Node()

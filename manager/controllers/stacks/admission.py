@@ -1,7 +1,7 @@
-"""Accepts a deploy, a rollback or a removal: whole, or not at all.
+"""Accepts a stack deploy, rollback or removal atomically.
 
-The changes are stored in batches first. One last transaction creates the run that refers to them, if the stack is still
-as it was planned. Batches without a run have no effect, and the loop removes them.
+The changes are stored in batches first. A final transaction creates the run that refers to them, provided that the
+stack has not changed since planning. Batches without a run have no effect, and the controller removes them.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ from flota.v1.stack_pb2 import (
     StackRun,
 )
 
-# The limit of a batch, unless one change alone is larger; a Raft entry may have 1.5 MB.
+# The maximum size of a batch, unless a single change is larger. A Raft entry is limited to 1.5 MB.
 _BATCH_BYTES = 1 << 20
 _MAX_TEXT = 1000
 # Changes the status of the followed stack with the given name.
@@ -51,7 +51,7 @@ _Note = Callable[[Transaction, str], None]
 
 @dataclass
 class Submission:
-    """One request for a run. Its methods raise OutOfSequence when the caller should wait and ask again."""
+    """One request to start a run. Its methods raise OutOfSequence when the caller should wait and retry."""
 
     store: Store
     op: Operation
@@ -61,7 +61,7 @@ class Submission:
     name: str
     run_id: str
     options: RunOptions
-    # The FollowedStack that asks, if one does.
+    # The id of the FollowedStack that made the request. Empty for a user's request.
     followed_id: str = ""
     # See `make_plan`.
     kept: Collection[str] | None = None
@@ -84,7 +84,7 @@ class Submission:
         goes_back = given.WhichOneof("desired") == "revision"
         is_ordered = not goes_back and features.supports(self.store.cluster, features.ORDERED_RELEASES)
         run.release.state = Release.STATE_DEPLOYING
-        # The rollback of a rollback would return to the version that was rejected.
+        # Rolling back a failed rollback would return to the rejected version.
         run.release.on_failure = ON_FAILURE_HOLD if goes_back else self.options.on_failure
         run.detach, run.unattended = self.options.detach, bool(self.followed_id)
         needs_verdict = not run.detach or run.release.on_failure == ON_FAILURE_ROLLBACK
@@ -108,7 +108,7 @@ class Submission:
         await self._accept(run, planned.state, changes, await self._note_for_following(planned))
 
     async def _note_for_following(self, planned: Planned) -> _Note | None:
-        """What a followed stack has to remember of this run: a commit's changes, or a user's rollback."""
+        """Return a callback that records a commit's changes, or a user's rollback, in the followed stack's status."""
         is_commit = self.since is not None and not self.since.restores
         is_rollback = self.call == "RollbackStack" and not self.followed_id
         if not (is_commit or is_rollback) or self.store.followed_stacks.by_name(self.name) is None:
@@ -142,7 +142,7 @@ class Submission:
         return f"nothing of stack {self.name} was changed"
 
     async def _new_run(self) -> StackRun | None:
-        """None if an earlier attempt of this request was accepted."""
+        """Build the run. Returns None if an earlier attempt of this request was already accepted."""
         tx = await self.op.trial()
         if tx.stack_runs.get(self.run_id) is not None:
             return None
@@ -179,7 +179,7 @@ class Submission:
             if await self.op.commit(lambda tx: self._begin(tx, copy.deepcopy(run), state, note)):
                 return
         except Unavailable:
-            # The run may have been created.
+            # The commit may have succeeded, so the batches must be kept.
             raise
         except FlotaError:
             await self._discard(run.batch_ids)
@@ -201,7 +201,7 @@ class Submission:
         if self.followed_id and (followed is None or followed.id != self.followed_id):
             raise FailedPrecondition(f"stack {self.name} follows no repository any longer")
         if followed is not None:
-            # The next commit would bring a removed stack back.
+            # Removing a stack also stops following it, because the next commit would recreate the stack.
             (tx.remove if self.call == "RemoveStack" else tx.require)(followed)
             if note is not None:
                 note(tx, self.name)
@@ -215,7 +215,7 @@ class Submission:
             earlier = release.newest(tx, self.name)
             run.release.members.extend(members.inherited(tx, earlier))
             if not run.unattended:
-                # The status of a followed stack remembers its own mix.
+                # A followed stack tracks services that were not rolled back in its own status instead.
                 run.release.members.extend(members.left_by(tx, earlier, run.release.members))
         if (previous := release.newest_run(tx, self.name)) is not None and not previous.finished:
             previous = copy.deepcopy(previous)

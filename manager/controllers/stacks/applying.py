@@ -1,4 +1,4 @@
-"""Makes one change of a run inside a transaction, and records it in the run's log and release."""
+"""Applies one change of a run inside a transaction, and records it in the run's log and release."""
 
 from flota.manager.controllers.stacks import members
 from flota.manager.controllers.stacks.writes import remove, write
@@ -19,7 +19,7 @@ def is_newest(tx: Transaction, run: StackRun) -> bool:
 
 
 def apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) -> None:
-    """Make one change and log it in `run`. Raises FlotaError, which names the object."""
+    """Apply one change and log it in `run`. Raises a FlotaError that names the object."""
     if change.action == StackChange.ACTION_WARN:
         run.events.append(changes.event_of(change))
         return
@@ -29,7 +29,7 @@ def apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) ->
         return
     what = f"{change.kind} {change.name}"
     if not is_newest(tx, run):
-        # Only pruning comes after the lock is released, and the later deploy may need the object.
+        # Only pruning happens after the lock is released. Skip it, because the later deploy may need the object.
         run.events.add(
             kind=StackEvent.KIND_NOT_REMOVED, text=f"{what}: it is left to a later deploy", counts_as=change.counts_as
         )
@@ -61,6 +61,6 @@ def apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) ->
 
 
 def try_removal(tx: Transaction, op: Operation, kind: str, id: str) -> None:
-    """A removal whose failure does not end the transaction, and so must not be in its audit records."""
+    """Remove an object. A failure does not abort the transaction, so it must leave no audit record."""
     with op.unrecorded_on_error():
         remove(tx, op, kind, id)

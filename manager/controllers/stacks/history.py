@@ -1,7 +1,7 @@
-"""A stack's revisions in the store, and how they meet clients that know revisions only as configs.
+"""Stores a stack's revisions, and stays compatible with older clients that keep revisions in configs.
 
-Those clients write configs, which are adopted. They find stored revisions among the stack's configs, and remove them
-that way together with the stack, as `docker stack rm` does too.
+Revisions that older clients write as configs are moved into the store ("adopted"). Stored revisions are also listed as
+configs, so that older clients and `docker stack rm` remove them together with the stack.
 """
 
 import asyncio
@@ -46,21 +46,24 @@ def adopt(tx: Transaction, config_id: str, stack_id: str) -> None:
 
 
 async def revision_of(store: Store, run: StackRun, now: float) -> StoredRevision | None:
-    """The revision for what `run` has done so far; one with an id exists already. None if the run records none."""
+    """Build the revision for the changes that `run` has applied so far. None if the run records no revision.
+
+    If the result has an id, that revision already exists.
+    """
     batches = filter(None, map(store.stack_batches.get, run.batch_ids))
     draft = next((change.revision for batch in batches for change in batch.changes if change.revision), None)
     if draft is None:
         return None
     past = revisions(store, run.stack)
     if run.owns_revision and past and past[0].id == run.revision_id:
-        # It keeps its number.
+        # The run's own revision keeps its number when it is rebuilt.
         past = [StoredRevision(number=past[0].number - 1)]
     summary = summary_of(event.counts_as for event in run.events if event.counts_as)
     return await asyncio.to_thread(next_revision, draft, past, summary, now)
 
 
 def record(tx: Transaction, run: StackRun, revision: StoredRevision, new_id: str) -> None:
-    """Make the result of `revision_of` the revision of `run`, which is changed. A run adds at most one."""
+    """Store the result of `revision_of` as the revision of `run`. Mutates `run`. A run adds at most one revision."""
     incomplete = bool(run.pending_services)
     if revision.id:
         adopt(tx, revision.id, new_id)
@@ -83,13 +86,13 @@ def record(tx: Transaction, run: StackRun, revision: StoredRevision, new_id: str
 
 
 def set_outcome(tx: Transaction, run: StackRun, outcome: str) -> None:
-    """Give the revision of `run`, if it has one, its outcome."""
+    """Set the outcome of the run's revision, if the run has one."""
     stored = tx.stack_revisions.get(run.revision_id)
     if stored is None:
         return
     later = [each.number for each in tx.stack_revisions.by("stack", run.stack) if each.number > stored.number]
     if later:
-        # What the services do now says nothing about this revision.
+        # The services now run a later revision, so their state does not reflect this one.
         outcome = stored.outcome or f"superseded by revision {min(later)}"
     if stored.outcome != short_outcome(outcome):
         revision = copy.deepcopy(stored)
@@ -116,7 +119,9 @@ def drop_oldest(tx: Transaction, name: str, keep: int = KEPT) -> None:
 
 
 def listed_as_configs(store: Store, labels: Mapping[str, str]) -> list[Config]:
-    """The revisions for a list of configs that is filtered by `labels`; none unless it asks for stacks or records."""
+    """Return revisions as configs for a listing filtered by `labels`. Empty unless the filter has a stack or record
+    label.
+    """
     if stack := labels.get(NAMESPACE):
         return [as_config(each) for each in store.stack_revisions.by("stack", stack)]
     return [as_config(each) for each in store.stack_revisions] if NAMESPACE in labels or RECORD in labels else []

@@ -1,7 +1,7 @@
-"""One exclusive run of a stack at a time.
+"""The deploy lock, which allows one exclusive run per stack at a time.
 
-The Stack object decides between runs. Older clients know only a lock in a config, STACK.deploying: an exclusive run
-holds that one too, and respects it when such a client holds it.
+The Stack object arbitrates between runs. Older clients use a config named STACK.deploying as their lock. An exclusive
+run also holds that config, and waits while an older client holds it.
 """
 
 import copy
@@ -19,12 +19,12 @@ from flota.v1.stack_pb2 import StackRun
 from flota.v1.stack_records import RECORD
 
 _RUN = "flota.stack.run"
-# Seconds for which a run counts as followed after its client has gone: time to reconnect to a new leader.
+# Seconds for which a run still counts as followed after its client disconnects, to allow reconnecting to a new leader.
 _RECONNECT_SECONDS = 5.0
 
 
 class Followers:
-    """Which runs a client is following. A run that waits and is not followed yields to the next one."""
+    """Tracks which runs a client is following. A new run may preempt a waiting run that no client follows."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store, self._clock = store, clock
@@ -42,7 +42,7 @@ class Followers:
 
     def is_followed(self, run_id: str) -> bool:
         if run_id not in self._last_seen:
-            # Its client may be on the way from the former leader.
+            # The run's client may still be reconnecting after a failover.
             self._seen(run_id)
         return run_id in self._open or self._clock.now() < self._last_seen[run_id] + _RECONNECT_SECONDS
 
@@ -58,7 +58,7 @@ def exclusive_run(tables: Store | Transaction, name: str) -> StackRun | None:
 
 
 def locked_by(tables: Store | Transaction, name: str, followers: Followers, now: float) -> str:
-    """Who a new run of the stack has to wait for; empty = nobody."""
+    """Return the holder of the stack's deploy lock, or "" if a new run may start."""
     run = exclusive_run(tables, name)
     if run is not None and (not run.waiting or (_keeps_its_turn(run) and followers.is_followed(run.id))):
         return run.started_by
@@ -66,13 +66,13 @@ def locked_by(tables: Store | Transaction, name: str, followers: Followers, now:
     if config is None:
         return ""
     renewed_at = seconds(config.meta.updated_at)
-    # The times of configs are not clamped when the clock is set back.
+    # A config's timestamp can be in the future after the clock was set back.
     since = max(renewed_at if renewed_at < now + LEASE_SECONDS else 0.0, tables.waits_restart_at)
     return holder_of(config) if now < since + LEASE_SECONDS else ""
 
 
 def _keeps_its_turn(run: StackRun) -> bool:
-    """Whether a waiting run makes the next one wait too, provided that a client follows it."""
+    """Whether a waiting run blocks the next run, provided that a client follows it."""
     return not run.detach and next_state(run.release.state, Event.NEW_COMMIT) is None
 
 
@@ -108,7 +108,7 @@ def hold(tx: Transaction, run: StackRun, now: float) -> None:
 
 
 def release(tx: Transaction, run: StackRun) -> None:
-    """Let the next run begin; changes `run`."""
+    """Release the lock. Mutates `run`."""
     run.exclusive = False
     held = _lock(tx, run.stack)
     if held is not None and held.spec.annotations.labels.get(_RUN) == run.id:
@@ -116,7 +116,7 @@ def release(tx: Transaction, run: StackRun) -> None:
 
 
 def drop_changes(tx: Transaction, run: StackRun) -> None:
-    """Remove the changes that `run`, which is changed, has yet to make."""
+    """Discard the run's remaining changes. Mutates `run`."""
     for batch in filter(None, map(tx.stack_batches.get, run.batch_ids)):
         tx.remove(batch)
     del run.batch_ids[:]
@@ -124,7 +124,7 @@ def drop_changes(tx: Transaction, run: StackRun) -> None:
 
 
 def finish(tx: Transaction, run: StackRun, failure: str = "") -> None:
-    """End `run`, which is changed."""
+    """Mark the run as finished and release its lock. Mutates `run`."""
     release(tx, run)
     drop_changes(tx, run)
     run.finished, run.failure = True, failure

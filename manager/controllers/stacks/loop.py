@@ -16,15 +16,15 @@ from flota.v1.objects_pb2 import Cluster, Config, Service
 from flota.v1.stack_pb2 import StackBatch, StackRun
 from flota.v1.stack_records import RECORD
 
-# Seconds for which a finished run, or a batch without a run, is kept. An older client gets as long to add the outcome
-# to its revision, which it can do only while that is a config.
+# Seconds for which a finished run or an orphaned batch is kept. Adoption of a revision without an outcome is delayed
+# equally long, because an older client can add the outcome only while the revision is a config.
 KEEP_SECONDS = 600.0
 # The key for adopting old revisions and removing expired records.
 _CLEANUP = "cleanup"
 
 
 class StackController(KeyedController[str]):
-    """The keys are the ids of runs. `warnings` gives the warnings about a stored service."""
+    """Reconciles stack runs, keyed by run id. `warnings` returns the warnings for a stored service."""
 
     name = "stacks"
     kinds = ("stack_run", "stack_batch", "config", "cluster")
@@ -57,7 +57,7 @@ class StackController(KeyedController[str]):
         return None if self._next_expiry is None else self._next_expiry - self._clock.now()
 
     def _has_expired(self, thing: Config | StackRun | StackBatch) -> bool:
-        """If `thing` has not expired yet, the next cleanup is scheduled for that time."""
+        """Whether `thing` has expired. If not, schedule the next cleanup for its expiry."""
         at = seconds(thing.meta.updated_at) + KEEP_SECONDS
         if at > self._clock.now():
             self._next_expiry = min(at, self._next_expiry or at)
@@ -79,7 +79,7 @@ class StackController(KeyedController[str]):
         runs = [each.id for each in store.stack_runs if each.finished and self._has_expired(each)]
 
         def change(tx: Transaction) -> None:
-            # The removal of a run is an event, so another round follows for the rest.
+            # Each removal causes an event, which triggers another cleanup for the remaining objects.
             for batch in filter(None, map(tx.stack_batches.get, batches[:MAX_CHANGES_PER_TRANSACTION])):
                 if (run := tx.stack_runs.get(batch.run_id)) is None or batch.id not in run.batch_ids:
                     tx.remove(batch)

@@ -1,4 +1,4 @@
-"""Records which services a release has changed, and to which spec each can go back."""
+"""Records a release's members: the services that it has changed, each with the spec to roll back to."""
 
 import copy
 from collections.abc import Iterable
@@ -18,7 +18,7 @@ from flota.v1.stack_pb2 import Release
 from flota.v1.task_states import REPLICAS, is_replica, is_wanted
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
-# A release keeps the specs of removed services up to this size: a Raft entry holds the release twice.
+# The size limit for keeping the specs of removed services in a release. A Raft entry contains the release twice.
 _MAX_BYTES = 200_000
 # Changes of these fields affect no task.
 _WITHOUT_EFFECT = ("annotations", "update", "rollback")
@@ -28,7 +28,7 @@ _WITHOUT_COMPLETED_ROLLBACK = (Release.STATE_ROLLING_BACK, Release.STATE_ROLLBAC
 
 
 def inherited(tables: ReadTables, previous: Release) -> list[Release.Member]:
-    """The members that the next release takes over, because their versions belong to no completed release."""
+    """Return the members that the next release inherits, because no completed release covers their versions."""
     members = []
     for member in previous.members:
         never_ran = previous.state == Release.STATE_FAILED and member.id == previous.failed_service_id
@@ -39,14 +39,14 @@ def inherited(tables: ReadTables, previous: Release) -> list[Release.Member]:
             members.append(copy.deepcopy(member))
             members[-1].judged, members[-1].left = False, ""
         elif member.restored and member.judged and is_as_written and previous.state in _WITHOUT_COMPLETED_ROLLBACK:
-            # A release that asks for the restored spec changes nothing, but has to verify that the service runs.
+            # Deploying the restored spec changes nothing, but the release must still verify that the service runs.
             members.append(Release.Member(id=member.id, name=member.name, version=member.version))
             members[-1].before = member.version
     return members
 
 
 def left_by(tables: ReadTables, previous: Release, taken_over: Iterable[Release.Member]) -> list[Release.Member]:
-    """The services that an earlier rollback has left. The stack runs a mix until a release completes."""
+    """Return the members that an earlier rollback skipped. The stack runs mixed versions until a release completes."""
     known = {member.id for member in taken_over}
     left = (one for one in as_of_now(tables, previous).members if one.left and one.id not in known)
     return [
@@ -55,7 +55,7 @@ def left_by(tables: ReadTables, previous: Release, taken_over: Iterable[Release.
 
 
 def as_of_now(tables: ReadTables, release: Release) -> Release:
-    """The release without the members that it has left and that have been given another version since."""
+    """Return a copy of the release with `left` cleared for members whose service has been updated since."""
     current = copy.deepcopy(release)
     for member in current.members:
         service = tables.services.by_name(member.name)
@@ -65,17 +65,20 @@ def as_of_now(tables: ReadTables, release: Release) -> Release:
 
 
 def has_another_version(tables: ReadTables, service: Service, version: int) -> bool:
-    """Whether the service runs other tasks than at a spec version. Scaling may have pushed that out of its history."""
+    """Whether the service's tasks differ from those of spec version `version`.
+
+    Scaling may have pushed that version out of the service's history.
+    """
     if (spec := spec_at(tables, service, version)) is not None:
         return is_new_version(spec, service.spec)
-    # The history always keeps the newest revision with other tasks.
+    # The history always keeps the newest revision whose tasks differ from the current ones.
     later = [spec for at, spec in _kept_specs(tables, service) if at > version]
     is_older = service.spec_version.index < version
     return not version or is_older or any(is_new_version(spec, service.spec) for spec in later)
 
 
 def add_written(tables: ReadTables, release: Release, old: Service | None, new: Service) -> None:
-    """Note that the release has written `new` over `old`."""
+    """Record that the release has updated a service from `old` to `new`, or created it if `old` is None."""
     name = new.spec.annotations.name
     member = next((one for one in release.members if one.id == new.id), None)
     if old is None:
@@ -90,7 +93,7 @@ def add_written(tables: ReadTables, release: Release, old: Service | None, new: 
         release.members.remove(member)
         member = None
     has_effect = any(not path.startswith(_WITHOUT_EFFECT) for path in fields)
-    # A failed job runs again without any change.
+    # Deploying a failed job reruns it even if its spec is unchanged.
     has_effect = has_effect or old.job_status.iteration != new.job_status.iteration
     is_judged = member is not None or is_unfinished or has_effect or _is_partly_rolled_back(tables, old)
     if not fields and not is_judged:
@@ -101,7 +104,7 @@ def add_written(tables: ReadTables, release: Release, old: Service | None, new: 
             member.before = old.previous_spec_version.index
             member.fields[:] = [one for one in differing_fields(old.previous_spec, old.spec) if not is_set_by_hand(one)]
     if member.before and has_written_data(tables, old):
-        # No rollback may go further back than the version that has worked on the data.
+        # A rollback must not go back past a version that has written to the volume.
         member.before, member.fields[:] = old.spec_version.index, []
     member.fields[:] = sorted({*member.fields, *fields})
     member.version, member.judged = new.spec_version.index, is_judged
@@ -115,7 +118,7 @@ def _is_partly_rolled_back(tables: ReadTables, service: Service) -> bool:
 
 
 def add_removed(tables: ReadTables, release: Release, service: Service) -> None:
-    """Note that the release has removed the service, with the last spec of it that completed."""
+    """Record that the release has removed the service, together with its last successfully deployed spec."""
     member = next((one for one in release.members if one.id == service.id), None)
     if member is not None and not member.before:
         release.members.remove(member)
@@ -126,7 +129,7 @@ def add_removed(tables: ReadTables, release: Release, service: Service) -> None:
     spec = service.spec if is_completed else service.previous_spec
     before = None if member.left else spec_at(tables, service, member.before)
     if before is not None and not has_written_data(tables, service):
-        # A release that this one has superseded has changed the service.
+        # A superseded release had changed the service, so undo that change in the saved spec.
         spec = merged(service.spec, before, member.fields)
     (spec,) = without_credentials([spec])
     member.version, member.before, member.judged, member.left = 0, service.spec_version.index, False, ""
@@ -135,23 +138,23 @@ def add_removed(tables: ReadTables, release: Release, service: Service) -> None:
 
 
 def has_written_data(tables: ReadTables, service: Service) -> bool:
-    """Whether the service's present version may have converted the data in a volume.
+    """Whether the service's current version may have migrated the data in a volume.
 
-    A version whose own update has failed does not count, unless one of its tasks has proven itself.
+    A version whose update failed does not count, unless one of its tasks passed the monitor time.
     """
     if not written_storage(service.spec):
         return False
     if service.update_status.state == UpdateStatus.STATE_COMPLETED:
         return True
     if not _asks_for_tasks(service.spec) and not service.gate.stage:
-        # The tasks that could tell may have been removed.
+        # The service is stopped or scaled to zero, so its tasks may have been removed. Use the spec history instead.
         same_tasks = (spec for _, spec in _kept_specs(tables, service) if not is_new_version(spec, service.spec))
         return any(map(_asks_for_tasks, same_tasks))
     tasks = tables.tasks.by("service", service.id)
     current = [task for task in tasks if is_replica(task) and not is_outdated(service, task, None)]
     if update_status.has_failed(service):
         return any(task.proven for task in current)
-    # A task that is told to run may start before the leader hears of it.
+    # A task with desired state RUNNING may have started before its status reaches the leader.
     return any(task.desired_state == TaskState.TASK_STATE_RUNNING and task.node_id for task in current) or any(
         task.HasField("running_since") for task in current
     )

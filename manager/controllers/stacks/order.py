@@ -1,8 +1,8 @@
-"""Puts the changes of a deploy into the order of a release. Pure.
+"""Sorts the changes of a deploy into the phases of a release. Pure.
 
-1. Release commands run. 2. Canaries run. A service that has passed waits at its gate's barrier for the others.
-3. Every service gets its new version, after the services that it depends on. 4. When all are stable, scheduled jobs
-switch. A step has no changes, and no wait, unless a release needs it.
+The phases are: (1) release commands; (2) canaries; (3) every service is updated, after its dependencies; (4) once all
+services are stable, scheduled jobs are updated. A service that has passed phase 1 or 2 waits at a barrier for the
+others. Phases that a release does not need are omitted.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -48,9 +48,9 @@ def in_release_order(
 
 
 def independent_first(rest: Sequence[StackChange], blocker: str) -> list[StackChange] | None:
-    """Reorder the changes that are left at a wait for dependencies, because the service `blocker` holds it up.
+    """Reorder the remaining changes when the service `blocker` blocks a wait for dependencies.
 
-    New services that do not depend on `blocker` come first. The orchestrator delays their tasks until their own
+    New services that do not depend on `blocker` move to the front. The orchestrator delays their tasks until their own
     dependencies are met. Returns None if there are no such services before the next step of the release.
     """
     if not rest or rest[0].action != _DEPENDENCIES:
@@ -74,7 +74,7 @@ def independent_first(rest: Sequence[StackChange], blocker: str) -> list[StackCh
 
 
 class _Order:
-    """The services of one release, and how far the changes so far have brought each."""
+    """Builds the ordered changes of one release, and tracks the stage that each service has reached."""
 
     def __init__(self, writes: Sequence[StackChange], plan: Plan, live: Mapping[str, Service], detach: bool) -> None:
         self._writes, self._live, self._detach = {change.name: change for change in writes}, live, detach
@@ -93,7 +93,7 @@ class _Order:
         self._done: set[str] = set()
 
     def earlier_commands(self, removed: set[str]) -> list[StackChange]:
-        """The wait for commands that earlier commits could not run, because their services were stopped."""
+        """Return a wait for release commands that earlier commits left pending because their services were stopped."""
         untouched = (name for name in self._live if name not in self._writes and name not in removed)
         stopped = [name for name in untouched if self._live[name].spec.stopped]
         names = [name for name in stopped if self._live[name].gate.stage == Gate.STAGE_RELEASE]
@@ -127,7 +127,8 @@ class _Order:
         return [change for name, change in self._writes.items() if name in self._deferred - self._done]
 
     def is_in_the_way(self, name: str, change: StackChange) -> bool:
-        """Whether `change` takes over a port, route or volume of a service, or reverses a dependency between the two.
+        """Whether `change` takes over a port, route or volume of service `name`, or reverses a dependency between the
+        two.
 
         A volume that both services keep is shared, not taken over.
         """
@@ -140,7 +141,7 @@ class _Order:
         return is_cycle or bool((exclusive_names(spec) - kept) & (exclusive_names(change.service) - had))
 
     def _prerequisites(self, names: Sequence[str], gated: set[str]) -> set[str]:
-        """The services without whose new version the gates of `names` cannot run."""
+        """Return the services that must be updated before the release commands or canaries of `names` can run."""
         needed = {name for name in self._dependencies_of(names) if self._precedes_dependents(name, gated)}
         return needed | {
             name
@@ -149,12 +150,15 @@ class _Order:
         }
 
     def _precedes_dependents(self, name: str, gated: set[str]) -> bool:
-        """New services, jobs and databases do. Any other service could need the result of a release command."""
+        """Whether dependency `name` is updated before the gates of its dependents.
+
+        True for new services, jobs and databases. Any other service might need the result of a release command.
+        """
         spec = self._writes[name].service
         if name not in self._live:
             return True
         is_job = spec.HasField("replicated_job") or spec.HasField("global_job")
-        # A writer that gets the new image of a gated service, or depends on one, is part of the application.
+        # A service that gets a gated service's new image, or depends on a gated service, is not a database.
         new_images = {_image_of(self._writes[one].service) for one in gated} - {_image_of(self._live[name].spec)}
         is_application = _image_of(spec) in new_images or bool(self._dependencies_of([name]) & gated)
         is_database = bool(written_storage(spec)) and not is_application
@@ -177,7 +181,7 @@ class _Order:
         return changes
 
     def _advance(self, name: str, barrier: "Gate.Stage.ValueType") -> list[StackChange]:
-        """Let a service go as far as `barrier`, once its dependencies allow it."""
+        """Return the changes that wait for a service's dependencies and then advance it to `barrier`."""
         write = self._writes[name]
         awaited = [one for one in write.service.depends_on if name in self._rolling and self._waits_for(write, one)]
         changes = [dependency_wait(name, awaited)] if awaited else []
@@ -196,7 +200,8 @@ class _Order:
         if write.action == CREATE and not self._detach:
             return True
         if live is None:
-            # The orchestrator holds back the first tasks of a new service, but not the restarts of an existing one.
+            # The orchestrator delays a new service's first tasks for its dependencies, but not an existing service's
+            # restarts.
             return write.action != CREATE
         is_awaited_job = dependency.condition == Dependency.CONDITION_COMPLETED and write.action != CREATE
         return name in self._rolling or (is_awaited_job and not live.spec.stopped)

@@ -39,7 +39,7 @@ _RESOLVE_IMAGE = ("always", "changed", "never")
 
 @dataclass(frozen=True)
 class Planned:
-    """A plan, and what it was made from."""
+    """A plan, together with its inputs."""
 
     stack: Stack
     state: StackState
@@ -71,7 +71,7 @@ def state_of(tables: Store | Transaction, name: str) -> StackState:
 
 
 def versions_of(state: StackState) -> set[tuple[str, int]]:
-    """Differs between two states if they may lead to different plans."""
+    """Return the object versions that a plan depends on, to detect concurrent changes."""
     files: list[Secret | Config] = [*state.secrets.values(), *state.configs.values()]
     return {
         *((each.id, each.spec_version.index) for each in state.services.values()),
@@ -89,10 +89,11 @@ async def make_plan(
     kept: Collection[str] | None = None,
     since: Baseline | None = None,
 ) -> Planned:
-    """`logins` are the registry credentials of a rollback, by service. Raises InvalidArgument, NotFound.
+    """Plan a deploy or rollback. Raises InvalidArgument or NotFound.
 
-    `kept` is for a rollback that no user has asked for: it removes none of these services, and a service that follows
-    its image keeps its digest. `since` is for a followed stack: only the difference from it is applied.
+    `logins` are the registry credentials for a rollback, by service. `kept` is set for an automatic rollback, which
+    removes none of these services and keeps the digests of services that follow their image. `since` is set for a
+    followed stack: only differences from that baseline are applied.
     """
     resolve_image = given.resolve_image or "always"
     if resolve_image not in _RESOLVE_IMAGE:
@@ -106,9 +107,9 @@ async def make_plan(
     else:
         raise InvalidArgument("the request has neither a stack spec nor a revision")
     if not features.supports(store.cluster, features.STACK_SOURCES):
-        # An older leader would show it to viewers.
+        # An older leader would expose the Compose source to users with the viewer role.
         stack.source = None
-    # Work that grows with the stack runs in a thread: this one carries Raft's heartbeats.
+    # Work that grows with the stack's size runs in a thread, because the event loop sends Raft heartbeats.
     await asyncio.to_thread(_check, stack)
     state = state_of(store, name)
     in_hand = state.services
@@ -184,7 +185,7 @@ def _keep_followed_digests(stack: Stack, state: StackState) -> None:
 
 
 def _as_seen_by(caller: Caller, secrets: Mapping[str, Secret]) -> tuple[dict[str, Secret], set[str]]:
-    """The secrets without content and fingerprint where the caller may not read them, and the names of those."""
+    """Redact the content and fingerprint of secrets that the caller may not read. Also return those secrets' names."""
     seen, unreadable = dict(secrets), set()
     for name, secret in secrets.items():
         if not may_read_secret(caller, secret):
@@ -196,7 +197,7 @@ def _as_seen_by(caller: Caller, secrets: Mapping[str, Secret]) -> tuple[dict[str
 
 
 def check_name(name: str) -> None:
-    """Raises InvalidArgument."""
+    """Validate a stack name. Raises InvalidArgument."""
     try:
         check_stack_name(name)
     except BadValue as error:
@@ -204,7 +205,7 @@ def check_name(name: str) -> None:
 
 
 def _check(stack: Stack) -> None:
-    """The checks without which no plan can be made. Raises InvalidArgument."""
+    """Validate the stack's size, names, labels and specs before planning. Raises InvalidArgument."""
     check_name(stack.name)
     if (count := len(stack.specs)) > MAX_OBJECTS:
         raise InvalidArgument(f"stack {stack.name} has {count:,} objects: at most {MAX_OBJECTS:,} are allowed")
@@ -225,7 +226,7 @@ def _check(stack: Stack) -> None:
 
 
 async def first_refusal(op: Operation, changes: Sequence[StackChange]) -> Refusal | None:
-    """Make the changes on a transaction that is never committed."""
+    """Apply the changes in a trial transaction, which is never committed, and return the first refusal."""
     tx = await op.trial()
     for change in changes:
         if change.action not in WRITES:
@@ -235,7 +236,7 @@ async def first_refusal(op: Operation, changes: Sequence[StackChange]) -> Refusa
         except Unavailable:
             raise
         except FlotaError as error:
-            # Whether an object is still in use shows only when its turn comes.
+            # An object that is in use now may be unused by the time its removal runs.
             if not change.may_fail or isinstance(error, PermissionDenied):
                 return Refusal(change.kind, change.name, error)
         await asyncio.sleep(0)

@@ -36,20 +36,20 @@ def newest_run(tables: Store | Transaction, name: str) -> StackRun | None:
 
 
 def newest(tables: Store | Transaction, name: str) -> Release:
-    """The newest release of a stack. It is empty if a leader of release 0.2.0 has ended it, without a final state."""
+    """Return a stack's newest release. It is empty if a 0.2.0 leader finished the run without setting a final state."""
     stack, run = tables.stacks.by_name(name), newest_run(tables, name)
     is_running = run is not None and not run.finished and is_active(run.release)
     return stack.release if stack is not None and (is_running or not is_active(stack.release)) else Release()
 
 
 def next_change(tables: Store | Transaction, run: StackRun) -> StackChange | None:
-    """The change that the run executes, or waits at."""
+    """Return the change that the run is executing or waiting at."""
     batch = tables.stack_batches.get(run.batch_ids[0]) if run.batch_ids else None
     return batch.changes[run.position] if batch is not None else None
 
 
 def shown_to_client(tables: Store | Transaction, run: StackRun) -> StackRun:
-    """The run without its user's identity. A detached deploy ends, for its client, where it begins to wait."""
+    """Return the run without its owner's identity. A detached deploy is shown as finished once it starts to wait."""
     shown, change = copy.deepcopy(run), next_change(tables, run)
     shown.ClearField("owner")
     shown.ClearField("address")
@@ -61,7 +61,7 @@ def shown_to_client(tables: Store | Transaction, run: StackRun) -> StackRun:
 
 
 def save(tx: Transaction, run: StackRun) -> None:
-    """Store the run, and its release with the stack. A run that is being accepted conflicts with this."""
+    """Store the run, and copy its release to the stack. This conflicts with the concurrent admission of another run."""
     tx.update(run)
     stack = tx.stacks.by_name(run.stack)
     if stack is not None and stack.run_id == run.id:
@@ -82,7 +82,7 @@ def signal(run: StackRun, event: Event) -> bool:
 
 
 def observe(tx: Transaction, run: StackRun, seen: Observation, now: float) -> None:
-    """Follow what the services do during a wait."""
+    """Apply an observation from a wait to the release's state."""
     was_held = run.release.state == Release.STATE_HELD
     if not signal(run, seen.event):
         return
@@ -98,7 +98,7 @@ def observe(tx: Transaction, run: StackRun, seen: Observation, now: float) -> No
 
 
 def _hold(tx: Transaction, run: StackRun, advice: tuple[str, ...]) -> None:
-    """With `advice`, the client stops waiting and prints it."""
+    """Hold the release and release the lock. If there is `advice`, the client prints it and stops waiting."""
     lock.release(tx, run)
     if advice:
         run.failure = run.release.reason
@@ -118,13 +118,13 @@ def _end_hold(tx: Transaction, run: StackRun, now: float) -> None:
 
 
 def complete(tx: Transaction, run: StackRun, now: float) -> None:
-    """The services are stable, and all changes to them are made."""
+    """Mark the release as converged, after all service changes are applied and the services are stable."""
     observe(tx, run, Observation(Event.CONVERGE), now)
     history.set_outcome(tx, run, CONVERGED)
 
 
 def fail(tx: Transaction, run: StackRun, reason: str, error: Exception, batch_id: str) -> None:
-    """Hold the release, begin its rollback in the new batch `batch_id`, or end the run."""
+    """Handle a failure: hold the release, begin its rollback in the new batch `batch_id`, or end the run."""
     release = run.release
     if release.state == Release.STATE_ROLLING_BACK:
         release.rollback_failure = release.rollback_failure or reason
@@ -162,7 +162,7 @@ def fail(tx: Transaction, run: StackRun, reason: str, error: Exception, batch_id
 
 
 def _begin_rollback(tx: Transaction, run: StackRun, batch_id: str) -> None:
-    """Replace the changes that are left with the rollback."""
+    """Replace the run's remaining changes with a rollback."""
     signal(run, Event.ROLL_BACK)
     lock.release(tx, run)
     lock.drop_changes(tx, run)
@@ -175,7 +175,7 @@ def _begin_rollback(tx: Transaction, run: StackRun, batch_id: str) -> None:
 
 
 def end_rollback(tx: Transaction, run: StackRun) -> None:
-    """The restored services are stable, or `rollback_failure` says why not."""
+    """Finish a rollback, as failed if `rollback_failure` is set."""
     _end(tx, run, Event.FAIL if run.release.rollback_failure else Event.CONVERGE)
 
 
@@ -187,12 +187,12 @@ def _end(tx: Transaction, run: StackRun, event: Event) -> None:
 
 
 def supersede(tx: Transaction, previous: StackRun, by: StackRun) -> None:
-    """Make way for the run `by`."""
+    """Supersede the unfinished run `previous` with the new run `by`."""
     state = previous.release.state
     is_superseded = signal(previous, Event.NEW_COMMIT if by.unattended else Event.NEW_DEPLOY)
     is_judging = state not in (Release.STATE_HELD, Release.STATE_ROLLING_BACK) and not by.unattended
     if not previous.exclusive and (is_judging or not is_superseded):
-        # It has made all its changes, and goes on only to tell its client whether the services converge.
+        # The previous run has applied all its changes. It continues only to report convergence to its client.
         return
     failure = f"{by.started_by} took over stack {by.stack} while this run was waiting"
     if by.unattended:

@@ -1,4 +1,4 @@
-"""Rolls the members of a release back, each to the last spec that completed, unless that could do harm."""
+"""Rolls back each service of a release to its last successfully deployed spec, unless that is unsafe."""
 
 from flota.manager.controllers.stacks import members
 from flota.manager.operations import Operation, services
@@ -24,19 +24,19 @@ class _Left(Exception):
 
 
 def is_possible(tx: Transaction, run: StackRun) -> bool:
-    """False for a stack's first release, which has nothing to go back to."""
+    """Whether there is anything to roll back to. False for a stack's first release."""
     created = {member.id for member in run.release.members if not member.before}
     has_older_services = any(service.id not in created for service in tx.services.by("stack", run.stack))
     return bool(undecided(run.release)) and (has_older_services or len(created) < len(run.release.members))
 
 
 def undecided(release: Release) -> list[Release.Member]:
-    """The members that the rollback has yet to handle, the last change first."""
+    """Return the members that the rollback has not handled yet, most recently changed first."""
     return [member for member in reversed(release.members) if not member.restored and not member.left]
 
 
 def roll_back(tx: Transaction, op: Operation, run: StackRun, member: Release.Member) -> None:
-    """Restore one member, or record why it is left. Changes `run` and `member`."""
+    """Restore one member, or record why it is skipped. Mutates `run` and `member`."""
     service = tx.services.get(member.id)
     try:
         with op.unrecorded_on_error():

@@ -1,7 +1,7 @@
 """Executes one run, change by change.
 
-Each transaction makes its changes and advances the run's position together, so a change is made exactly once, whichever
-manager leads. A wait begins again with a new leader.
+Each transaction applies its changes and advances the run's position, so every change is applied exactly once, even
+across a failover. A new leader restarts the current wait.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import ON_FAILURE_ROLLBACK, Release, StackChange, StackEvent, StackRun
 
 _log = structlog.get_logger("stacks")
-# Changes in one transaction: most stacks fit, and the event loop is not held for long.
+# The maximum number of changes per transaction. Most stacks fit, and the event loop is not blocked for long.
 _MAX_CHANGES = 40
 # Seconds between renewals of the lock during a wait.
 _RENEW_SECONDS = 3.0
@@ -45,18 +45,18 @@ Step = Callable[[Transaction, Operation, StackRun], None]
 
 
 class _Redirected(Exception):
-    """A user or another run has changed the course of this run, which has to be read again."""
+    """A user or another run has modified this run, so the runner must reload it."""
 
 
 class Runner:
-    """One run. `warnings` gives the warnings about a stored service."""
+    """Executes one run. `warnings` returns the warnings for a stored service."""
 
     def __init__(self, operations: Operations, warnings: Callable[[Service], list[str]], run_id: str) -> None:
         self._operations, self._store, self._clock = operations, operations.store, operations.clock
         self._warnings = warnings
         self._id = run_id
         self._limit = _MAX_CHANGES
-        # Warnings about the services of the last transaction; the next one adds them to the log.
+        # Warnings about the services written by the last transaction. The next transaction adds them to the run's log.
         self._unreported: list[str] = []
 
     async def run(self) -> None:
@@ -65,7 +65,7 @@ class Runner:
         failed_in: list[str] = []
         while (run := self._store.stack_runs.get(self._id)) is not None and not run.finished:
             if list(run.batch_ids) != failed_in:
-                # The rollback that the failure has begun is not failed by it.
+                # New batches, such as a rollback, must not inherit the failure that started them.
                 failure, failed_in = None, list(run.batch_ids)
             try:
                 await (self._fail(run, failure) if failure else self._next(run))
@@ -118,12 +118,12 @@ class Runner:
                 await self._write(run, [change, *following])
 
     async def _commit(self, seen: StackRun, step: Step, advance: int = 1) -> None:
-        """Run `step` on a copy of the run, with its user's rights, and move on by `advance` changes."""
+        """Call `step` on a copy of the run with its owner's permissions, then advance by `advance` changes."""
 
         def change(tx: Transaction) -> None:
             run = self._own_copy(tx)
             if (run.batch_ids, run.position) != (seen.batch_ids, seen.position):
-                # An attempt whose result was unknown has been applied.
+                # An earlier attempt with an unknown result was committed after all.
                 return
             check_stack(op.caller_in(tx), run.stack)
             if run.exclusive and (other := lock.older_clients_lock(tx, run.stack)) is not None:
@@ -160,7 +160,7 @@ class Runner:
         await self._store.update(fail)
 
     def _not_deployed(self, run: StackRun, failed_id: str) -> str:
-        """The end of a failure's text, which names the services that the run has not written."""
+        """Return a suffix for a failure message that names the services not yet deployed."""
         if not run.pending_services or run.release.state == Release.STATE_ROLLING_BACK:
             return ""
         text = f"; {changes.not_deployed(run.pending_services)}"
@@ -170,12 +170,14 @@ class Runner:
         return text
 
     async def _record_partial_deploy(self, seen: StackRun) -> None:
-        """Without a revision the history would not show the failure, and a rollback would go back two deploys."""
+        """Record a revision for a failed deploy. Otherwise the history would omit it and a rollback would go back two
+        deploys.
+        """
         revision = await history.revision_of(self._store, seen, self._clock.now())
 
         def change(tx: Transaction) -> None:
             run = self._own_copy(tx)
-            # An older client that has taken over may have chosen the same number.
+            # An older client that has taken over the lock may have chosen the same revision number.
             if revision is not None and lock.older_clients_lock(tx, run.stack) is None:
                 history.record(tx, run, revision, new_id(self._operations.rng))
                 tx.update(run)
@@ -200,7 +202,8 @@ class Runner:
             if deployed.changed and (service := self._store.services.get(deployed.id)) is not None:
                 self._unreported += [f"service {deployed.name}: {text}" for text in self._warnings(service)]
         if len(run.deployed) > len(seen.deployed) and not run.pending_services:
-            # Also of unchanged services: what their routes and policies name may have changed.
+            # Check unchanged services too, because the objects that their routes and policies refer to may have
+            # changed.
             store = self._store
             services = list(filter(None, (store.services.get(each.id) for each in run.deployed)))
             found = list(resolution_warnings(store, services))
@@ -212,7 +215,7 @@ class Runner:
     async def _begin_wait(self, seen: StackRun, event: StackEvent | None) -> None:
         if seen.waiting:
             return
-        # A rollback may take over during the wait, and must go to the revision before this deploy.
+        # Record the revision now, so that a rollback started during the wait returns to the one before this deploy.
         revision = await history.revision_of(self._store, seen, self._clock.now()) if seen.exclusive else None
 
         def step(tx: Transaction, op: Operation, run: StackRun) -> None:
@@ -227,7 +230,7 @@ class Runner:
         await self._commit(seen, step, advance=0)
 
     async def _renewing(self, seen: StackRun, wait: Awaitable[None]) -> None:
-        """Wait, and renew the lock meanwhile: older clients would take it over. Raises _Redirected."""
+        """Await `wait` while renewing the lock, so that older clients do not take it over. Raises _Redirected."""
 
         def renew(tx: Transaction) -> None:
             run = self._own_copy(tx)
@@ -260,7 +263,7 @@ class Runner:
         return ids
 
     async def _wait(self, run: StackRun, wait: Wait) -> None:
-        """Wait, and judge the members that the release has written meanwhile. Raises Failure."""
+        """Wait, and meanwhile check the release's services for failures. Raises Failure."""
         if is_active(run.release) and wait.can_hold:
             pending = set(run.pending_services)
             judged = {one.id: one for one in run.release.members if one.judged and one.name not in pending}
@@ -282,7 +285,9 @@ class Runner:
         return is_active(run.release) and created.issuperset(ids)
 
     async def _create_independent(self, seen: StackRun, blocker_id: str) -> None:
-        """In a first deploy, move up the services that do not need the blocker. Raises _Redirected if there are any."""
+        """In a first deploy, create the services that do not depend on the blocker first. Raises _Redirected if there
+        are any.
+        """
         blocker, batch = self._store.services.get(blocker_id), self._store.stack_batches.get(seen.batch_ids[0])
         if blocker is None or batch is None or not self._is_first(seen):
             return
@@ -303,7 +308,7 @@ class Runner:
         raise _Redirected
 
     async def _report(self, seen: StackRun, observation: Observation) -> None:
-        """Store the state that follows from an observation, if it is a new one."""
+        """Store the release state that results from an observation, if the state has changed."""
         await self._create_independent(seen, observation.service_id)
         if observation.event is Event.HOLD and observation.service_id:
             reason = observation.reason + self._not_deployed(seen, observation.service_id)
@@ -339,7 +344,7 @@ class Runner:
         await self._commit(run, step)
 
     async def _services_to_judge(self, run: StackRun) -> list[Service]:
-        """The services that the release has changed. A deploy that changes nothing waits for all that are not ready."""
+        """Return the changed services or, if the deploy changes nothing, all services that are not ready."""
         judged = {one.id for one in run.release.members if one.judged}
         if not run.release.state:
             judged = {one.id for one in run.deployed if one.changed}
@@ -380,7 +385,7 @@ class Runner:
                 history.record(tx, run, revision, op.new_id())
             lock.release(tx, run)
             if any(event.kind == StackEvent.KIND_WAIT_FOR_CONVERGENCE for event in run.events):
-                # The verdict came before the scheduled jobs switched.
+                # The wait for convergence already happened, before the scheduled jobs were updated.
                 release.complete(tx, run, op.now())
 
         await self._commit(seen, step)
@@ -393,7 +398,7 @@ class Runner:
             if not is_newest(tx, run):
                 return
             for kind, id in trimmed.unneeded:
-                # A service of another stack may use it.
+                # A service of another stack may still use the object.
                 with suppress(FlotaError):
                     try_removal(tx, op, kind, id)
             if trimmed.notice and any(event.counts_as == changes.ROTATED for event in run.events):

@@ -1,4 +1,4 @@
-"""Combines the rollouts of a release's services during one wait, and names the event for its state machine. Pure."""
+"""Combines the rollouts of a release's services during one wait into an event for the release's state machine. Pure."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -26,33 +26,33 @@ STUCK_TIMEOUT = 20.0
 
 @dataclass(frozen=True)
 class Wait:
-    """What a release waits for. All keys are ids of services."""
+    """The conditions that a release waits for. Services are identified by id."""
 
     goals: Mapping[str, Goal] = field(default_factory=dict)
     # The services that have to pass `stage` of their gates.
     gates: Collection[str] = ()
     stage: "Gate.Stage.ValueType" = Gate.STAGE_OPEN
-    # The members whose failure ends the wait, whether or not it is for them.
+    # The members whose failure ends the wait, even if they are not in `goals` or `gates`.
     judged: Mapping[str, Release.Member] = field(default_factory=dict)
-    # The members whose crash loop only holds the release, for as long as their restart policy allows.
+    # The members whose crash loop holds the release instead of failing it, while their restart policy allows restarts.
     may_crash: Collection[str] = ()
-    # False if the release cannot be held any longer, so that a paused update is a failure.
+    # False if the release can no longer be held. A paused update then counts as a failure.
     can_hold: bool = True
 
 
 class Observation(NamedTuple):
-    """The event, and for a hold its reason and what a user can do."""
+    """A state machine event. A HOLD event also has a reason and advice for the user."""
 
     event: Event
     reason: str = ""
     advice: tuple[str, ...] = ()
-    # The service that holds up the wait, if its tasks crash or make no progress; and the task that crashed last.
+    # The service that blocks the wait by crashing or stalling, and the task that crashed last.
     service_id: str = ""
     task_id: str = ""
 
 
 class Failure(Stuck):
-    """A service has failed the release."""
+    """A service's failure, which fails the release."""
 
     def __init__(self, stuck: Stuck, service_id: str, *, is_final: bool = False, is_reverted: bool = False) -> None:
         """`is_final` says that the service no longer has the release's spec, so the release cannot continue."""
@@ -61,7 +61,9 @@ class Failure(Stuck):
 
 
 class Judge:
-    """The caller keeps `services` up to date, and calls `check` after changes and after `next_check`."""
+    """Evaluates one wait. The caller keeps `services` up to date, and calls `check` on changes and when `next_check`
+    expires.
+    """
 
     def __init__(
         self, tables: ReadTables, wait: Wait, services: Mapping[str, Convergence], now: float, timeout: float | None
@@ -70,7 +72,7 @@ class Judge:
         self._tables, self._wait, self._services, self._timeout = tables, wait, services, timeout
         self.stability = Stability(services, now, timeout, wait.goals)
         self._is_held = False
-        # By service id. A crash loop holds the release until its service is stable, not only while no task runs.
+        # By service id. A crash loop holds the release until the service is stable, even while a task briefly runs.
         self._crash_loops: dict[str, Observation] = {}
 
     def next_check(self, now: float) -> float | None:
@@ -83,14 +85,14 @@ class Judge:
         return min((delay for delay in pending if delay is not None), default=None)
 
     def check(self, now: float) -> Observation | None:
-        """None when the wait is over. Raises Failure."""
+        """Return the current observation, or None when the wait is over. Raises Failure."""
         self.stability.observe(now)
         holds = {id: self._hold_by(id, now) for id in self._services}
         for id, member in self._wait.judged.items():
             self._check_member(member, is_held=holds[id] is not None)
         hold = next(filter(None, holds.values()), None)
         if self._is_held and hold is None:
-            # The time of a hold counts towards no timeout.
+            # Restart the timeouts, because time spent on hold does not count.
             self.stability = Stability(self._services, now, self._timeout, self._wait.goals)
             self.stability.observe(now)
         self._is_held = hold is not None
@@ -160,14 +162,14 @@ class Judge:
         service = self._services[id].service
         if self._wait.stage == Gate.STAGE_RELEASE:
             return service.gate.stage != Gate.STAGE_RELEASE
-        # A stopped service gets no requests to judge.
+        # A stopped service receives no requests, so its canary cannot be evaluated.
         return service.spec.stopped or gate_status.has_passed_canary(service)
 
     def _check_gates(self, now: float) -> None:
         """Raises Failure if a wait for gates has timed out; `Stability` times the other waits."""
         for id in self._wait.gates if self._timeout and now >= self.stability.stalled_since + self._timeout else ():
             service = self._services[id].service
-            # The gate of a service that has begun its update has deadlines of its own.
+            # Once a service's update has begun, its gate enforces its own deadlines.
             if not self._has_passed(id) and not updates.is_under_way(service):
                 raise Failure(Stuck(f"service {service.spec.annotations.name} waits for {service.waits_for}"), id)
 
@@ -184,7 +186,7 @@ def _is_on_a_node(task: Task) -> bool:
 
 
 def _manual_step(convergence: Convergence) -> Observation | None:
-    """A hold without advice: the client keeps waiting, because the canary is still being judged."""
+    """Return a hold if the canary awaits manual promotion. It has no advice, so the client keeps waiting."""
     rollout, name = convergence.rollout, convergence.service.spec.annotations.name
     if (rollout.phase, rollout.cause) != (Rollout.PHASE_BLOCKED, RolloutCause.ROLLOUT_CAUSE_NEEDS_PROMOTION):
         return None

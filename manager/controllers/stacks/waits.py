@@ -1,4 +1,4 @@
-"""The waits of a run: for the verdict on its services, for a user after a failure, and for removed tasks to go."""
+"""The waits of a run: for its services to converge, for a user to act after a failure, and for tasks to be removed."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Sequence
@@ -23,7 +23,7 @@ from flota.v1.stack_pb2 import StackRun
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState
 
-# Seconds of rest after a check, and more for each task that it read: a large stack must not occupy the leader.
+# Seconds to sleep after each check, and additionally per task read, so that a large stack does not overload the leader.
 _REST, _REST_PER_TASK = 0.01, 0.0002
 
 
@@ -71,7 +71,7 @@ async def until_over(
 
 
 async def _is_confirmed(store: Store, clock: Clock, stability: Stability) -> bool:
-    """Whether the nodes confirm the tasks of a wait that is over. If not, the wait has to continue."""
+    """Whether the nodes confirm that the tasks still run. If not, the wait must continue."""
     try:
         task_ids = await unconfirmed(store, stability.to_confirm(), clock.now())
     except Unavailable:
@@ -137,7 +137,9 @@ async def _until(store: Store, kind: str, condition: Callable[[], bool]) -> None
 
 
 async def until_tasks_gone(store: Store, service_ids: Sequence[str], stopped_is_enough: bool) -> None:
-    """Tasks on nodes that are down are not waited for: those may never come back."""
+    """Wait until the services' tasks are removed or stopped. Tasks on down nodes are ignored, as these may never
+    return.
+    """
 
     def counts(task: Task) -> bool:
         node = store.nodes.get(task.node_id)

@@ -1,4 +1,4 @@
-"""Applies one change of a plan through `operations/`: on a trial transaction first, and later for real."""
+"""Applies one change of a plan through `operations/`. Used for both trial and real transactions."""
 
 import copy
 from collections.abc import Iterable
@@ -18,7 +18,7 @@ from flota.v1.stack_pb2 import StackChange
 
 
 def write(tx: Transaction, op: Operation, change: StackChange) -> Service | None:
-    """Returns the service that was created or updated. Raises what the operation raises."""
+    """Apply the change, and return the service that it created or updated, if any. Errors propagate."""
     if change.action == REMOVE:
         remove(tx, op, change.kind, change.object_id)
         return None
@@ -47,7 +47,7 @@ def write(tx: Transaction, op: Operation, change: StackChange) -> Service | None
 
 
 def add_proofs(changes: Iterable[StackChange], proofs: Proofs) -> None:
-    """Store verified signatures with the changes that need them, so that a run asks no registry."""
+    """Store verified signatures with the changes that need them, so that the run does not contact a registry."""
     by_image = {wanted.image: (wanted, pinned) for wanted, pinned in proofs.items()}
     for change in changes if proofs else ():
         for image in set(images_of(change.service.task)) & by_image.keys():

@@ -1,8 +1,8 @@
-"""Marks tasks as ORPHANED whose nodes will never report their end, which frees what they held.
+"""Marks tasks as ORPHANED when their node will never report their termination. This frees their resources.
 
-At once when their node was removed from the cluster (also by an earlier leader, or an earlier release that left them as
-they were); after a day when it is down: until then a node that comes back can still say. A task of an unreachable node
-is kept for as long as nothing runs in its place, because its worker would stop an orphan.
+Tasks of a removed node are orphaned immediately, even if an earlier leader or release removed the node. Tasks of a down
+node are orphaned after a day, because the node may return and report their state. A task of an unreachable node is kept
+until a replacement runs, because its worker would stop an orphaned task.
 """
 
 import copy
@@ -20,12 +20,12 @@ from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import NodeState, TaskState
 
 ORPHAN_AFTER = 24 * 3600.0
-# Seconds between checks of the tasks that are kept beyond that time.
+# Seconds between checks of tasks that are kept beyond ORPHAN_AFTER.
 _RECHECK_INTERVAL = 3600.0
 
 
 def given_up_at(node: Node | None, tables: ReadTables) -> float | None:
-    """When the node's tasks are given up (wall seconds; 0 = long ago), None while it may still say."""
+    """Return the Unix time at which the node's tasks are orphaned: 0 if it was removed, None if it is not down."""
     if node is None:
         return 0.0
     status = node.status
@@ -35,7 +35,7 @@ def given_up_at(node: Node | None, tables: ReadTables) -> float | None:
 
 
 def orphaned(node_id: str, tables: ReadTables, now: float) -> list[Group]:
-    """The node's tasks to give up on, as ORPHANED copies."""
+    """Return the writes that mark the node's tasks as ORPHANED, if that is due."""
     node = tables.nodes.get(node_id)
     at = given_up_at(node, tables)
     if at is None or at > now:
@@ -45,7 +45,7 @@ def orphaned(node_id: str, tables: ReadTables, now: float) -> list[Group]:
         Group(node_id, update=[_orphan(task, why, now)])
         for task in tables.tasks.by("node", node_id)
         if TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING
-        # It may run until its lease has run out, and is ended then (controllers/leases).
+        # A task with a lease may run until the lease expires. controllers/leases then terminates it.
         and not task.holds_lease
         and not (is_away(node) and _is_unreplaced(task, tables))
     ]
@@ -71,7 +71,7 @@ def _orphan(task: Task, why: str, now: float) -> Task:
 
 
 class Orphans(WatchLoop):
-    """A loop of the leader."""
+    """The leader loop that orphans the tasks of removed and long-down nodes."""
 
     name = "orphans"
     kinds = ("node",)
@@ -105,7 +105,7 @@ class Orphans(WatchLoop):
         return self._alarms[0][0] if self._alarms else None
 
     async def _round(self) -> float:
-        """Give up the tasks whose time has come."""
+        """Orphan the tasks that are due."""
         dirty, self._dirty = self._dirty, set()
         now = self._clock.now()
         groups: list[Group] = []

@@ -1,8 +1,8 @@
-"""When the tasks of an unreachable node get replacement tasks. Pure.
+"""Decides when the tasks of an unreachable node are replaced. Pure.
 
-A node that is DOWN may only be cut off, so its tasks stay wanted until `lost_at`. Then they are set aside: unwanted for
-the managers, while their worker is not told to stop them. What becomes of them when the node returns is decided in
-returned.py. docs/reference/failures.md has the times.
+A DOWN node may only be partitioned, so its tasks stay wanted until `lost_at`. They are then presumed lost
+(`Task.set_aside`): the managers treat them as unwanted, but do not ask the worker to stop them. returned.py handles
+these tasks when the node returns. docs/reference/failures.md lists the times.
 """
 
 import math
@@ -20,20 +20,21 @@ from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import NodeState, TaskState
 
-# Seconds of silence for tasks that often must not run twice: a single replica, and those of jobs (Swarm's time).
-# Others are lost when their node is DOWN.
+# Seconds of unreachability before replacing tasks that often must not run twice: single replicas and jobs. The value is
+# Swarm's. Other tasks are replaced as soon as their node is DOWN.
 SINGLE_LOST_AFTER = 15.0
 
 
 def has_several_replicas(service: Service) -> bool:
-    """Whether the service is made to run side by side with itself."""
+    """Whether the service normally runs several tasks at the same time."""
     return not is_job(service) and (service.spec.HasField("global") or replicas_of(service) > 1)
 
 
 def _awaited_volume(service: Service, cluster: Cluster | None) -> str:
-    """A replacement task would lack this volume's data, or write to it beside the task.
+    """Return the volume that prevents replacement, because a new task would lack its data or be a second writer.
 
-    Unless the service has a lost-after, and no lease: a task with a lease is ended by controllers/leases.
+    An explicit lost-after overrides this, unless the task has a lease. controllers/leases terminates tasks with a
+    lease.
     """
     mount = awaited_volume(service.spec, cluster.spec if cluster is not None else None)
     is_leased = lease_of(service.spec.task.container.mounts) > 0
@@ -53,9 +54,9 @@ def lost_after(service: Service, cluster: Cluster | None) -> float:
 
 
 def is_away(node: Node | None) -> bool:
-    """Whether the node's containers may run on although it does not answer.
+    """Whether the node is unreachable but its containers may still be running.
 
-    Not if it left the swarm or was drained since: with that an operator says that its tasks shall go elsewhere.
+    False if the node has left the swarm or was drained since, because the operator then wants its tasks moved.
     """
     if node is None or node.status.state == NodeState.NODE_STATE_READY:
         return False
@@ -75,19 +76,19 @@ def lost_at(service: Service, node: Node, cluster: Cluster | None) -> float:
     """The Unix time at which the service's tasks on an unreachable node are replaced; may be infinite."""
     status = node.status
     if status.state != NodeState.NODE_STATE_DOWN:
-        # It is DOWN first.
+        # Tasks are replaced only after the node is marked DOWN.
         return math.inf
     return max(seconds(status.silent_since) + lost_after(service, cluster), seconds(status.replace_after))
 
 
 def set_aside(stopped: Task, before: Task) -> None:
-    """Keep `stopped`, a copy of `before` that is no longer wanted, from being told to stop."""
+    """Mark `stopped`, an unwanted copy of `before`, as presumed lost, so that its worker is not asked to stop it."""
     if may_run(before):
         stopped.set_aside.desired_state = before.desired_state
 
 
 def waiting_in_words(task: Task, service: Service | None, node: Node | None, cluster: Cluster | None) -> str:
-    """The message that tells users what a task on an unreachable node waits for; empty for other tasks."""
+    """Return the status message for a task on an unreachable node. Empty for other tasks."""
     if node is None or service is None or not may_run(task):
         return ""
     name = node_name(node)

@@ -1,8 +1,8 @@
-"""What becomes of tasks that were set aside (lost_nodes/replacing.py) when their node returns. Pure.
+"""Decides what happens to presumed-lost tasks (lost_nodes/replacing.py) when their node returns. Pure.
 
-Nothing is decided before the worker has said how the task is: its machine may have lost power. Then a task that nothing
-has replaced runs on, and a job that has succeeded is complete. If a replacement task serves as well, one of the two is
-stopped.
+The decision waits until the worker reports the task's state, because the machine may have lost power. A task without a
+replacement then keeps running, and a job task that succeeded counts as complete. If a replacement is also serving, one
+of the two tasks is stopped.
 """
 
 from collections.abc import Iterable
@@ -23,7 +23,8 @@ from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState
 
-# Seconds after a node's return at which a task counts as unchanged. Workers of release 0.1.0 report only changes.
+# Seconds after a node's return before an unreported task counts as unchanged. The shorter time is for 0.1.0 workers,
+# which report only changes.
 _REPORTED_WITHIN, _CHANGES_WITHIN = 30.0, 5.0
 # Seconds between checks of a replacement task's node that is about to be READY or DOWN.
 _RECHECK_INTERVAL = 0.25
@@ -33,7 +34,7 @@ _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOW
 
 
 def to_decide(service: Service, tasks: Iterable[Task], world: World) -> list[Task]:
-    """Those of the service's tasks that are set aside, except those that only wait for their node."""
+    """Return the service's presumed-lost tasks, except those that are still waiting for their node to return."""
     return [
         task
         for task in tasks
@@ -43,7 +44,7 @@ def to_decide(service: Service, tasks: Iterable[Task], world: World) -> list[Tas
 
 
 def decide(service: Service, tasks: Iterable[Task], world: World) -> Decision:
-    """What to write for the tasks of `to_decide`; one task of a slot at a time."""
+    """Return the writes for the tasks from `to_decide`, handling at most one task per slot."""
     decision = Decision()
     decided: set[int | str] = set()
     for task in tasks:
@@ -71,7 +72,7 @@ def _settle(service: Service, task: Task, world: World, decision: Decision) -> l
     if node is None or is_terminal(task):
         return [_release(task, world, "")]
     if not _is_reported(task, node, world, decision):
-        # No worker knows of these yet: they wait for the outcome.
+        # Hold back replacements that are not assigned to a node yet, until the original task's state is known.
         return [
             wanted(other, TaskState.TASK_STATE_READY, world.now)
             for other in others
@@ -85,7 +86,7 @@ def _settle(service: Service, task: Task, world: World, decision: Decision) -> l
 
 
 def _waits_to_be_moved(service: Service, task: Task, others: list[Task], world: World) -> bool:
-    """Whether a task that has to leave its node would still run there, had the node not been silent."""
+    """Whether a task that must leave its node would still be running if the node had stayed reachable."""
     if any(_serves(other, world) for other in others):
         return False
     if not starts_first(service) and any(other.status.state >= TaskState.TASK_STATE_ASSIGNED for other in others):
@@ -96,7 +97,7 @@ def _waits_to_be_moved(service: Service, task: Task, others: list[Task], world: 
 def _choose(
     service: Service, task: Task, node: Node, others: list[Task], world: World, decision: Decision
 ) -> list[Task]:
-    """Keep the task, which has not ended, or the others that are wanted in its slot."""
+    """Choose between the returned task, which has not terminated, and the other wanted tasks in its slot."""
     if any(other.status.state == TaskState.TASK_STATE_COMPLETE for other in others) and is_job(service):
         return [_release(task, world, "its node is back, and a replacement task has done its work")]
     serving = next((other for other in others if _serves(other, world)), None)
@@ -136,7 +137,7 @@ def _serves(task: Task, world: World) -> bool:
 
 
 def _is_in_doubt(node: Node | None) -> bool:
-    """Whether the node may be dead although it is not DOWN yet: a new leader has not heard of it, say."""
+    """Whether the node may have failed without being DOWN yet, for example if it has not contacted a new leader."""
     return node is not None and not is_node_ready(node) and not is_restarting(node)
 
 
@@ -149,13 +150,16 @@ def _is_starting(task: Task) -> bool:
 
 
 def _why_replacement_task_stays(service: Service, task: Task, node: Node, replacement_task: Task, world: World) -> str:
-    """Empty if the original stays: that restores the service's spread, and keeps a job's work and a node's data."""
+    """Return the reason for keeping the replacement, or "" to keep the original task.
+
+    Keeping the original restores the service's spread, and preserves a job's progress and a node's local data.
+    """
     if not _is_healthy(task) or not _is_confirmed(task, node):
         return "this one is not known to be ready"
     if is_outdated(service, task, node) and task.spec_version != replacement_task.spec_version:
         return "it is newer"
     if creation_order(replacement_task.meta) < creation_order(task.meta):
-        # This task is a replacement task itself, and the original has returned before it.
+        # The returned task is itself a replacement, and the original task returned earlier.
         return "it was there first"
     several = has_several_replicas(service)
     if is_job(service) or (not several and _writes_to_its_node(task)):
@@ -181,13 +185,13 @@ def _resume(task: Task, others: list[Task], world: World, why: str) -> list[Task
 
 
 def _withdraw(replacement_task: Task, why: str, world: World) -> Task:
-    """One that never started is of no interest as history."""
+    """Stop a replacement task. If it never started, remove it instead of keeping it as history."""
     started = replacement_task.status.state >= TaskState.TASK_STATE_STARTING
     return wanted(replacement_task, _SHUTDOWN if started else TaskState.TASK_STATE_REMOVE, world.now, why)
 
 
 def _release(task: Task, world: World, why: str) -> Task:
-    """A copy whose worker is told to stop it."""
+    """Return a copy that is no longer presumed lost, so that its worker stops it."""
     released = wanted(task, _SHUTDOWN, world.now, why)
     released.ClearField("set_aside")
     return released

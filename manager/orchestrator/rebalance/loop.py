@@ -1,10 +1,10 @@
-"""The rebalancer's loop: begins the moves of rebalance/plan.py, at the pace of each service's update configuration.
+"""The rebalancer's loop: starts the moves from rebalance/plan.py at the pace of each service's update configuration.
 
-A service is due when it was asked for (`Service.rebalance_asked`: by a person, or here when a node came
-(new_nodes.py) and its policy is on-join), or, with the policy always, whenever something changed. Moves are begun
-only while every task of the service runs and is healthy, at most `parallelism` at a time, and `delay` after the last
-ones ran. migration.py finishes them, in the service's update order. With no policy set anywhere this loop only notes
-which nodes came.
+A service is rebalanced when `Service.rebalance_asked` is set, either by a user or, with the policy on-join, by this
+loop when a node arrives (new_nodes.py). With the policy always, it is rebalanced after any change. Moves start only
+while all tasks of the service are running and healthy, at most `parallelism` at a time, and `delay` after the previous
+batch. relocation.py completes them in the service's update order. If no policy is set, this loop only records node
+arrivals.
 """
 
 import copy
@@ -31,14 +31,14 @@ from flota.v1.types_pb2 import RebalancePolicy, TaskState
 
 # Seconds between two polls.
 GAP = 1.0
-# Likewise for services with the policy always, which are looked at without a request.
+# Seconds between checks of services with the policy always, which need no request.
 ALWAYS_GAP = 5.0
 
 _Policy = RebalancePolicy
 
 
 def policy_of(service: Service, cluster: Cluster | None) -> "RebalancePolicy.ValueType":
-    """The service's own, else the cluster's, else off."""
+    """Return the service's rebalance policy. It defaults to the cluster's policy, and then to off."""
     own = service.spec.rebalance
     if own == _Policy.REBALANCE_POLICY_UNSPECIFIED and cluster is not None:
         own = cluster.spec.rebalance
@@ -46,7 +46,7 @@ def policy_of(service: Service, cluster: Cluster | None) -> "RebalancePolicy.Val
 
 
 class Rebalancer(WatchLoop):
-    """A loop of the leader."""
+    """The leader loop that starts rebalancing moves."""
 
     name = "rebalancer"
     kinds = ("service", "node", "task", "cluster")
@@ -54,7 +54,7 @@ class Rebalancer(WatchLoop):
     def __init__(self, store: Store, clock: Clock, rng: Random) -> None:
         super().__init__(store, clock)
         self._rng = rng
-        # Something happened since the last poll.
+        # Whether a relevant event has arrived since the last poll.
         self._dirty = True
         self._alarm = math.inf
         self._checked_at = 0.0
@@ -70,7 +70,7 @@ class Rebalancer(WatchLoop):
         for event in events:
             thing, old = event.object, event.old
             if isinstance(thing, Task):
-                # A mere step of a task changes nothing here, unless it is the last one up or down.
+                # Only creation and transitions to RUNNING or a terminal state affect the balance.
                 if not isinstance(old, Task) or old.status.state != thing.status.state >= TaskState.TASK_STATE_RUNNING:
                     self._dirty = True
                 continue
@@ -89,7 +89,7 @@ class Rebalancer(WatchLoop):
         return None if at == math.inf else at
 
     async def _round(self) -> float:
-        """Ask for what is due because of nodes that came, and begin the moves that were asked for."""
+        """Request rebalancing for newly arrived nodes, and start the requested moves."""
         self._dirty = False
         self._alarm = math.inf
         failed = await self._commit(self._arrivals.departed(self._store))
@@ -100,13 +100,13 @@ class Rebalancer(WatchLoop):
         return GAP + (RETRY_DELAY if failed else 0.0)
 
     async def _commit(self, groups: list[Group]) -> bool:
-        """Whether some were not taken; then there is another look."""
+        """Commit the groups. If any is rejected, schedule another poll and return True."""
         stale, failed = await commit(self._store, groups)
         self._dirty |= bool(stale or failed)
         return bool(stale or failed)
 
     def _due_requests(self) -> list[Group]:
-        """A node came: the services that are to be rebalanced then."""
+        """Return the writes that request a rebalance of every on-join service after a node has arrived."""
         return [
             _asked(service, self._clock.now())
             for service in self._store.services
@@ -115,7 +115,7 @@ class Rebalancer(WatchLoop):
         ]
 
     def _due(self) -> list[Service]:
-        """The services for which moves were asked, and from time to time those with the policy always."""
+        """Return the services with a rebalance request and, periodically, the services with the policy always."""
         now = self._clock.now()
         check_all = now >= self._checked_at + ALWAYS_GAP
         due = []
@@ -130,7 +130,7 @@ class Rebalancer(WatchLoop):
         return due
 
     async def _moves(self, due: list[Service]) -> list[Group]:
-        """The first moves of each service, and the end of what was asked for where there are none."""
+        """Return the writes that start each service's next moves, or clear its request if nothing is left to move."""
         now = self._clock.now()
         ready = []
         for service in due:
@@ -151,12 +151,12 @@ class Rebalancer(WatchLoop):
             mine = [move for move in moves if move.task.service_id == service.id]
             now_there = self._store.services.get(service.id)
             if now_there is None or now_there.meta.version != service.meta.version or not settled(service, self._store):
-                # Something happened while the plan was made: there will be another one.
+                # The service changed during planning, so plan again in the next iteration.
                 self._dirty = True
             elif mine:
                 groups += [self._start(service, move) for move in mine]
             elif not moves and service.HasField("rebalance_asked"):
-                # While others still move, there may yet be one for the sake of all together.
+                # Keep the request while other services are moving, because overall balancing may still move this one.
                 groups.append(_done(service, now))
         return groups
 

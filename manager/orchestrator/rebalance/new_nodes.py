@@ -1,7 +1,7 @@
-"""Nodes that have come, come back, or were made active, until the rebalancer has taken notice of them.
+"""Tracks nodes that have joined, returned or been activated, until the rebalancer has handled them.
 
-Whether it has stands in the node (`Node.arrival_handled`), so that a node that comes while the leader changes is not
-forgotten, and one that a new leader only hears of again is no news.
+The handled flag is stored in `Node.arrival_handled`. A node that arrives during a failover is therefore not missed, and
+a node that only reconnects to a new leader does not count as new.
 """
 
 import copy
@@ -13,35 +13,37 @@ from flota.manager.store import ReadTables
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 
-# Seconds for which a node has to be there before tasks are moved because of it.
+# Seconds for which a node must be available before tasks are moved to it.
 SETTLE = 3.0
 
 
 class Arrivals:
-    """What is to be noted of nodes' coming and going, and from when on. Our own writes are noted as any others."""
+    """Tracks node arrivals and departures that are not recorded yet. The rebalancer's own writes also go through
+    `note`.
+    """
 
     def __init__(self) -> None:
         self._came: set[str] = set()
         self._left: set[str] = set()
         self._last_came = 0.0
-        # Nodes that came but were lost again and again, and when they count as having come.
+        # Maps flapping nodes to the time at which they count as arrived.
         self._flapping: dict[str, float] = {}
 
     @property
     def due_at(self) -> float | None:
-        """When the nodes that came have been there long enough (wall seconds); None when none came."""
+        """The Unix time at which the next arrivals have settled, or None if there are no arrivals."""
         times = [*self._flapping.values(), *((self._last_came + SETTLE,) if self._came else ())]
         return min(times, default=None)
 
     def is_due(self, now: float) -> bool:
-        """Whether tasks are to be moved now because of nodes that came."""
+        """Whether arrived nodes have settled, so that rebalancing should start now."""
         for node_id in [node_id for node_id, at in self._flapping.items() if at <= now]:
             del self._flapping[node_id]
             self._came.add(node_id)
         return bool(self._came) and self._last_came + SETTLE <= now
 
     def note(self, node: Node, now: float) -> None:
-        """Look at a node that is new or has changed."""
+        """Process a node that was created or updated."""
         self._flapping.pop(node.id, None)
         if not node.arrival_handled:
             self._left.discard(node.id)
@@ -59,17 +61,17 @@ class Arrivals:
                 self._last_came = now
 
     def forget(self, node_id: str) -> None:
-        """The node is gone."""
+        """Stop tracking a removed node."""
         self._came.discard(node_id)
         self._left.discard(node_id)
         self._flapping.pop(node_id, None)
 
     def departed(self, tables: ReadTables) -> list[Group]:
-        """What to write so that nodes that went are news when they come back."""
+        """Return the writes that mark departed nodes, so that their return counts as an arrival."""
         return list(_marked(self._left, tables, handled=False))
 
     def handled(self, tables: ReadTables) -> list[Group]:
-        """What to write once all services have been asked to move tasks to the new nodes."""
+        """Return the writes that mark arrivals as handled. Commit them after the rebalance requests."""
         return list(_marked(self._came, tables, handled=True))
 
 
@@ -90,7 +92,7 @@ def _takes_tasks(node: Node) -> bool:
 
 
 def _is_away(node: Node) -> bool:
-    """Down, drained or paused. Not: disconnected or unknown, which is over in a moment or becomes down."""
+    """Whether the node is down, drained or paused. The transient states disconnected and unknown do not count."""
     return (
         node.status.state == NodeState.NODE_STATE_DOWN
         or availability(node) != NodeAvailability.NODE_AVAILABILITY_ACTIVE

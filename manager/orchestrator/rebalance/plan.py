@@ -1,15 +1,16 @@
-"""Which tasks would move where, so that services are spread evenly again; as few as that takes.
+"""Plans the fewest task moves that spread services evenly.
 
-Pure over a picture of the nodes, which is as before when `plan` returns. Two aims, one after the other:
+Pure: it works on a snapshot of the nodes, which `plan` restores before it returns. There are two goals, in this order:
 
-1. Each service by itself: within every level of its spread tree, and then among nodes, no two branches (nodes) differ
-   by two or more of its tasks, where a task could go from the fuller to the emptier. Every such move takes the
-   difference down, so there are no more of them than needed.
-2. All of them together: nodes have about equally many tasks, by moves that leave the first aim as it is. So services of
-   one task use a new node as well.
+Goal 1 balances each service. At every level of its spread tree, and then among nodes, no two branches differ by two or
+more of its tasks if a task could move from the fuller to the emptier one. Every move reduces that difference, so no
+move is wasted.
 
-A move goes only where every filter lets the task in and no move of the service failed lately; services that binpack,
-follow their volumes or keep their addresses are left alone. Docker never moves a running task (moby#24103, open since
+Goal 2 balances the total number of tasks per node, using only moves that preserve goal 1. This lets single-task
+services use a new node too.
+
+A target node must pass every scheduler filter and have no recently failed move of the service. Services that binpack,
+follow their volumes or keep their addresses are not moved. Docker never moves a running task (moby#24103, open since
 2016).
 """
 
@@ -37,7 +38,7 @@ from flota.v1.network_options import keeps_address
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
-# Beyond what a person reads and one plan needs; the next one goes on from there.
+# The maximum number of moves in one plan. The next plan covers the rest.
 MAX_MOVES = 1000
 
 _RUNNING = TaskState.TASK_STATE_RUNNING
@@ -46,7 +47,7 @@ _BUSY = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
 
 @dataclass(frozen=True)
 class Move:
-    """One task, from a node to another one."""
+    """A planned move of one task between two nodes."""
 
     task: Task
     source: NodeInfo
@@ -55,9 +56,9 @@ class Move:
 
 
 def settled(service: Service, tables: ReadTables) -> bool:
-    """Whether tasks of the service may be moved: none follows its volume, each slot has one, which runs and is healthy.
+    """Whether the service can be rebalanced: each slot has one running, healthy task, and none is tied to a volume.
 
-    Not during an update, and not while a task that was replaced still runs.
+    False during an update, and while a replaced task is still running.
     """
     if mode_of(service.spec) != "replicated" or is_idle(service):
         return False
@@ -88,10 +89,10 @@ async def plan(
     now: float,
     most: Callable[[Service], int] = lambda service: MAX_MOVES,
 ) -> list[Move]:
-    """The first moves for these services, in the order in which they should be made.
+    """Return the next moves for these services, in execution order.
 
-    `most` says how many of each service are wanted, so that not more is worked out than will be begun. Other work of
-    the event loop goes on between two moves; what the plan rests on is of the moment of the call.
+    `most` limits the moves per service, to avoid planning more than will be started. The function yields to the event
+    loop between moves. The plan reflects the state at the time of the call.
     """
     parts = [part for service in services if (part := _Part.of(service, tables, snapshot, now)) is not None]
     moves: list[Move] = []
@@ -100,7 +101,7 @@ async def plan(
             for move in islice(part.spread(), max(0, min(most(part.service), MAX_MOVES - len(moves)))):
                 moves.append(move)
                 await asyncio.sleep(0)
-        # The second aim is looked at when the first one is reached.
+        # Goal 2 is considered only after goal 1 is reached.
         if not any(part.moves >= most(part.service) for part in parts):
             for move in islice(_spread_all(parts, most), max(0, MAX_MOVES - len(moves))):
                 moves.append(move)
@@ -112,12 +113,12 @@ async def plan(
 
 
 class _Part:
-    """One service: its tasks that can move, and the moves that were decided."""
+    """The planning state of one service: its movable tasks and its planned moves."""
 
     def __init__(
         self, service: Service, tasks: list[Task], demand: Demand, snapshot: NodeSnapshot, avoided: set[str]
     ) -> None:
-        """`avoided` are nodes where a move of this service failed a moment ago."""
+        """`avoided` are the nodes on which a move of this service failed recently."""
         self.service = service
         self.demand = demand
         self._nodes = snapshot.nodes
@@ -133,14 +134,14 @@ class _Part:
         self._usable_ids = {info.id for info in self.usable}
         self._levels = [one for one in demand.preferences if is_label(one)]
         self._moved: list[Task] = []
-        # Of each branch of the spread tree (the labels' values that lead there): tasks on its usable nodes.
+        # The number of tasks on usable nodes in each branch of the spread tree. The key is the branch's label values.
         self._in_branch: Counter[tuple[str, ...]] = Counter()
         for info in self.usable:
             self._count(info, self.count(info))
 
     @classmethod
     def of(cls, service: Service, tables: ReadTables, snapshot: NodeSnapshot, now: float) -> "_Part | None":
-        """None when there is nothing to move."""
+        """Build the service's planning state, or return None if its tasks cannot be moved."""
         if not settled(service, tables):
             return None
         all_tasks = tables.tasks.by("service", service.id)
@@ -156,11 +157,11 @@ class _Part:
 
     @property
     def moves(self) -> int:
-        """How many were decided."""
+        """The number of planned moves."""
         return len(self._moved)
 
     def can_use(self, info: NodeInfo) -> bool:
-        """Whether the node takes tasks of the service, but for what runs there."""
+        """Whether the node is eligible for the service, ignoring its current load."""
         return info.id in self._usable_ids
 
     def _branches(self, info: NodeInfo) -> list[tuple[str, ...]]:
@@ -178,7 +179,7 @@ class _Part:
         return self._counts.get(info.id, 0)
 
     def spread(self) -> Iterator[Move]:
-        """Aim 1."""
+        """Yield the moves that balance this service (goal 1)."""
         while (pair := self._improvement(self.usable, self._levels)) is not None:
             source, target = pair
             gap = f"{self.count(source)} of its tasks are on {_name(source)}, {self.count(target)} on {_name(target)}"
@@ -218,22 +219,22 @@ class _Part:
         return min(fit, key=lambda info: (self.count(info), info.active, info.id), default=None)
 
     def fits(self, info: NodeInfo) -> bool:
-        """Whether one more task of the service can go there."""
+        """Whether one more task of the service fits on the node."""
         return first_refusal(self.demand, info, self._nodes) is None
 
     def has(self, info: NodeInfo) -> bool:
-        """Whether a task there can be moved away."""
+        """Whether the node has a movable task of the service."""
         return bool(self._on.get(info.id))
 
     def keeps_balance(self, source: NodeInfo, target: NodeInfo) -> bool:
-        """Whether a task can go from one to the other without making the service less even."""
+        """Whether moving a task from `source` to `target` keeps the service at least as balanced."""
         for here, there in zip(self._branches(source), self._branches(target), strict=True):
             if here != there:
                 return self._in_branch[here] > self._in_branch[there]
         return self.count(source) > self.count(target)
 
     def move(self, source: NodeInfo, target: NodeInfo, why: str) -> Move:
-        """Take one task over in the picture."""
+        """Move one task in the snapshot, and return the move."""
         task = self._on[source.id].pop()
         self._nodes.release(task.id)
         self._nodes.assume(_mark(task), target, self.demand)
@@ -243,7 +244,7 @@ class _Part:
         return Move(task, source, target, why)
 
     def undo(self) -> None:
-        """Put the picture back."""
+        """Revert all planned moves in the snapshot."""
         for task in self._moved:
             self._nodes.release(_mark(task))
         for task in self._moved:
@@ -251,7 +252,7 @@ class _Part:
 
 
 def _spread_all(parts: Sequence[_Part], most: Callable[[Service], int]) -> Iterator[Move]:
-    """Aim 2."""
+    """Yield the moves that balance the total number of tasks per node (goal 2)."""
     usable = {info.id: info for part in parts for info in part.usable}
     infos: list[NodeInfo] = list(usable.values())
     while True:

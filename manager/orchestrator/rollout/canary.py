@@ -1,8 +1,8 @@
-"""The canary: tasks of a new version beside the replicas, which get a share of the front door's requests. Pure.
+"""Runs canaries: extra tasks of a new version that get a share of the reverse proxy's requests. Pure.
 
-A step waits until its canaries have started, and then counts requests for its time (controllers/load.py stores them).
-It ends when their nodes have confirmed that they still run.
-A canary that is worse than the old version, crashes or does not start rolls the update back.
+Each step waits until its canaries have started, and then counts requests for its duration (controllers/load.py stores
+the counts). The step ends when the nodes have confirmed that the canaries still run. The update is rolled back if a
+canary performs worse than the old version, crashes or does not start.
 """
 
 import copy
@@ -34,12 +34,12 @@ _RECHECK_INTERVAL = 1.0
 
 
 def advance(service: Service, world: World, decision: Decision) -> Service:
-    """Start, judge or end the present step; returns the service as it is to be."""
+    """Start, evaluate or finish the current canary step, and return the updated service."""
     gate, config = service.gate, service.spec.canary
     tasks = world.tables.tasks.by("service", service.id)
     if gate.step >= len(config.steps):
         return gate_status.opened(service, "the canary's steps were removed", world.now)
-    # A service that wakes or starts gets its replicas, of the old version, by this very decision.
+    # Include the old-version replicas that this decision creates for a service that is waking up or starting.
     made = (task for group in decision.groups for task in group.create if isinstance(task, Task))
     old = (task for task in chain(tasks, made) if is_replica(task) and is_wanted(task))
     if not any(is_outdated(service, task, world.node(task.node_id)) for task in old):
@@ -65,7 +65,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
 
 
 def tidy(service: Service, world: World, decision: Decision) -> None:
-    """Stop the canaries that are of no use. Those of a failed attempt stay as history, for their logs."""
+    """Stop the canaries that are no longer needed. Canaries of a failed attempt are kept as history for their logs."""
     is_current = _is_open_for_canaries(service)
     has_failed = bool(service.update_status.failure)
     for task in world.tables.tasks.by("service", service.id):
@@ -91,7 +91,7 @@ def _is_ready(task: Task, world: World) -> bool:
 
 
 def _start(service: Service, live: list[Task], needed: int, world: World, decision: Decision) -> None:
-    """Make the missing canaries, and send requests to those that have started."""
+    """Create the missing canaries, and route requests to the canaries that have started."""
     free = (slot for slot in count(CANARY_SLOTS + 1) if not world.in_slot(service.id, slot))
     for slot in islice(free, max(0, needed - len(live))):
         task = fresh(service, slot, world, TaskState.TASK_STATE_RUNNING, why="tries the new version", by=UPDATE)
@@ -112,11 +112,11 @@ def _wait_for_tasks(service: Service, starting: list[Task], world: World, decisi
         service = gate_status.telling(service, f"{_step(service)}: its tasks start", world.now)
     if not starting or update_status.is_paused(service):
         return service
-    # One that takes the place of a lost canary gets the whole time.
+    # Measure from the newest task, so that the replacement of a lost canary gets the full deadline.
     last = max(starting, key=lambda task: creation_order(task.meta))
     since = max(seconds(gate.since), seconds(last.meta.created_at))
     if not last.on_trial and (node := world.node(last.node_id)) is not None and not is_node_ready(node):
-        # It has been ready, perhaps for longer than the deadline, and its daemon may only be restarting.
+        # The task was ready before, and its node's daemon may only be restarting. Measure from the disconnect.
         since = max(since, seconds(node.status.since))
     if not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
         return service

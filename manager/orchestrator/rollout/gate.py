@@ -1,4 +1,4 @@
-"""Takes a new version through its service's gate (gate_status.py), and removes the tasks that did it. Pure."""
+"""Advances a new version through its gate (release command and canary), and cleans up the gate's tasks. Pure."""
 
 import copy
 
@@ -17,7 +17,7 @@ from flota.v1.task_states import REPLICAS, is_wanted
 
 
 def decide(service: Service, world: World, decision: Decision) -> None:
-    """Add to `decision` what the gate needs next."""
+    """Add the writes for the gate's next step to `decision`."""
     if not service.HasField("gate"):
         return
     changed = service
@@ -35,7 +35,7 @@ def _begun(service: Service, world: World) -> Service:
         return service
     changed = copy.deepcopy(service if is_begun else update_status.begun(service, "update in progress", world.now))
     changed.gate.since.CopyFrom(timestamp(world.now))
-    # After `service stop` or `restart` there are other canaries: their step has its whole time.
+    # `service stop` and `restart` replace the canaries, so the step starts over.
     changed.gate.ClearField("counted_since")
     return changed
 
@@ -56,6 +56,6 @@ def _advance(service: Service, world: World, decision: Decision) -> Service:
 
 
 def _unless_new(service: Service, world: World) -> Service:
-    """A new service has no update once its gate is open: its first tasks are created as usual."""
+    """Clear the update status of a new service once its gate opens. Its first tasks are then created as usual."""
     has_tasks = any(is_wanted(task) for task in tasks_of(world.tables, service.id, REPLICAS))
     return service if gate_status.is_closed(service) or has_tasks else update_status.without_tasks(service, world.now)

@@ -1,7 +1,8 @@
-"""The states of a service's gate and the steps between them. Each step gives a changed copy of the service. Pure.
+"""The state transitions of a service's gate. Transitions return a modified copy of the service. Pure.
 
-A new version passes the gate before its update begins: first the release command (rollout/release_command.py), then the
-canary (canary.py). Meanwhile the service's update counts as under way, and its replicas keep the old version.
+The gate is the set of checks that a new version must pass before its update begins: first the release command
+(release_command.py), then the canary (canary.py). Meanwhile the update counts as in progress, and the replicas keep the
+old version.
 """
 
 import copy
@@ -17,24 +18,24 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec
 
-# More than the revisions that a service or a stack keeps.
+# The number of unpassed versions to remember. It exceeds the number of revisions that a service or stack keeps.
 _MAX_UNPASSED = 20
 
 
 def is_closed(service: Service) -> bool:
-    """Whether the service's present version has yet to pass."""
+    """Whether the service's current version has not passed its gate yet."""
     return service.gate.stage != Gate.STAGE_OPEN
 
 
 def is_new_version(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether tasks must be replaced for more than a restart."""
+    """Whether `new` changes the tasks, as opposed to only forcing a restart."""
     restarted = copy.deepcopy(old.task)
     restarted.force_update = new.task.force_update
     return is_another(restarted, new.task)
 
 
 def close(service: Service) -> None:
-    """For a service that is being given a new version: that has to pass what its spec asks for."""
+    """Close the gate for a new version, if its spec has a release command or canary. Mutates `service`."""
     spec = service.spec
     after_release = Gate.STAGE_CANARY if spec.canary.steps else Gate.STAGE_OPEN
     stage = Gate.STAGE_RELEASE if has_release_task(spec) else after_release
@@ -49,7 +50,9 @@ def close(service: Service) -> None:
 
 
 def has_not_passed(service: Service, spec: ServiceSpec) -> bool:
-    """Whether the version in `spec` came to the service's gate, and failed or was given up there, or still waits."""
+    """Whether the version in `spec` reached the service's gate without passing: it failed, was abandoned or
+    is pending.
+    """
     return bool(service.gate.unpassed) and _digest(spec) in service.gate.unpassed
 
 
@@ -59,7 +62,7 @@ def _other_unpassed(service: Service) -> list[str]:
 
 
 def _digest(spec: ServiceSpec) -> str:
-    """The same for a version when it comes back: with secrets that were made anew, or after a restart."""
+    """Return a hash that identifies a version. It ignores forced restarts and the ids of secrets and configs."""
     task = comparable(spec.task, spec.task)
     task.force_update = 0
     for secret in task.container.secrets:
@@ -70,7 +73,7 @@ def _digest(spec: ServiceSpec) -> str:
 
 
 def at_step(service: Service, step: int, verdict: str, now: float) -> Service:
-    """Go on to this step of the canary; the gate opens if there is none. A barrier makes the service wait instead."""
+    """Advance to canary step `step`, or open the gate if no step is left. At a barrier, the service waits instead."""
     changed = copy.deepcopy(service)
     gate = changed.gate
     if verdict:
@@ -92,7 +95,7 @@ def at_step(service: Service, step: int, verdict: str, now: float) -> Service:
 
 
 def is_at_barrier(service: Service, step: int) -> bool:
-    """Whether the release of the service's stack keeps it from going on to this step."""
+    """Whether the stack's release blocks the service from advancing to this step."""
     barrier = service.gate.barrier
     return barrier == Gate.STAGE_RELEASE or (barrier == Gate.STAGE_CANARY and step >= len(service.spec.canary.steps))
 
@@ -104,12 +107,12 @@ def has_passed_canary(service: Service) -> bool:
 
 
 def opened(service: Service, verdict: str, now: float) -> Service:
-    """The update may begin."""
+    """Return the service with its gate open, so that the update can begin."""
     return at_step(service, len(service.spec.canary.steps), verdict, now)
 
 
 def telling(service: Service, message: str, now: float) -> Service:
-    """With this as the message of its update, unless a user holds that."""
+    """Return the service with `message` as its update message, unless the update is paused."""
     if update_status.is_paused(service) or service.update_status.message == message:
         return service
     return update_status.with_message(service, message, now)
@@ -118,7 +121,7 @@ def telling(service: Service, message: str, now: float) -> Service:
 def failed(
     service: Service, failure: str, task_id: str, refusal: str | None, now: float, cause: Cause = TASK_FAILED
 ) -> Service:
-    """The update is rolled back, or paused if `refusal` is None or says why it cannot be."""
+    """Fail the update: roll it back if `refusal` is "", otherwise pause it. A non-empty `refusal` says why."""
     if update_status.is_paused(service):
         service = update_status.resumed(service, now)
     because = f"before any task was replaced: {failure}" + (f"; it cannot be rolled back: {refusal}" if refusal else "")

@@ -1,7 +1,8 @@
-"""The release command: one task for each new version, which must succeed before the update begins. Pure.
+"""Runs the release command: one task per new version, which must succeed before the update begins. Pure.
 
-It may be a migration of a database. So it is never started twice for one attempt, never runs beside another one, and is
-stopped only by its time limit, or with its service. The same task first runs the service's steps of `pre_start`.
+The command may be a database migration. It therefore never starts twice in one attempt, never runs concurrently with
+another release command, and is stopped only by its timeout or with its service. The same task first runs the
+once-per-service `pre_start` steps.
 """
 
 from flota.manager.changes import Group
@@ -28,12 +29,12 @@ _COMPLETE = TaskState.TASK_STATE_COMPLETE
 
 
 def has_begun(service: Service, world: World) -> bool:
-    """Whether the present attempt has its task."""
+    """Whether the task for the current attempt has been created."""
     return _task_of(service, world) is not None
 
 
 def advance(service: Service, world: World, decision: Decision) -> Service:
-    """Start the command, or judge it; returns the service as it is to be."""
+    """Start the command or check its result, and return the updated service."""
     task = _task_of(service, world)
     if task is not None and task.status.state == _COMPLETE:
         return gate_status.at_step(service, 0, "the release command succeeded", world.now)
@@ -55,14 +56,14 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
 
 
 def fail(service: Service, failure: str, task_id: str, world: World, cause: Cause = TASK_FAILED) -> Service:
-    """The update ends by its failure action, but never goes on."""
+    """Pause or roll back the update. The failure action `continue` is treated as `pause`."""
     rolls_back = Plan.of(service).action == UpdateConfig.FAILURE_ACTION_ROLLBACK
     refusal = world.rollback_refusal(service) if rolls_back else None
     return gate_status.failed(service, failure, task_id, refusal, world.now, cause)
 
 
 def tidy(service: Service, world: World, decision: Decision) -> None:
-    """Make history of commands that are over. One that no update waits for runs to its end, or never starts."""
+    """Shut down finished release command tasks. An obsolete command is cancelled only if it has not started."""
     for task in world.in_slot(service.id, RELEASE_SLOT):
         if task.desired_state > _COMPLETE:
             continue
@@ -75,13 +76,13 @@ def tidy(service: Service, world: World, decision: Decision) -> None:
 
 
 def _task_of(service: Service, world: World) -> Task | None:
-    """One that `service stop` cut short does not count: it runs again with `service start`."""
+    """Return the current attempt's task. A task interrupted by `service stop` is ignored, so that it runs again."""
     own = (task for task in world.in_slot(service.id, RELEASE_SLOT) if task.gate_attempt == service.gate.attempt)
     return next((one for one in own if one.status.state == _COMPLETE or not was_stopped_with_its_service(one)), None)
 
 
 def _fault_of(service: Service, task: Task, world: World, decision: Decision) -> str:
-    """Why a command that has not succeeded never will; empty while it may."""
+    """Return the reason why the command cannot succeed, or "" while it still can."""
     node = world.node(task.node_id)
     if is_terminal(task) and not task.status.lost:
         return why_ended(task, node)

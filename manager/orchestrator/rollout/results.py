@@ -1,4 +1,4 @@
-"""Stores each service's `Rollout`, as specs/rollout/status.py decides it."""
+"""Stores each service's `Rollout`, as evaluated by specs/rollout/status.py."""
 
 import asyncio
 import heapq
@@ -18,11 +18,11 @@ from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.volume_moves import is_moving
 
-# Seconds for which the events of a service are gathered, and the addition for each of its tasks.
+# Seconds for which a service's events are batched: a base time, plus a time per task.
 _GATHER, _GATHER_PER_TASK = 0.1, 0.001
 # The minimum time in seconds between writes that change neither phase, step nor cause.
 _WRITE_INTERVAL = 1.0
-# Tasks that one round evaluates: the event loop also carries Raft's heartbeats.
+# Tasks evaluated per iteration. More would delay Raft heartbeats on the event loop.
 _TASKS_AT_ONCE = 1000
 
 
@@ -38,13 +38,13 @@ def rollout_of(store: Store, service: Service, now: float) -> Rollout:
 
 
 def evaluated(store: Store, service: Service, now: float) -> Evaluation:
-    """The service's rollout by the present state of the store."""
+    """Evaluate the service's rollout from the current state of the store."""
     tasks, previous = store.tasks.by("service", service.id), store.rollouts.get(service.id)
     return evaluate(service, tasks, store.nodes, previous, now, awaits_volume=partial(awaits_volume, store))
 
 
 class RolloutRecorder(WatchLoop):
-    """A loop of the leader. It does nothing below feature level 6."""
+    """The leader loop that stores rollouts. It does nothing below feature level 6."""
 
     name = "rollouts"
     kinds = ("service", "task", "node", "cluster")
@@ -116,7 +116,7 @@ class RolloutRecorder(WatchLoop):
         except (StoreError, FlotaError):
             for id in changes:
                 self._touch(id, RETRY_DELAY)
-        # Changes that become due meanwhile share a transaction.
+        # Pause briefly, so that changes which become due in the meantime share one transaction.
         return _GATHER if changes and not self._is_due() else 0.0
 
     def _decide(self, id: str, changes: dict[str, Rollout | None]) -> None:

@@ -15,11 +15,12 @@ _RATIO_ROUNDING = 1e-7
 
 @dataclass(frozen=True)
 class Plan:
-    """Times in seconds, parallelism 0 = all."""
+    """The effective update configuration. Times are in seconds, and a parallelism of 0 means unlimited."""
 
     parallelism: int
     delay: float
-    # How long a new task is watched, and how long it has to run before the old one may stop (start-first).
+    # `monitor` is how long a new task is watched. `trial` is how long it must run before the old task stops
+    # (start-first).
     monitor: float
     trial: float
     deadline: float
@@ -28,12 +29,12 @@ class Plan:
     start_first: bool
 
     def is_too_many(self, failed: int, concerned: int) -> bool:
-        """Whether so many failed slots are more than the update bears."""
+        """Whether the number of failed slots exceeds `max_failure_ratio`."""
         return failed > 0 and failed / concerned > self.ratio + _RATIO_ROUNDING
 
     @classmethod
     def of(cls, service: Service) -> "Plan":
-        """The one that counts now: the rollback's while rolling back."""
+        """Return the service's update configuration, or its rollback configuration during a rollback."""
         state = service.update_status.state
         rolling_back = state in (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
         spec = service.spec
@@ -46,14 +47,15 @@ class Plan:
         if config.HasField("deadline"):
             deadline = config.deadline.ToNanoseconds() / 1e9 or math.inf
         action = config.failure_action
-        # One node that missed an update must not take back a version that all others have run since.
+        # A failure on one node that missed a completed update must not roll back all other nodes.
         catches_up = service.update_status.HasField("completed_at")
         if (rolling_back or catches_up) and action == UpdateConfig.FAILURE_ACTION_ROLLBACK:
             action = UpdateConfig.FAILURE_ACTION_PAUSE
         return cls(
             parallelism=config.parallelism,
             delay=delay,
-            # Swarm's rule: the next slot's start must not hide the failure of the last one. But 0 was asked for.
+            # As in Swarm, monitor longer than the delay so that the last slot's failure is not missed. An explicit 0 is
+            # kept.
             monitor=monitor if monitor > delay or not monitor else delay + 1.0,
             trial=monitor,
             deadline=deadline,

@@ -1,8 +1,8 @@
-"""An update stops no task before its images are on all nodes that run the service. Pure.
+"""Delays stopping old tasks until the update's images are on all nodes that run the service. Pure.
 
-`missing` names the nodes that have yet to fetch them; manager/controllers/prefetching.py asks those, and stores their
-answers in the update's status. The first new tasks are made meanwhile, and fail like any other if there is no such
-image. Nodes that are away, and workers of older releases, are not waited for.
+`missing` lists the nodes that still need the images. manager/controllers/prefetching.py asks these nodes to pull, and
+stores the results in the update status. The first new tasks are created meanwhile, and fail normally if an image does
+not exist. Unreachable nodes and workers of older releases are not waited for.
 """
 
 from collections.abc import Iterable
@@ -24,7 +24,7 @@ from flota.v1.types_pb2 import ImagePrefetch, UpdateConfig
 
 
 def answers(service: Service) -> ImagePrefetch:
-    """What nodes have answered for the service's present spec."""
+    """Return the nodes' prefetch results for the service's current spec."""
     known, version = service.update_status.prefetch, service.spec_version.index
     return known if known.spec_version == version else ImagePrefetch(spec_version=version)
 
@@ -50,7 +50,7 @@ def missing(service: Service, tables: ReadTables) -> set[str]:
 
 
 class Prefetch:
-    """How far the nodes are, for one decision about an update."""
+    """The state of the image prefetch, as seen by one update decision."""
 
     def __init__(self, service: Service, plan: Plan, world: World) -> None:
         self._service, self._plan, self._world = service, plan, world
@@ -63,9 +63,10 @@ class Prefetch:
         return bool(old) and (bool(self._missing) or standby.awaits_images(new, old))
 
     def failure(self, slots: Iterable[tuple[Slot, Task | None]], concerned: int, decision: Decision) -> str:
-        """Why the update cannot go on; "" = it can. `slots` are those left to do, each with its new task if it has one.
+        """Return the reason why the prefetch fails the update, or "".
 
-        Nothing is said while all new tasks are still preparing: their own failure is the better message.
+        `slots` are the remaining slots, each with its new task if it has one. No failure is reported while all new
+        tasks are still preparing, because their own error is more informative.
         """
         if not self._missing and not self._failed:
             return ""
@@ -80,7 +81,7 @@ class Prefetch:
         ]
         plan = self._plan
         too_many = plan.is_too_many(len(lacking), concerned) and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE
-        # A task that needs the old one's place cannot try while that runs.
+        # A task that needs the old task's resources cannot attempt its own pull while the old task runs.
         if node_id := next((one for one, new in lacking if too_many or (new and new.room_after)), ""):
             return f"{self._name(node_id)} cannot get the image: {self._failed[node_id]}"
         began = seconds(self._service.update_status.started_at)

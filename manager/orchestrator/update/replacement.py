@@ -14,12 +14,12 @@ from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
 
 _READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
-# Seconds in which the scheduler uses what became free.
+# Seconds that the scheduler may need to use freed resources.
 _SCHEDULED_WITHIN = 1.0
 
 
 def settle(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:
-    """The slot has what it needs: let the others go."""
+    """Make the up-to-date task `clean` take over its slot, and shut down the slot's other tasks."""
     others = [task for task in slot.live if task is not clean]
     why = f"replaced by {short(clean.id)}, which is up to date"
     group = standby.hand_over(service, clean, others, world, why, UPDATE)
@@ -27,7 +27,7 @@ def settle(service: Service, slot: Slot, clean: Task, world: World) -> list[Grou
 
 
 def withdraw(service: Service, slot: Slot, world: World) -> list[Group]:
-    """The update has failed: give up new tasks that still wait beside an old one."""
+    """After a failed update, shut down the new tasks that are still waiting next to an old task."""
     waiting = [
         task
         for task in slot.live
@@ -39,7 +39,7 @@ def withdraw(service: Service, slot: Slot, world: World) -> list[Group]:
 
 
 def leaves_room(service: Service, world: World, decision: Decision) -> bool:
-    """Whether a replaced task may yet leave its node to another: it is still to stop, or the scheduler just heard."""
+    """Whether replaced tasks may still free resources: one is stopping, or has only just stopped."""
     old = [
         task
         for task in world.tables.tasks.by("service", service.id)
@@ -54,7 +54,7 @@ def leaves_room(service: Service, world: World, decision: Decision) -> bool:
 
 
 def make_room(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:
-    """Stop first after all: no node can take the new task but the old one's, and that only without the old one."""
+    """Fall back to stop-first, because the new task fits only on the old task's node once that task has stopped."""
     old = next((task for task in slot.live if task.id == clean.room_after), None)
     if old is None:
         return []
@@ -69,7 +69,7 @@ def make_room(service: Service, slot: Slot, clean: Task, world: World) -> list[G
 
 
 def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
-    """Make a task of the service's present spec; what cannot serve until that takes over is told to stop."""
+    """Create an up-to-date task in the slot, and shut down the old tasks that need not run until it takes over."""
     old = max(slot.live, key=lambda task: (task.status.state if not is_terminal(task) else -1, not task.on_trial))
     node_id = old.node_id if isinstance(slot.key, str) else ""
     order = "start-first" if plan.start_first else "stop-first"
@@ -77,7 +77,7 @@ def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
     why = f"replaces {short(old.id)}: {versions}, {order}"
     new = fresh(service, slot.key, world, _RUNNING if plan.start_first else _READY, node_id, why, UPDATE)
     succeed(new, old)
-    # Only a task that serves, or is about to, is worth keeping meanwhile.
+    # Keep the old task during the replacement only if it is running or about to run.
     restarts = old.desired_state == _READY and not old.standby and not is_terminal(old)
     worth_keeping = (old.desired_state == _RUNNING or restarts) and old.status.state >= TaskState.TASK_STATE_ASSIGNED
     new.on_trial = plan.start_first and serves(old)

@@ -1,4 +1,4 @@
-"""What an update waits for when it has no new task to watch, and for how long it may. Pure."""
+"""Determines why an update cannot start any slot, and how long it may wait before it fails. Pure."""
 
 import math
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ from flota.v1.types_pb2 import Dependency, RolloutCause, TaskState, UpdateStatus
 
 @dataclass(frozen=True)
 class Stall:
-    """The update fails for `reason` when it has waited for `limit` seconds from `since` (wall seconds)."""
+    """A blocked update. It fails with `reason` at `limit` seconds after the Unix time `since`."""
 
     reason: str
     since: float
@@ -30,13 +30,13 @@ class Stall:
 
 
 def is_excluded(service: Service, slot: Slot, world: World) -> bool:
-    """Whether it is a global service's slot on a node that the service's present constraints or platforms exclude."""
+    """Whether the slot belongs to a global service whose current constraints or platforms exclude the slot's node."""
     node = world.node(slot.key) if isinstance(slot.key, str) else None
     return node is not None and not may_run_on(service.spec.task, node)
 
 
 def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, world: World) -> Stall | None:
-    """Why the update can begin none of the slots `to_do`; None if it can."""
+    """Return the reason why the update cannot start any slot in `to_do`, or None if it can."""
     began = seconds(service.update_status.started_at)
     if mode_of(service.spec) == "global" and all(is_excluded(service, slot, world) for slot in live):
         return Stall(
@@ -50,7 +50,7 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     if world.held and service.update_status.state == UpdateStatus.STATE_UPDATING:
         return stall_for_others(service, plan, world)
     unreachable = [node for slot in to_do if (node := _unreachable_node(slot, world)) is not None]
-    # A slot where nothing runs takes its share of the parallelism, and may hold up all others.
+    # A slot without a running task counts against parallelism, and may block all other slots.
     in_the_way = any(_unreachable_node(slot, world) is not None and not any(map(serves, slot.live)) for slot in to_do)
     if len(unreachable) < len(to_do) and not in_the_way:
         return None
@@ -66,7 +66,7 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
 
 
 def stall_for_others(service: Service, plan: Plan, world: World) -> Stall:
-    """Of an update that waits for the services that it depends on."""
+    """Return the stall of an update that is waiting for its dependencies."""
     # A deadline that the user chose also bounds the wait for a job.
     progress = _last_progress(service, world, with_jobs=not service.spec.update.HasField("deadline"))
     since = max(seconds(service.update_status.started_at), progress)
@@ -79,9 +79,10 @@ def stall_for_others(service: Service, plan: Plan, world: World) -> Stall:
 
 
 def _last_progress(service: Service, world: World, with_jobs: bool) -> float:
-    """When what the service depends on last made progress (wall seconds); infinite while it does.
+    """Return the Unix time of the last progress of the service's dependencies. Infinite while one is progressing.
 
-    Another service's update ends by itself. A job may take as long as it runs, but not fail again and again.
+    A dependency's update has its own deadline. A job counts as progressing while it runs, but not while it keeps
+    failing.
     """
     last = 0.0
     for dependency in service.spec.depends_on:

@@ -1,8 +1,9 @@
-"""Stop-first without stopping in vain: the old task runs on until its successor is sure of a node. Pure.
+"""Standby tasks: in stop-first order, the old task keeps running until its replacement is certain to get a node. Pure.
 
-The successor is made first, wanted READY and on standby. When it has a node and its images there, or the scheduler
-says that it can have the old task's node (`Task.room_after`), the old task is told to stop; the restart rules start the
-successor once it has. Updates and moves both do it so.
+The replacement is created first, with desired state READY and on standby. The old task is shut down once the
+replacement has a node and its images, or once the scheduler reports that it fits on the old task's node
+(`Task.room_after`). The restart rules then start the replacement after the old task has stopped. Both updates and moves
+work this way.
 """
 
 from collections.abc import Iterable
@@ -21,12 +22,12 @@ _PREPARED = (TaskState.TASK_STATE_READY, TaskState.TASK_STATE_STARTING, TaskStat
 
 
 def is_known_to_all(world: World) -> bool:
-    """Whether tasks may be on standby: a leader of an older release would start one beside the old task."""
+    """Whether all managers support standby tasks. An older leader would start one alongside the old task."""
     return is_known_in(world.tables)
 
 
 def is_known_in(tables: ReadTables) -> bool:
-    """The same, for a loop that makes no decision about tasks."""
+    """Whether all managers support standby tasks, for callers without a `World`."""
     return all(features.supports(cluster, features.STANDBY_TASKS) for cluster in tables.clusters)
 
 
@@ -41,7 +42,7 @@ def is_prepared(task: Task) -> bool:
 
 
 def awaits_images(new: Task, others: Iterable[Task]) -> bool:
-    """Whether the task has yet to show that its node gets images which none of the others has there."""
+    """Whether `new` is still pulling images that none of `others` already has on its node."""
     if new.status.state < TaskState.TASK_STATE_ASSIGNED or is_prepared(new):
         return False
     there = {image for old in others if old.node_id == new.node_id for image in images_of(old.spec)}
@@ -49,7 +50,7 @@ def awaits_images(new: Task, others: Iterable[Task]) -> bool:
 
 
 def tries_volumes(new: Task, others: Iterable[Task]) -> bool:
-    """Whether the task has yet to show that changed driver options of a volume can be mounted."""
+    """Whether `new` is still testing that a volume can be mounted with changed driver options."""
     if new.status.state < TaskState.TASK_STATE_ASSIGNED or new.status.state in _PREPARED:
         return False
     drivers = {mount.source: mount.volume_driver for mount in new.spec.container.mounts if mount.volume_driver.options}
@@ -61,7 +62,7 @@ def tries_volumes(new: Task, others: Iterable[Task]) -> bool:
 
 
 def hand_over(service: Service, new: Task, others: Iterable[Task], world: World, why: str, by: str) -> Group:
-    """Tell the others to stop, and have `new` take over: all in one transaction, so that traffic changes over once."""
+    """Shut down `others` and let `new` take over, in one transaction so that traffic switches atomically."""
     released = wanted(new, new.desired_state, world.now)
     if new.standby:
         released.released_at.CopyFrom(timestamp(world.now))

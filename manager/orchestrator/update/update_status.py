@@ -1,4 +1,4 @@
-"""The states of an update and the steps between them. Each step gives a changed copy of the service. Pure."""
+"""The state transitions of an update. Each transition returns a modified copy of the service. Pure."""
 
 import copy
 from typing import TypeAlias
@@ -17,7 +17,7 @@ from flota.v1.types_pb2 import RolloutCause, UpdateStatus
 Cause: TypeAlias = "RolloutCause.ValueType"
 TASK_FAILED = RolloutCause.ROLLOUT_CAUSE_TASK_FAILED
 
-# In progress → paused.
+# Maps each in-progress state to its paused state.
 _PAUSED = {
     UpdateStatus.STATE_UPDATING: UpdateStatus.STATE_PAUSED,
     UpdateStatus.STATE_ROLLBACK_STARTED: UpdateStatus.STATE_ROLLBACK_PAUSED,
@@ -26,7 +26,7 @@ _RESUMED = {paused: under_way for under_way, paused in _PAUSED.items()}
 
 
 def begun(service: Service, message: str, now: float) -> Service:
-    """An update begins; or one that had ended goes on, for a node that missed it. That keeps its `completed_at`."""
+    """Start an update, or reopen a completed one for a node that missed it. A reopened update keeps `completed_at`."""
     before = service.update_status
     if before.state == UpdateStatus.STATE_ROLLBACK_COMPLETED:
         changed = _in_state(service, UpdateStatus.STATE_ROLLBACK_STARTED, "rollback in progress", now)
@@ -42,14 +42,16 @@ def begun(service: Service, message: str, now: float) -> Service:
 
 
 def begun_by_now(service: Service, now: float) -> Service:
-    """This leader's clock is behind the one that began the update: its tasks must still count as the update's."""
+    """Move the update's start to `now` if this leader's clock is behind, so that new tasks count as part of
+    the update.
+    """
     changed = copy.deepcopy(service)
     changed.update_status.started_at.CopyFrom(timestamp(now))
     return changed
 
 
 def without_tasks(service: Service, now: float) -> Service:
-    """No task is left to replace or to judge: a rollback is complete, and an update has no verdict."""
+    """End the update of a service without tasks: a rollback completes, and an update's status is cleared."""
     if is_rolling_back(service):
         return completed(service, now)
     changed = _in_state(service, UpdateStatus.STATE_UNSPECIFIED, "update ended: the service has no tasks", now)
@@ -58,14 +60,14 @@ def without_tasks(service: Service, now: float) -> Service:
 
 
 def with_message(service: Service, message: str, now: float) -> Service:
-    """The update begins or ceases to wait for another service: deadlines count from now."""
+    """Set the update's message, and restart its deadlines."""
     changed = _in_state(service, service.update_status.state, message, now)
     changed.update_status.resumed_at.CopyFrom(timestamp(now))
     return changed
 
 
 def completed(service: Service, now: float, remark: str = "") -> Service:
-    """The update, or the rollback, has reached every slot."""
+    """Mark the update or rollback as completed."""
     state = UpdateStatus.STATE_ROLLBACK_COMPLETED if is_rolling_back(service) else UpdateStatus.STATE_COMPLETED
     changed = _in_state(service, state, f"{_noun(service)} completed{remark}", now)
     changed.update_status.completed_at.CopyFrom(timestamp(now))
@@ -83,12 +85,15 @@ def failed(
     roll_back: bool,
     cause: Cause = TASK_FAILED,
 ) -> Service:
-    """The update is paused, or rolled back if there is a spec to go back to. `because` ends its message."""
+    """Pause the update, or roll it back if `roll_back` is set and there is a previous spec.
+
+    `because` is appended to the status message.
+    """
     if roll_back and service.HasField("previous_spec"):
         changed = _in_state(service, UpdateStatus.STATE_ROLLBACK_STARTED, f"update rolled back {because}", now)
         changed.update_status.started_at.CopyFrom(timestamp(now))
         changed.spec.CopyFrom(service.previous_spec)
-        # The update may have been made while the service was stopped.
+        # The previous spec may be from a time when the service was stopped.
         changed.spec.stopped = service.spec.stopped
         changed.spec_version.CopyFrom(service.previous_spec_version)
         changed.ClearField("previous_spec")
@@ -102,7 +107,7 @@ def failed(
 
 
 def paused(service: Service, now: float) -> Service:
-    """A user holds an update that is under way."""
+    """Pause an update at a user's request."""
     changed = _in_state(service, _PAUSED[service.update_status.state], f"{_noun(service)} paused by a user", now)
     changed.update_status.paused_by_user = True
     return changed
@@ -129,7 +134,7 @@ def resumed(service: Service, now: float) -> Service:
 
 
 def leave_gate(service: Service) -> None:
-    """For a service that is being rolled back: the version to which it returns need not pass again."""
+    """Open the gate for a rollback, because the previous version does not need to pass it again."""
     if service.gate.stage:
         service.gate.stage, service.gate.percent = Gate.STAGE_OPEN, 0
 

@@ -1,23 +1,24 @@
-"""The updater: replaces outdated tasks slot by slot, and ends with a verdict: completed, paused or rolled back.
+"""The updater: replaces outdated tasks slot by slot, until the update is completed, paused or rolled back.
 
-Pure, and level-triggered: everything it needs is in the service (`update_status`) and its tasks. verdicts.py says how
-each slot went.
+Pure and level-triggered: all state is in the service's `update_status` and its tasks. verdicts.py evaluates each slot.
 
-- A slot is busy until its new task runs (or has failed), and then for the configured delay. At most `parallelism`
-  slots are busy at once, moves included. Slots where nothing runs come first, so that a newer spec, which supersedes an
-  update in progress, takes over the slots where that one was at work before it touches others.
-- The first batch proves the version: no further slot begins until its tasks have been ready for the monitor time.
-- A slot that has no node is skipped, unless the update stopped its task or no other slot can prove the version.
-- stop-first: the old task is told to stop when the new one is sure of a node (standby.py). start-first: when the new
-  one has started (start_time.py), or before that if the old one holds what the new one waits for (a host port, say).
-- In either order it is not told before the new images are on the service's nodes (prefetch.py).
-- More failed or late slots than `max_failure_ratio` of those concerned: pause, or go back to the previous spec. A
-  rollback that fails pauses; it is never rolled back.
-- An update is completed only if no slot kept the old version, and the new one ran for the monitor time.
-- A version that has yet to pass its service's gate replaces nothing (gate.py).
-- While a user holds an update, the slots that were begun are finished and no others are begun.
+A slot is busy until its new task runs or fails, and then for the configured delay. At most `parallelism` slots are busy
+at once, including moves. Slots without a running task go first, so that a newer spec first takes over the slots that a
+superseded update was changing. No further slot starts until the first batch has been ready for the monitor time. A slot
+without a node is skipped, unless the update stopped its task or no other slot can verify the version.
 
-Semantics: SwarmKit's manager/orchestrator/update.
+With stop-first, the old task stops once the new task is certain to get a node (standby.py). With start-first, it stops
+once the new task has started (start_time.py), or earlier if it holds a resource that the new task needs, such as a host
+port. In both orders, no old task stops before the new images are on the service's nodes (prefetch.py).
+
+If the share of failed or late slots exceeds `max_failure_ratio`, the update is paused or rolled back. A failed rollback
+is always paused. An update completes only if no slot has kept the old version and the new version has run for the
+monitor time.
+
+No task is replaced until the version has passed its gate (gate.py). When a user pauses an update, slots in progress are
+finished and no new ones start.
+
+Based on SwarmKit's manager/orchestrator/update.
 """
 
 from flota.manager.availability import availability
@@ -55,7 +56,10 @@ _CLOCK_ROUNDING = 0.001
 
 
 def decide(service: Service, live: list[Slot], at_rest: list[Slot], world: World, decision: Decision) -> None:
-    """Add to `decision` what the update needs next. `live` are all slots, `at_rest` those that nothing else changes."""
+    """Add the update's next writes to `decision`.
+
+    `live` are all slots. `at_rest` are the slots with no other writes.
+    """
     if update_status.has_failed(service) or gate_status.is_closed(service):
         decision.groups += [group for slot in at_rest for group in replacement.withdraw(service, slot, world)]
         return
@@ -75,12 +79,12 @@ def decide(service: Service, live: list[Slot], at_rest: list[Slot], world: World
         service = update_status.with_message(service, message, world.now)
     service = _Step(service, live, dirty, resting, world, decision).take() or service
     if service is not stored:
-        # Before the tasks: those of an update are never older than its start.
+        # Write the service first, so that an update's tasks are never older than its start time.
         decision.groups.insert(0, Group(service.id, update=[service]))
 
 
 class _Step:
-    """One decision about an update that has begun."""
+    """One decision for an update in progress."""
 
     def __init__(
         self, service: Service, live: list[Slot], dirty: list[Slot], resting: set[Key], world: World, decision: Decision
@@ -102,12 +106,12 @@ class _Step:
         for key in self.skipped:
             del self.verdicts[key]
         self.busy = {slot.key for slot in live if self._is_busy(slot)}
-        # Empty slots that this decision fills: the next one judges their tasks.
+        # Empty slots that this decision fills. Their tasks are evaluated by the next decision.
         made = {place_of(task) for group in decision.groups for task in group.create}
         self.filled = made - {slot.key for slot in live}
 
     def take(self) -> Service | None:
-        """Write what the slots need; returns the service if its update has come to a verdict."""
+        """Add the slots' writes to the decision. Returns the updated service if the update has completed or failed."""
         plan, by_user = self.plan, update_status.is_paused(self.service)
         concerned = len(self.verdicts.keys() | {slot.key for slot in self.dirty})
         bad = [verdict for verdict in self.verdicts.values() if verdict.is_bad]
@@ -151,9 +155,9 @@ class _Step:
             # A task that exits with 0, in an added slot for example, does not show that it can replace one that runs.
             verdicts = {key: one for key, one in verdicts.items() if not ended_as_expected(self.service, one.task)}
         outcomes = [verdict.outcome for verdict in verdicts.values()]
-        # An update that continues on a node which missed it has been completed before.
+        # An update that was reopened for a node that missed it has already proven its version.
         is_proven = self.service.update_status.HasField("completed_at")
-        # A slot is busy for the delay anyway.
+        # If the delay is at least the monitor time, the slots are already busy for long enough.
         if is_proven or self.plan.trial <= self.plan.delay or outcomes.count(Outcome.PROVEN) >= self.plan.parallelism:
             return set()
         if Outcome.WATCHED not in outcomes and Outcome.STARTING not in outcomes:
@@ -166,7 +170,7 @@ class _Step:
         return at is not None and at <= self.world.now
 
     def _is_left_behind(self, slot: Slot) -> bool:
-        """Whether the update goes on without a slot that failed: no new task could take the place of its old one."""
+        """Whether the update skips a failed slot, in which no new task could replace the old one."""
         verdict = self.verdicts.get(slot.key)
         if verdict is None or not verdict.is_bad:
             return False
@@ -191,7 +195,7 @@ class _Step:
                 continue
             clean = _newest_clean(service, slot, world)
             if clean is None:
-                # A move that has its turn hands it to the update, unless the update is held.
+                # A moving slot passes its share of the parallelism to the update, unless the update is held.
                 if slot.key not in self.busy and free + (slot.key in moving and not self._is_held()) > 0:
                     free -= slot.key not in moving
                     decision.groups.append(replacement.replace(service, slot, plan, world))
@@ -206,7 +210,7 @@ class _Step:
             elif clean.room_after:
                 stuck.append((slot, clean))
         if stuck and not under_way and not replacement.leaves_room(service, world, decision):
-            # Nothing that is under way will make room for them.
+            # No replacement in progress will free resources for the stuck tasks.
             decision.groups += [
                 group for slot, clean in stuck for group in replacement.make_room(service, slot, clean, world)
             ]
@@ -215,7 +219,7 @@ class _Step:
             self._retire(list(excluded.values()), free)
 
     def _is_moving(self, slot: Slot) -> bool:
-        """Whether a move takes up the slot's share of the parallelism, also one that this decision lets go on."""
+        """Whether a move in the slot counts against parallelism, including a move that this decision advances."""
         moves = [task for task in slot.live if task.moves]
         if moves and slot.key not in self.resting:
             return True
@@ -232,16 +236,16 @@ class _Step:
         if not any(
             one.desired_state == _RUNNING and one.status.state >= TaskState.TASK_STATE_ASSIGNED for one in others
         ):
-            # None of them runs, but one may soon: it gives way only to a task that can.
+            # No old task is running, but one may start soon. Stop it only if the new task has a node.
             return not others or standby.has_place(clean)
         if clean.standby or not self.plan.start_first:
             return standby.has_place(clean) and not standby.tries_volumes(clean, slot.live)
         verdict = self.verdicts.get(slot.key)
         if verdict is not None and verdict.outcome is Outcome.FAILED and not has_no_room(clean):
-            # The failure is borne: the update goes on all the same, once the task has had its time.
+            # The failure is tolerated, so the update continues once the trial time has passed.
             return self._has_passed(ran_since(verdict.task) + self.plan.trial)
         if serves(clean) and not clean.on_trial:
-            # A rollback: it never stopped serving.
+            # In a rollback, the original task may never have stopped serving.
             return True
         has_started = self.decision.has_started(clean, self.plan.trial, self.world)
         return has_started and self._has_passed(reported_by(clean, self.world))
@@ -262,7 +266,7 @@ class _Step:
             self.decision.groups += drop(service, slot.live, _SHUTDOWN, world, why, UPDATE)
 
     def _record_proofs(self) -> None:
-        """Mark the tasks that have proven the version. The mark stays true if their node is lost."""
+        """Set `proven` on tasks that passed the monitor time, so that the result survives the loss of their node."""
         written = {thing.id for group in self.decision.groups for thing in group.update}
         for verdict in self.verdicts.values():
             task = verdict.task
@@ -280,7 +284,10 @@ class _Step:
             self.decision.groups.append(Group(self.service.id, update=[proven]))
 
     def _finish(self, bad: list[Verdict]) -> Service | None:
-        """No slot is left to do. Failures that were borne still must not add up to a false "completed"."""
+        """Finish an update with no slots left.
+
+        It fails if tolerated failures left no working task of the new version.
+        """
         service, world = self.service, self.world
         if not self.live:
             return update_status.without_tasks(service, world.now)
@@ -331,18 +338,18 @@ def _is_dirty(service: Service, slot: Slot, world: World) -> bool:
 
 
 def _is_away(slot: Slot, world: World) -> bool:
-    """Whether it is a global service's slot on a node that is down: it is updated when that returns."""
+    """Whether the slot is a global service's slot on a down node. It is updated when the node returns."""
     node = world.node(slot.key) if isinstance(slot.key, str) else None
     return node is not None and node.status.state == NodeState.NODE_STATE_DOWN
 
 
 def _serves(slot: Slot) -> bool:
-    """Whether the slot has a running task; if not, an update that was superseded may have been at work there."""
+    """Whether the slot has a running task. If not, a superseded update may have been replacing it."""
     return any(map(serves, slot.live))
 
 
 def _turn(slot: Slot, world: World) -> tuple[bool, bool, bool]:
-    """The order of slots: first those where nothing runs, last those whose node takes no new task."""
+    """The sort key for slots: slots without a running task come first, and slots on paused nodes last."""
     task = slot.live[0]
     node = world.node(task.node_id)
     is_paused = node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE
@@ -355,7 +362,7 @@ def _newest_clean(service: Service, slot: Slot, world: World) -> Task | None:
 
 
 def _drop_doubles(service: Service, slots: list[Slot], world: World, decision: Decision) -> None:
-    """Two up-to-date tasks in one slot (a commit that was thought lost): keep the one that is furthest."""
+    """Keep only the most advanced of several up-to-date tasks in a slot. Retrying a commit can create duplicates."""
     for slot in slots:
         clean = _newest_clean(service, slot, world)
         if clean is not None:

@@ -1,8 +1,8 @@
-"""How each slot of an update went, judged from the store alone. Pure.
+"""Evaluates the outcome of each slot of an update, using only the store. Pure.
 
-A slot is judged by its witness: the first task of the new version made since the update began. A task that was lost
-with its node, or told to stop, before it had proven itself says nothing about the version: its successor is judged,
-or the other slots are if the restart policy allows none.
+A slot is judged by its first new task: the first task of the new version created since the update began. A task that
+was lost or shut down before the end of the monitor time says nothing about the version. Its replacement is judged
+instead, or the other slots if the restart policy allows no replacement.
 """
 
 import math
@@ -30,7 +30,7 @@ from flota.v1.task_states import is_presumed_lost, is_terminal, short_name, slot
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import is_moving
 
-# Seconds after an election in which no deadline passes: the nodes have yet to report what happened without a leader.
+# Seconds after an election during which no deadline expires, so that nodes can report what happened without a leader.
 NEW_LEADER_GRACE = 15.0
 # Seconds between checks of a task whose node is unreachable.
 _UNREACHABLE_NODE_GAP = 1.0
@@ -39,23 +39,23 @@ _REPORTED_WITHIN = 2.0
 
 
 class Outcome(Enum):
-    """How far a slot's witness is."""
+    """The state of a slot's first new task."""
 
     STARTING = auto()
-    # It runs, and the monitor time is not over, or its node has yet to confirm that it outlasted that time.
+    # The task is running, but the monitor time is not over or its node has not confirmed it yet.
     WATCHED = auto()
     PROVEN = auto()
     FAILED = auto()
-    # It found no node, did not start, or was not confirmed, before the deadline.
+    # The task was not scheduled, started or confirmed before the deadline.
     LATE = auto()
-    # It was lost with its node, and may have no successor. While it is AWAY, the node may yet return with it.
+    # The task was lost with its node and cannot be replaced. AWAY means that the node may still return.
     AWAY = auto()
     LOST = auto()
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """How a slot went, and the task that says so."""
+    """A slot's outcome, and the task that determined it."""
 
     outcome: Outcome
     task: Task
@@ -66,7 +66,7 @@ class Verdict:
 
 
 def first_new_task(service: Service, slot: Sequence[Task]) -> Task | None:
-    """The task by which the unfinished update of a service judges a slot (its tasks, oldest first)."""
+    """Return the task that determines a slot's outcome in an unfinished update. `slot` is sorted oldest first."""
     if not is_under_way(service) and not is_paused(service):
         return None
     began = seconds(service.update_status.started_at)
@@ -89,15 +89,15 @@ def _is_excused(service: Service, task: Task) -> bool:
 
 
 def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> Verdict | None:
-    """How the slot went so far; None if the update has no task there."""
+    """Return the slot's current outcome, or None if the update has not created a task in it."""
     task = first_new_task(service, slot.tasks)
     if task is None:
         return None
     if _is_excused(service, task):
         if task.desired_state <= TaskState.TASK_STATE_RUNNING:
-            # Its successor is about to be made.
+            # The task's replacement is about to be created.
             return Verdict(Outcome.STARTING, task)
-        # If it fills its slot, the restart policy allows no successor.
+        # An unwanted task is live only if the restart policy allows no replacement.
         return _without_successor(service, task, plan, world, decision) if task in slot.live else None
     if proof := proof_of(service, task, plan, world, decision):
         return Verdict(proof, task)
@@ -112,7 +112,7 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         limit = deadline_while_unreachable(service, plan, world)
         decision.wake(world.now + _UNREACHABLE_NODE_GAP)
     elif task.desired_state == TaskState.TASK_STATE_READY and not task.standby:
-        # Neither is the time that the old task takes to stop.
+        # The time that the old task takes to stop does not count against the deadline.
         old = world.tables.tasks.get(task.replaces)
         if old is not None and not is_terminal(old):
             limit += old.spec.container.stop_grace_period.seconds + STOP_TIMEOUT
@@ -121,7 +121,7 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         # The update may have skipped the slot for a long time, while it had no node.
         since = max(since, seconds(task.status.applied_at))
     for home in homes_of(task, world.tables):
-        # Nor the time that its volume takes to move.
+        # The time spent moving the task's volume does not count against the deadline.
         if is_moving(home):
             since = world.now
         elif home.move.phase in (VolumeMove.PHASE_ARRIVED, VolumeMove.PHASE_DONE):
@@ -130,23 +130,23 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
 
 
 def is_skippable(slot: Slot, verdict: Verdict, world: World) -> bool:
-    """Whether the slot has no node for a reason that is not the update's, so that the other slots need not wait."""
+    """Whether the slot has no node for a reason unrelated to the update, so that other slots need not wait for it."""
     task = verdict.task
     is_unplaced = verdict.outcome in (Outcome.STARTING, Outcome.LATE) and slot.live == [task] and has_no_room(task)
     return is_unplaced and not _has_lost_task(slot, task, world)
 
 
 def _has_lost_task(slot: Slot, task: Task, world: World) -> bool:
-    """Whether `task` replaces a task that could keep its node, so that only the update takes it away."""
+    """Whether the update stopped a predecessor of `task` that could otherwise have kept running on its node."""
     if not task.former_node_id or must_leave(world.node(task.former_node_id)):
         return False
     former = [one for one in slot.tasks if one is not task and one.node_id == task.former_node_id]
-    # Without the task's history, assume the worse case.
+    # If the predecessor is no longer stored, assume that the update stopped it.
     return not former or not (ended_by_itself(former[-1]) or former[-1].evicted or former[-1].status.lost)
 
 
 def _without_successor(service: Service, task: Task, plan: Plan, world: World, decision: Decision) -> Verdict:
-    """A task that is only set aside runs on when its node returns."""
+    """Judge a lost task that has no replacement. A presumed-lost task resumes if its node returns in time."""
     node = world.node(task.node_id)
     if not is_presumed_lost(task) or is_terminal(task) or node is None or is_given_up(node):
         return Verdict(Outcome.LOST, task)
@@ -155,10 +155,10 @@ def _without_successor(service: Service, task: Task, plan: Plan, world: World, d
 
 
 def deadline_while_unreachable(service: Service, plan: Plan, world: World) -> float:
-    """The deadline of a slot whose node does not answer.
+    """Return the deadline for a slot whose node is unreachable.
 
-    That is not the version's fault, so a short deadline waits for the node, or for a replacement task if there will be
-    one.
+    The new version is not at fault, so a short deadline is extended to wait for the node or a replacement task, unless
+    lost-after is never.
     """
     never = lost_after(service, world.cluster) == math.inf
     return plan.deadline if never else max(plan.deadline, UPDATE_DEADLINE_SECONDS)
@@ -175,7 +175,7 @@ def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: D
         return None
     if is_terminal(task):
         if task.HasField("confirmation_asked_at"):
-            # It was gone when its node was asked. A node that notices an exit late also dates it late.
+            # The task had already exited when confirmation was requested. Its exit time may be recorded too late.
             return None
         run = ran_for(task)
         return Outcome.PROVEN if ended_by_itself(task) and run is not None and run >= plan.monitor else None
@@ -189,7 +189,7 @@ def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: D
 
 
 def _is_ready(task: Task, world: World) -> bool:
-    """Whether the task is ready, by a node that reports to this leader."""
+    """Whether the task is ready and its node is connected to this leader."""
     node = world.node(task.node_id)
     return is_ready(task, node) and is_node_ready(node)
 
@@ -208,7 +208,7 @@ def _watched_until(task: Task, plan: Plan, world: World) -> float:
 
 
 def _crashed_while_watched(service: Service, task: Task, plan: Plan) -> bool:
-    """Whether the task ended within the monitor time, and its node restarted it because no manager answered."""
+    """Whether the task exited within the monitor time and was restarted locally while no manager was reachable."""
     container = task.status.container
     is_forgiven = ran_since(task) < seconds(service.update_status.retried_at)
     return (
@@ -219,7 +219,7 @@ def _crashed_while_watched(service: Service, task: Task, plan: Plan) -> bool:
 
 
 def is_overdue(service: Service, since: float, limit: float, world: World, decision: Decision) -> bool:
-    """Whether `limit` seconds have passed, not counting a pause; if not, the decision is made again then."""
+    """Whether `limit` seconds have passed since `since` or the last resume. If not, schedule a decision for then."""
     since = max(since, seconds(service.update_status.resumed_at), world.tables.waits_restart_at)
     due = max(since + limit, world.leads_since + NEW_LEADER_GRACE)
     if due > world.now:
@@ -228,7 +228,7 @@ def is_overdue(service: Service, since: float, limit: float, world: World, decis
 
 
 def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
-    """For people: what went wrong in a slot."""
+    """Return a human-readable description of a slot's failure."""
     task = verdict.task
     node = world.node(task.node_id)
     host = node_name(node) if node is not None else ""
@@ -255,5 +255,5 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
 
 
 def duration(time: float) -> str:
-    """Seconds as flags take them."""
+    """Format seconds in the duration syntax of command-line flags."""
     return format_duration(round(time * NANO))

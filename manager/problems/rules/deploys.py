@@ -1,4 +1,4 @@
-"""Problems of updates and of deploys from git that have failed or are paused."""
+"""Reports failed or paused service updates and deploys from git."""
 
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.update.update_status import is_paused, is_under_way

@@ -1,4 +1,4 @@
-"""Problems of long-running services: too few ready tasks, crash loops, and images that one node alone has."""
+"""Problems of long-running services: too few ready tasks, crash loops, and images that exist on only one node."""
 
 import math
 from collections.abc import Sequence
@@ -102,7 +102,10 @@ def replicas(view: View, service: Service) -> Findings:
 
 
 def _is_in_start_period(view: View, task: Task) -> bool:
-    """A restarted task does not count, or a service that never becomes healthy would never raise an alarm."""
+    """Whether the task is in its health check's start period.
+
+    Restarted tasks are excluded, or a service that never becomes healthy would never raise an alert.
+    """
     status = task.status
     if status.state != TaskState.TASK_STATE_STARTING or task.restarts.attempts:
         return False
@@ -112,7 +115,7 @@ def _is_in_start_period(view: View, task: Task) -> bool:
 
 
 def _new_replicas(view: View, service: Service, tasks: Sequence[Task], wanted: int) -> int:
-    """The replicas that were added a moment ago, including those whose task has not been created yet."""
+    """Count recently added replicas, including those whose task has not been created yet."""
     places = {
         place_of(task) for task in tasks if is_replica(task) and task.desired_state != TaskState.TASK_STATE_REMOVE
     }
@@ -128,7 +131,7 @@ def _is_new(view: View, task: Task) -> bool:
 
 
 def _taken_by_update(service: Service) -> float:
-    """How many replicas a rolling update may take away by design. A canary takes none."""
+    """Return how many replicas a rolling update may make unavailable. A canary makes none unavailable."""
     if not is_under_way(service) or service.gate.stage in (Gate.STAGE_CANARY, Gate.STAGE_WAITING):
         return 0
     return Plan.of(service).parallelism or math.inf

@@ -104,7 +104,7 @@ async def stalled_deploys(view: View) -> AsyncFindings:
 
 
 def _stalled_since(view: View, service: Service) -> tuple[float, float]:
-    """When the service last made progress (infinite while it works), and the pause that its spec allows after that."""
+    """Return the time of the service's last progress (infinite during open-ended work) and the allowed pause."""
     rollout = rollout_of(view.store, service, view.now)
     last = math.inf if rollout.working else seconds(rollout.last_progress_at)
     return last, rollout.expected_pause.ToNanoseconds() / 1e9

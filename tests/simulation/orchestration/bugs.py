@@ -1,6 +1,6 @@
-"""Seeded bugs: each is a mistake one could make in an orchestrator or scheduler. The rules must find every one of them.
+"""Seeded orchestrator and scheduler bugs. The simulation's invariants must detect every one of them.
 
-A bug is a set of replacements: where, the name, and what stands there instead.
+A bug is a list of patches, each given as (object, attribute name, new value).
 """
 
 from collections.abc import Callable
@@ -24,13 +24,13 @@ _SHUTDOWN = TaskState.TASK_STATE_SHUTDOWN
 
 
 def _asks_for_less(**less: Any) -> list[Replacement]:
-    """The scheduler does not see something that tasks ask for."""
+    """Make the scheduler ignore some of the tasks' resource requirements."""
     read: Callable[..., demands.Demand] = demands.Demand.of
     return [(demands.Demand, "of", staticmethod(lambda *arguments: replace(read(*arguments), **less)))]
 
 
 def _plan_of(**other: Any) -> list[Replacement]:
-    """The updater reads its configuration wrongly."""
+    """Make the updater use wrong configuration values."""
     read = updater.Plan.of
     return [(updater.Plan, "of", staticmethod(lambda service: replace(read(service), **other)))]
 
@@ -56,7 +56,7 @@ def _stays_when_down(node: Any) -> bool:
     return node is None or node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
 
 
-# Name → what is replaced. First those that a storm must find (rules.py, and that services converge after it) …
+# Bugs that the chaos scenario must detect, through the invariants in rules.py or a failure to converge.
 STORMS: dict[str, Callable[[], list[Replacement]]] = {
     "StartsBeforeTheOldOneHasStopped": lambda: [(slots, "may_start_at", lambda *_: 0.0)],
     "ForgetsReservedCpu": lambda: _asks_for_less(cpu=0),
@@ -76,7 +76,7 @@ STORMS: dict[str, Callable[[], list[Replacement]]] = {
     "ForgetsWhatConsensusRefused": lambda: [(loop, "commit", _commit_and_forget)],
     "NeverEndsAnUpdate": lambda: [(replacement, "settle", lambda *_: [])],
 }
-# … then those that break what a configuration promises (test_budget.py).
+# Bugs that violate the update configuration's disruption budget (test_budget.py).
 BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
     "OneMoreAtOnceThanAllowed": _one_more_at_once,
     "StopsFirstAlways": lambda: _plan_of(start_first=False),
@@ -86,7 +86,7 @@ BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
 }
 
 
-# … and those that only unreachable nodes show (promises.py).
+# Bugs that appear only with unreachable nodes (promises.py).
 WEATHER: dict[str, Callable[[], list[Replacement]]] = {
     "StopsWhatIsSilent": lambda: [(replacing, "set_aside", lambda *_: None)],
     "ForgetsLostAfter": lambda: [(replacing, "lost_after", lambda *_: 0.0)],

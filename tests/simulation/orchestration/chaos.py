@@ -18,7 +18,7 @@ from flota.v1.types_pb2 import (
 )
 from tests.simulation.orchestration.world import Faults, World
 
-# These are enough to show every bug of test_bugs.py.
+# The number of seeds that always run. They are enough to detect every bug in test_bugs.py.
 ALWAYS = 12
 GIB = 1 << 30
 ZONES = ("east", "west", "north")
@@ -190,7 +190,7 @@ def converged(world: World, service: Service) -> bool:
         return False
     if service.spec.HasField("replicated"):
         slots = [t.slot for t in up] + [t.slot for t in waiting]
-        # A start-first update that waits for room has two wanted tasks in a slot; so has a move that has not ended.
+        # A slot has two wanted tasks during a move, or while a start-first update waits for capacity.
         return len(set(slots)) == service.spec.replicated.replicas and bool(waiting or len(slots) == len(set(slots)))
     return {t.node_id for t in up + waiting} == eligible and bool(waiting or len(up) == len(eligible))
 
@@ -207,7 +207,7 @@ async def storm(seed: int) -> None:
         await chaos.peace()
         await world.until(lambda: all(converged(world, service) for service in world.store.services), within=1200)
 
-        # Nothing that should be gone is left, on any node.
+        # No node still runs a task that should have stopped.
         def nothing_left() -> bool:
             known = {t.id for service in world.store.services for t in world.up(service.id)}
             return all(agent.running <= known for agent in world.agents.values())
@@ -223,12 +223,12 @@ async def storm(seed: int) -> None:
             await world.until(
                 lambda: not any(service.update_status.state in in_progress for service in world.store.services), 120
             )
-            # Rebalancing looks every few seconds, and ends when there is nothing left to move.
+            # Let rebalancing finish. It polls every few seconds until nothing is left to move.
             await asyncio.sleep(120)
             index = world.store.index
             await asyncio.sleep(600)
             assert world.store.index == index, "a converged cluster writes nothing"
-        # Never more containers than slots, but for start-first.
+        # A stop-first service never runs more containers than it has slots.
         for service in world.store.services:
             if service.spec.HasField("replicated") and service.spec.update.order == UpdateConfig.ORDER_STOP_FIRST:
                 assert world.rules.max_running[service.id] <= 10

@@ -1,4 +1,4 @@
-"""Steps of the wall clocks in a simulated swarm. The leader's is behind the manager's real handling of steps."""
+"""Simulates wall clock jumps. The leader's clock goes through the manager's real clock step handling."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ YEAR = 365 * 86400
 
 
 def any_step(rng):
-    """A second to a year, forward or back."""
+    """Return a random clock step of between a second and a year, forward or back."""
     return rng.choice([-1, 1]) * YEAR ** rng.random()
 
 
@@ -22,7 +22,7 @@ async def step_workers_clocks(world, rng):
 
 
 class LeadersClock:
-    """`world.clock` becomes the leader's."""
+    """Replaces `world.clock` with a leader's clock that tests can step."""
 
     def __init__(self, world):
         self._world, self._wall, self._tasks = world, VirtualClock(), []
@@ -34,7 +34,7 @@ class LeadersClock:
         self._wall.offset += seconds
 
     async def fail_over(self, seconds):
-        """Elect a leader whose clock differs by so many seconds from the last one's."""
+        """Elect a leader whose clock is offset by `seconds` from the previous leader's."""
         for task in self._tasks:
             task.cancel()
         await asyncio.sleep(0.5)

@@ -32,13 +32,14 @@ def digest(version):
 
 
 class Servers:
-    """The git server and the registry."""
+    """A fake git server and registry."""
 
     def __init__(self):
         self.commits, self.branch, self.reads = {}, None, 0
-        # Every tag leads to `image`; an exception is raised.
+        # Every tag resolves to `image`. If `image` is an exception, it is raised instead.
         self.image, self.asked = ResolveImageResponse(digest=digest("1")), 0
-        # Each commit has one build. These are the ids of its images so far, and those that no node has any longer.
+        # Each commit has one build. `built` lists the ids of the built images, and `lost` those that no node has any
+        # more.
         self.built, self.lost = [], set()
         # How long a build takes, and the commits that are being built.
         self.build_seconds, self.building = 1, []
@@ -93,7 +94,7 @@ class Servers:
 
 
 class Followed(Jobs):
-    """A task fails if its variables or its image's version are `bad`."""
+    """A world in which a task fails if it has the variable V=bad or the image version `bad`."""
 
     def __post_init__(self):
         super().__post_init__()
@@ -168,7 +169,7 @@ async def followed(seed=1, kind=Followed, nodes=2):
     loop = asyncio.get_running_loop()
 
     def at_once(executor, function, *arguments):
-        """Virtual time would run away from a thread."""
+        """Run executor calls inline, because virtual time would advance while a thread works."""
         future = loop.create_future()
         try:
             future.set_result(function(*arguments))

@@ -1,7 +1,7 @@
-"""Consensus as the loops see it: commits take a while, and one that is reported as failed may have been applied.
+"""Simulates Raft commits: they take time, and a commit that is reported as failed may still have been applied.
 
-Transactions are applied in the order in which they were proposed, also when whoever proposed them is gone by then. The
-rules are checked after each of them.
+Transactions are applied in proposal order, even if the proposer has been cancelled. The invariants are checked after
+each transaction.
 """
 
 import asyncio
@@ -12,12 +12,12 @@ from random import Random
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.errors import Unavailable
 
-# Whether the leader's loops are at work: only they are failed, everybody else would just ask again.
+# Whether the caller is a leader loop. Only their commits fail, because other callers would simply retry.
 BY_LEADER: ContextVar[bool] = ContextVar("by_leader", default=False)
 
 
 class Ledger(LocalProposer):
-    """`latency` is the range of seconds that a commit takes, None = none; `fails` the share of the leader's."""
+    """`latency` is the range of commit times in seconds, or None. `fails` is the share of leader commits that fail."""
 
     def __init__(self, store: Store, rng: Random, after_each: Callable[[], None]) -> None:
         super().__init__(store)
@@ -35,12 +35,12 @@ class Ledger(LocalProposer):
         return await answer
 
     async def run(self) -> None:
-        """Commits what was proposed; runs until cancelled."""
+        """Commit proposals until cancelled."""
         while True:
             data, by_leader, answer = await self._entries.get()
             await asyncio.sleep(self._rng.uniform(*self.latency or (0, 0)))
             refused = by_leader and self._rng.random() < self.fails
-            # It failed for good, or only its answer was lost.
+            # Half of the failed commits are dropped. The others are applied, and only their response is lost.
             outcome = None if refused and self._rng.random() < 0.5 else await self._apply(data)
             if answer.done():
                 continue

@@ -1,5 +1,7 @@
-"""Machines whose containers run on when nothing is heard of them: the real worker's tasks and reporter over a pretended
-kernel, connected to the real dispatcher by a link that can be cut in either direction.
+"""Simulated machines whose containers keep running during a partition.
+
+Each runs the real worker's task controllers and status reporter on a fake kernel. Its link to the real dispatcher can
+be cut in either direction.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from tests.unit.worker.node import FakeImage, Node
 if TYPE_CHECKING:
     from tests.simulation.orchestration.weather import Weather
 
-# Seconds that a worker waits for an answer, and at most between two attempts to open a session.
+# A worker's RPC timeout, and its maximum delay between attempts to open a session, in seconds.
 _TIMEOUT, _RETRY = 1.0, 2.0
 # The machine whose worker runs the calling code.
 CURRENT: ContextVar[Machine] = ContextVar("machine")
@@ -52,7 +54,7 @@ class Program:
 
 
 class _Journal(Journal):
-    """In memory."""
+    """An in-memory task journal."""
 
     def open(self):
         return dict(self._tasks)
@@ -113,7 +115,7 @@ class Kernel(Node):
                 self.end(container_id, int(task.spec.container.args[0] != "true"))
                 return
             job = task.HasField("job_iteration")
-            # After its stop signal nobody can tell whether it had done its work.
+            # A job that has received its stop signal does not count as succeeded.
             self.programs[container_id].succeeded = job and not self.programs[container_id].signalled
             self.end(container_id, 0 if job else 1)
 
@@ -136,7 +138,7 @@ class Kernel(Node):
         return container_id in self.programs
 
     def found(self) -> dict[str, ContainerState]:
-        """What a worker that starts finds."""
+        """Return the container states that a restarted worker discovers."""
         states = {}
         for id, exit in self.exits.items():
             if exit.done():
@@ -155,19 +157,20 @@ class Machine:
         self.world, self.id = world, node_id
         self.sends = self.receives = True
         self.stalled = False
-        # Seconds that an image takes.
+        # The range of image pull times, in seconds.
         self.pull = (0.01, 0.3)
-        # Seconds that a report takes.
+        # The delay of status reports, in seconds.
         self.report_delay = 0.0
         # Seconds from the end of a program until the worker learns of it.
         self.exit_delay = 0.0
-        # Seconds by which its wall clock is ahead.
+        # Seconds by which the machine's wall clock is ahead.
         self.clock_offset = 0.0
         self.kernel = self.kernel_kind(self)
-        # The tasks that its balancers lead to.
+        # The ids of the tasks that the machine's load balancers route to.
         self.balanced: set[str] = set()
         self.connected = False
-        # When a leader heard of it last; the gaps so far, as (end, seconds); when its daemon said that it stops.
+        # The time of the last contact with a leader, past outages as (end, seconds), and the time of the last shutdown
+        # notice.
         self.heard_at = world.clock.now()
         self.gaps: list[tuple[float, float]] = []
         self.announced_at = -math.inf
@@ -178,7 +181,7 @@ class Machine:
 
     @property
     def silence(self) -> float:
-        """Seconds since a leader heard of it."""
+        """Seconds since the machine last reached a leader."""
         return self.world.clock.now() - self.heard_at
 
     @property
@@ -188,10 +191,10 @@ class Machine:
     def longest_idle_time(self, since: float) -> float:
         return max([self.silence, *(seconds for end, seconds in self.gaps if end >= since)])
 
-    # What happens to it.
+    # Fault injection.
 
     def set(self, *, sends: bool = True, receives: bool = True, stalled: bool = False) -> None:
-        """Without arguments: all is well again."""
+        """Set the state of the link and the worker. Without arguments, clear all faults."""
         self.sends, self.receives, self.stalled = sends, receives, stalled
         self._changed.set()
 
@@ -199,12 +202,12 @@ class Machine:
         self.set(sends=False, receives=False)
 
     def start(self) -> None:
-        """Its daemon starts, and adopts the containers that are there."""
+        """Start the daemon, which adopts the existing containers."""
         if self._daemon is None:
             self._daemon = self.world.spawn(self._run())
 
     async def stop(self, *, in_order: bool) -> None:
-        """Its daemon ends; the containers run on."""
+        """Stop the daemon, leaving the containers running. With `in_order`, announce the restart first."""
         if in_order and self._session is not None and self.sends and self.receives and not self.stalled:
             term, session_id = self._session
             with suppress(FlotaError, TimeoutError):
@@ -225,11 +228,11 @@ class Machine:
         for program in self.world.promises.programs:
             known = self._journal.open().get(program.task.id)
             if program.machine is self and known is not None and known.status.state <= TaskState.TASK_STATE_RUNNING:
-                # Nobody can know how it ended.
+                # The exit status was not recorded before the power loss.
                 program.succeeded = False
         self.kernel = self.kernel_kind(self)
         for id in lost:
-            # Its log is left.
+            # The container's log survives the reboot.
             self.kernel.take(id)
             self.kernel.exits[id].set_result(Exit(None, by_reboot=True))
 
@@ -242,7 +245,7 @@ class Machine:
             self._changed.clear()
             await self._changed.wait()
 
-    # Its worker.
+    # The worker process.
 
     async def _run(self) -> None:
         CURRENT.set(self)

@@ -1,16 +1,20 @@
-"""What users are promised about unreachable nodes (docs/reference/failures.md), judged by what the machines do.
+"""Checks the guarantees for unreachable nodes (docs/reference/failures.md) against what the machines really do.
 
-1. A healthy program is stopped only because a user asked for it, or because another one serves in its place.
-2. On one machine a successor starts only after its predecessor has ended.
-3. Elsewhere it starts beside it only after the service's `lost-after` of silence; a job that is known to have
-   succeeded does not start again.
-4. Nothing is replaced for minutes while a daemon is away that said so.
-5. Traffic avoids an unreachable node within seconds, but not one whose daemon said that it stops.
-6. No decision waits for an event that never comes.
+1. A healthy program is stopped only at a user's request, or when a replacement is serving.
 
-To add one: a method `check_…` is called after every transaction, `watch_…` twice a second; `started` and `stopped`
-see every program. The rules about resources and addresses are those of rules.py, those about updates of
-update_rules.py.
+2. On the same machine, a replacement starts only after its predecessor has exited.
+
+3. On another machine, it starts only after the node has been unreachable for `lost-after`. A job that is known to have
+   succeeded never starts again.
+
+4. Tasks are not replaced for several minutes after their daemon has announced a restart.
+
+5. Traffic avoids an unreachable node within seconds, unless its daemon has announced a restart.
+
+6. No decision waits for an event that never arrives.
+
+Methods named `check_…` run after every transaction, and `watch_…` twice a second. `started` and `stopped` are called
+for every program. rules.py checks resources and addresses, and update_rules.py checks updates.
 """
 
 from __future__ import annotations
@@ -36,16 +40,16 @@ if TYPE_CHECKING:
     from tests.simulation.orchestration.weather import Weather
 
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
-# Seconds: three heartbeats with their jitter, and the way to the other nodes.
+# Seconds: three heartbeats with jitter, plus propagation to the other nodes.
 _AVOIDED_WITHIN = 4.0
-# A leader that is new, or was cut off itself, gives nodes so long before traffic avoids them.
+# Seconds that a new or reconnected leader waits before traffic avoids unreachable nodes.
 _GRACE = 7.0
 _ANNOUNCED_FOR = 240.0
 _DECIDED_WITHIN = 3.0
 
 
 class Promises:
-    """Raises BrokenRule from `check` and `watch`."""
+    """Checks the guarantees. `check` and `watch` raise BrokenRule on a violation."""
 
     def __init__(self, world: Weather) -> None:
         self._world = world
@@ -54,10 +58,11 @@ class Promises:
         # Tasks that may be stopped, and when each node was last seen drained.
         self._dispensable: set[str] = set()
         self._drained_at: dict[str, float] = {}
-        # When each node was last seen under a drain that began while it was not READY, and the drains in force.
+        # When each node was last seen in a drain that began while it was not READY, and whether each current drain
+        # began so.
         self._given_up_at: dict[str, float] = {}
         self._confirms_death: dict[str, bool] = {}
-        # What the orchestrator had to write at the last poll, as ids and versions.
+        # The ids and versions of the objects that the orchestrator needed to write at the last poll.
         self._due: set[tuple[str, int]] = set()
         self._decided_at = -math.inf
         self._update_rules = UpdateRules(world)
@@ -78,7 +83,7 @@ class Promises:
                 raise BrokenRule(f"{self._broken[0]}\n{self._world.snapshot()}")
 
     def _break(self, what: str, task: Task) -> None:
-        """Noted and raised later: a worker would take the error for a fault of its container."""
+        """Record a violation to be raised later. If raised here, the worker would treat it as a container failure."""
         name = f"{task.service_annotations.name}.{task.slot} {task.id[:5]}"
         self._broken.append(f"{what}: {name} at {self._world.clock.now() % 10_000:.2f}")
 
@@ -88,7 +93,7 @@ class Promises:
         task = program.task
         service = self._world.store.services.get(task.service_id)
         others = self._in_slot[task.service_id, place_of(task), task.job_iteration.index]
-        # A node without managers restarts what crashed, and cannot know of a replacement task.
+        # A disconnected node restarts a crashed task locally, without knowing about its replacement.
         is_restart = any(other.task.id == task.id for other in others)
         for other in others if service is not None and not is_restart else ():
             if other.ended is None or other.succeeded:
@@ -164,7 +169,7 @@ class Promises:
     # Twice a second.
 
     def watch_decisions(self) -> None:
-        """The orchestrator misses no event: what it would write now, it writes within seconds."""
+        """Check that the orchestrator misses no event: every pending write is committed within seconds."""
         world, now = self._world, self._world.clock.now()
         if world.leader_since is None or now - world.leader_since < _GRACE:
             self._due.clear()
@@ -204,7 +209,7 @@ class Promises:
 
 
 def lost_after(service: Service) -> float:
-    """Seconds, as the manual says."""
+    """Return the service's lost-after time in seconds, as documented in the manual."""
     if service.spec.lost_after.never:
         return math.inf
     if service.spec.lost_after.HasField("duration"):

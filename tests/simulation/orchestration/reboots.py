@@ -1,6 +1,6 @@
-"""A simulated swarm whose machines reboot when the real controller tells them to.
+"""A simulated swarm whose machines are rebooted by the real reboot controller.
 
-The promises of docs/reference/reboots.md are checked at the moment a machine is told, and after every transaction.
+The guarantees in docs/reference/reboots.md are checked at each reboot request and after every transaction.
 """
 
 import asyncio
@@ -21,18 +21,18 @@ from tests.simulation.orchestration.ledger import BY_LEADER
 from tests.simulation.orchestration.web import web
 from tests.simulation.orchestration.world import World
 
-# Seconds from a manager's boot until it has the log.
+# Seconds that a rebooted manager needs to catch up with the Raft log.
 CATCHING_UP = 20.0
 
 
 class Fleet(World):
-    """Nodes are called m1…, w1…, and `ids` has their ids."""
+    """A swarm with managers m1… and workers w1…. `ids` maps these names to node ids."""
 
     def __post_init__(self):
         super().__post_init__()
         self.ids = {}
         self.leader = "m1"
-        # The names of the machines that were told to reboot, in order; and those that are not back yet.
+        # The names of the machines that got a reboot request, in order, and of the machines that have not returned yet.
         self.told, self.away = [], set()
         self.never_returns, self.command_fails, self.ignores_command, self.flag_survives = set(), set(), set(), set()
         self.open_calls = {}
@@ -83,7 +83,7 @@ class Fleet(World):
         self.elect()
 
     async def kill_leader(self, pause=1.0):
-        """Its process dies, and is back when another one leads."""
+        """Kill the leader's process, and start the loops under a newly elected leader."""
         self.stop_leader()
         await asyncio.sleep(pause)
         self.elect()
@@ -142,7 +142,7 @@ class Fleet(World):
         turns = [one for one in self.store.nodes if NodeReboot.PHASE_QUEUED < one.reboot.phase < NodeReboot.PHASE_DONE]
         assert len(turns) <= 1, "two nodes have their turn"
 
-    # For stories.
+    # Helpers for tests.
 
     def node(self, name):
         return self.store.nodes.get(self.ids[name])
@@ -154,7 +154,7 @@ class Fleet(World):
         return Counter(self.store.nodes.get(task.node_id).description.hostname for task in self.up(service_id))
 
     async def deploy(self, spec, *, on=""):
-        """With `on`, its tasks start on that node, but need not stay."""
+        """Deploy a service. With `on`, its tasks start on that node but are not pinned to it."""
         others = [id for name, id in self.ids.items() if on and name != on]
         for id in others:
             await self.set_availability(id, NodeAvailability.NODE_AVAILABILITY_PAUSE)

@@ -29,7 +29,7 @@ class Receiver:
         return self.error
 
     def lead(self):
-        """Another leader takes over."""
+        """Simulate a failover by restarting the leader's loops."""
         if self.loop is not None:
             self.loop.cancel()
         self.loop = self.world._group.create_task(self._run())

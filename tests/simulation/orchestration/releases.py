@@ -1,4 +1,4 @@
-"""A world whose services are changed by the real operations, and whose front door reports made-up requests."""
+"""A world whose services are changed by the real operations, and whose reverse proxy reports simulated requests."""
 
 import asyncio
 import math
@@ -19,12 +19,12 @@ RELEASE_SECONDS = 20.0
 
 
 class Releases:
-    """One service, `web`. `rate` requests a second come; an image's name says which share of them it fails."""
+    """One service, `web`, that receives `rate` requests a second. Its error rate depends on the image name."""
 
     def __init__(self, world: Weather) -> None:
         self.world, self.id = world, ""
         self.rate, self.cpus = 100.0, 0.0
-        # The node that gets them all.
+        # The node whose reverse proxy receives all requests.
         self.door = "door"
         self.errors = {"app:bad": 0.2}
         self.latency = {"app:slow": 0.3}
@@ -65,7 +65,7 @@ class Releases:
         return [one for one in self.world.programs(self.id) if is_canary(one.task)]
 
     def releases(self) -> list:
-        """All that ever ran."""
+        """Return all release command programs that have ever run."""
         return [one for one in self.world.runs(self.id) if is_release(one.task)]
 
     def _start_controller(self) -> None:

@@ -1,15 +1,20 @@
-"""The rules that hold after every transaction of a simulation, whatever happens in it.
+"""The invariants that are checked after every transaction of a simulation.
 
-1. Never more running than asked: a slot of a service that stops first has one container, but while a task moves.
-2. What runs on a node that lives is known to the managers.
-3. No task is put where its constraints fail; where they fail later, it does not stay.
-4. What is on a node that is down is given up.
-5. CPU, memory, generic resources and host ports are never given away twice; no node has more tasks of a service than
-   `max_replicas` says.
-6. No two addresses are the same.
-7. What takes another's place gets visitors when that one has gone.
+1. A slot of a stop-first service has at most one container, except during a move.
 
-How many have to run (the budget) depends on the story: test_budget.py.
+2. Every container on a live node has a task in the store.
+
+3. No task is placed on a node that violates its constraints, and a task is evicted if its node later does.
+
+4. Tasks on a down node become unwanted.
+
+5. CPU, memory, generic resources and host ports are never overcommitted, and `max_replicas` is never exceeded.
+
+6. No address is assigned twice.
+
+7. A replacement task receives traffic once its predecessor is gone.
+
+The minimum number of running tasks depends on the scenario, and is checked in test_budget.py.
 """
 
 from __future__ import annotations
@@ -27,28 +32,28 @@ if TYPE_CHECKING:
     from tests.simulation.orchestration.world import World
 
 _RUNNING = TaskState.TASK_STATE_RUNNING
-# Seconds in which a leader has to tell a task to stop that must not stay where it is, or is lost there.
+# Seconds within which the leader must evict a task whose node violates its constraints.
 _EVICTED_WITHIN = 3.0
-# A successor that was still waiting for its restart delay is given up after that.
+# Seconds within which a task on a down node must become unwanted. This allows for a pending restart delay.
 _GIVEN_UP_WITHIN = 8.0
 
 
 class BrokenRule(AssertionError):
-    """A rule that must hold at every step did not."""
+    """An invariant was violated."""
 
 
 class Rules:
-    """Looks at a world; remembers the most containers of each service that stops first."""
+    """Checks a world's invariants, and records the peak container count of each stop-first service."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._update_rules = UpdateRules(world)
         self.max_running: Counter[str] = Counter()
-        # Rules that tasks break for the moment, and since when.
+        # Maps each current violation, as (task id, rule), to its start time.
         self._breaking: dict[tuple[str, str], float] = {}
 
     def check(self) -> None:
-        """All of them; raises BrokenRule."""
+        """Check all invariants. Raises BrokenRule."""
         self._check_running()
         for node in self._world.store.nodes:
             tasks = [
@@ -87,7 +92,7 @@ class Rules:
             self.max_running[service_id] = max(self.max_running[service_id], running)
 
     def _takes_over(self, task: Task) -> bool:
-        """Whether it runs beside the one it takes the place of: that is what a move is."""
+        """Whether the task is a move's new task, which may run alongside the task that it replaces."""
         return task.moves and any(task.replaces in other.running for other in self._world.agents.values())
 
     def _check_place(self, node: Node, task: Task) -> None:
@@ -99,7 +104,7 @@ class Rules:
             node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
             and node.status.state == NodeState.NODE_STATE_READY
         )
-        # One that is marked runs on until its move is due.
+        # A task marked as evicted keeps running until it is moved.
         misplaced = wanted and takes_tasks and not fits and not task.evicted
         self._check_for_how_long(task, misplaced, "stays where its constraints fail", _EVICTED_WITHIN)
         lost = wanted and node.status.state == NodeState.NODE_STATE_DOWN
@@ -116,7 +121,7 @@ class Rules:
         self._check_for_how_long(task, is_alone and task.on_trial, "runs alone without visitors", 1.0)
 
     def _check_for_how_long(self, task: Task, breaking: bool, what: str, most: float) -> None:
-        """Break the rule `what` when the task has been `breaking` it for more than `most` seconds with a leader."""
+        """Raise BrokenRule if the task has violated the rule `what` for more than `most` seconds under one leader."""
         if not breaking:
             self._breaking.pop((task.id, what), None)
             return

@@ -1,4 +1,4 @@
-"""A world for scheduled jobs: services go through the real operations, and every task that is made is noted."""
+"""A world for scheduled jobs. It uses the real service operations and records every created task."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -30,7 +30,7 @@ class Jobs(World):
         super().__post_init__()
         self.operations = Operations(self.store, self.clock, self.rng)
         self.lasts = 5.0
-        # Every task that was ever made, by id.
+        # Every task that was ever created, by id.
         self.made = {}
         check = self.ledger._after_each
 
@@ -64,19 +64,19 @@ class Jobs(World):
         return await self.do(services.update_service, name, text_format.Merge(text, spec))
 
     async def until_time(self, time):
-        """`time` is HH:MM:SS of the first day, or a whole date."""
+        """Sleep until `time`, which is HH:MM:SS on the first day or a full timestamp."""
         await asyncio.sleep(at(time if "T" in time else f"2026-01-01T{time}Z") - self.clock.now())
 
     def service(self, name="job"):
         return self.store.services.by_name(name)
 
     def runs(self, name="job"):
-        """Oldest first: "01:00 succeeded"."""
+        """Return the job's runs, oldest first, in the form "01:00 succeeded"."""
         runs = reversed(all_runs(self.service(name).schedule_status))
         return [f"{run_name(run)[11:16] or run_name(run)} {state_word(run)}" for run in runs]
 
     def started(self, name="job"):
-        """The run of each task that was made."""
+        """Return the run name of each created task."""
         tasks = (task for task in self.made.values() if task.service_annotations.name == name)
         return [task.spec.container.env[0].removeprefix("FLOTA_RUN=") for task in tasks]
 

@@ -1,4 +1,4 @@
-"""Services beside each other, away from each other, and nodes that are filled one after the other."""
+"""Service affinity, anti-affinity and the binpack strategy."""
 
 from flota.v1.types_pb2 import PlacementStrategy
 from tests.simulation.orchestration.web import spread, web
@@ -6,7 +6,7 @@ from tests.simulation.orchestration.world import World
 from tests.simulation.virtual_time import run
 
 
-def test_other_node_keeps_two_services_apart_whichever_comes_first() -> None:
+def test_anti_affinity_separates_two_services_in_either_creation_order() -> None:
     async def story() -> None:
         async with World(140).alive(4) as world:
             spec = web(2, "b")
@@ -23,7 +23,7 @@ def test_other_node_keeps_two_services_apart_whichever_comes_first() -> None:
     run(story())
 
 
-def test_same_node_waits_for_the_other_service_and_goes_where_it_is() -> None:
+def test_same_node_affinity_waits_for_the_other_service_and_uses_its_nodes() -> None:
     async def story() -> None:
         async with World(141).alive(4) as world:
             spec = web(3, "cache")
@@ -41,7 +41,7 @@ def test_same_node_waits_for_the_other_service_and_goes_where_it_is() -> None:
     run(story())
 
 
-def test_a_service_beside_itself_is_all_on_one_node_and_away_from_itself_on_as_many_as_it_has_tasks() -> None:
+def test_self_affinity_uses_one_node_and_self_anti_affinity_one_node_per_task() -> None:
     async def story() -> None:
         async with World(142).alive(4) as world:
             together, apart = web(3, "together"), web(3, "apart")

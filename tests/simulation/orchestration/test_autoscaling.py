@@ -1,4 +1,4 @@
-"""Replicas that follow the load (docs/reference/autoscaling.md): stories with the real controller, and days of load."""
+"""Autoscaling (docs/reference/autoscaling.md): scenarios with the real controller, and days of simulated load."""
 
 import asyncio
 import copy
@@ -27,7 +27,7 @@ async def running(world: Weather, **flags) -> Releases:
 
 
 @story(3)
-async def test_it_grows_within_seconds_and_shrinks_after_minutes_in_steps(world: Weather) -> None:
+async def test_a_service_scales_up_in_seconds_and_down_in_steps_after_minutes(world: Weather) -> None:
     web = await running(world, **REQUESTS)
     revisions = len(world.store.histories.get(web.id).revisions)
     web.rate = 1000
@@ -44,7 +44,7 @@ async def test_it_grows_within_seconds_and_shrinks_after_minutes_in_steps(world:
 
 
 @story(3)
-async def test_deploys_and_rollbacks_leave_the_number_alone(world: Weather) -> None:
+async def test_deploys_and_rollbacks_keep_the_autoscaled_replica_count(world: Weather) -> None:
     web = await running(world, **REQUESTS, update_order="start-first")
     web.rate = 250
     await asyncio.sleep(10)
@@ -57,7 +57,7 @@ async def test_deploys_and_rollbacks_leave_the_number_alone(world: Weather) -> N
 
 
 @story(3)
-async def test_autoscaling_begins_with_the_replicas_that_run(world: Weather) -> None:
+async def test_autoscaling_starts_from_the_current_replica_count(world: Weather) -> None:
     web = Releases(world)
     await web.create(8)
     await web.update(**REQUESTS, replicas=1)
@@ -67,7 +67,7 @@ async def test_autoscaling_begins_with_the_replicas_that_run(world: Weather) -> 
 
 @pytest.mark.parametrize("obstacle", ["its update fails", "tasks wait for a node"])
 @story(2)
-async def test_it_does_not_grow_in_vain(world: Weather, obstacle) -> None:
+async def test_no_scale_up_while_an_update_fails_or_tasks_are_pending(world: Weather, obstacle) -> None:
     web = await running(world, **REQUESTS, replicas_max_per_node=1)
     if obstacle == "its update fails":
         await web.update(image="app:crashes")
@@ -81,7 +81,7 @@ async def test_it_does_not_grow_in_vain(world: Weather, obstacle) -> None:
 
 
 @story(3)
-async def test_cpu_counts_by_slot_and_without_samples_nothing_changes(world: Weather) -> None:
+async def test_cpu_is_measured_per_slot_and_missing_samples_cause_no_scaling(world: Weather) -> None:
     web = await running(world, replicas_min="2", replicas_max="30", target_cpu="50%", reserve_cpu="1")
     web.cpus = 3.0
     await asyncio.sleep(10)
@@ -109,7 +109,7 @@ async def test_a_service_does_not_shrink_while_its_canary_shares_the_load(world:
 
 
 @pytest.mark.parametrize("days", [1, pytest.param(14, marks=pytest.mark.soak)])
-def test_days_of_load_need_few_changes_and_are_never_short_for_long(days) -> None:
+def test_days_of_load_cause_few_scaling_events_and_only_brief_shortfalls(days) -> None:
     random, service, recommendations = Random(days), Service(), autoscaling.Recommendations()
     target = service.spec.autoscale
     target.min_replicas, target.max_replicas, target.target_requests = 2, 200, 100
@@ -132,7 +132,7 @@ def test_days_of_load_need_few_changes_and_are_never_short_for_long(days) -> Non
 
 
 @story(3)
-async def test_requests_that_go_from_door_to_door_count_once(world: Weather) -> None:
+async def test_requests_that_shift_between_reverse_proxies_are_counted_once(world: Weather) -> None:
     web = await running(world, **REQUESTS)
     for turn in range(12):
         web.door = f"door{turn % 3}"
@@ -141,7 +141,7 @@ async def test_requests_that_go_from_door_to_door_count_once(world: Weather) -> 
 
 
 @story(3)
-async def test_growing_does_not_supersede_an_update(world: Weather) -> None:
+async def test_scaling_up_does_not_supersede_an_update(world: Weather) -> None:
     web = await running(world, **REQUESTS, update_delay="30s")
     await web.update(image="app:2")
     await asyncio.sleep(5)
@@ -154,7 +154,7 @@ async def test_growing_does_not_supersede_an_update(world: Weather) -> None:
 
 
 @story(3)
-async def test_a_new_leader_takes_doors_that_have_yet_to_report_for_busy(world: Weather) -> None:
+async def test_a_new_leader_delays_scale_down_until_reverse_proxies_have_reported(world: Weather) -> None:
     web = await running(world, **REQUESTS, scale_down_after="3s")
     web.rate = 500
     await asyncio.sleep(10)
@@ -167,7 +167,7 @@ async def test_a_new_leader_takes_doors_that_have_yet_to_report_for_busy(world: 
 
 
 @story(3)
-async def test_time_in_which_the_leader_stalled_is_no_time_of_low_load(world: Weather) -> None:
+async def test_a_leader_stall_does_not_count_as_time_of_low_load(world: Weather) -> None:
     web = await running(world, **REQUESTS)
     web.rate = 500
     await asyncio.sleep(60)
@@ -189,7 +189,7 @@ async def test_time_in_which_the_leader_stalled_is_no_time_of_low_load(world: We
         pytest.param(50, 1.0, {"unready": True}, (1, 4), id="unready tasks"),
     ],
 )
-def test_what_four_replicas_recommend(requests, cpus, state, wanted) -> None:
+def test_the_recommended_replica_count_for_a_service_with_four_replicas(requests, cpus, state, wanted) -> None:
     service = Service(scale={"replicas": 4})
     service.spec.task.resources.reservations.nano_cpus = 10**9
     target = service.spec.autoscale

@@ -1,7 +1,7 @@
-"""Seeded: updates, drains and nodes that come, in any order, on a cluster without faults.
+"""Checks the disruption budget during random updates, drains and node joins, on a cluster without faults.
 
-At every step a service has as many running slots as its configuration promises: all of them when it starts first, all
-but `parallelism` when it stops first; and never more wanted tasks than slots, but for those that take over.
+A start-first service always has all its slots running. A stop-first service has all but `parallelism` running. A slot
+never has more than one wanted task plus its replacement.
 """
 
 import pytest
@@ -14,5 +14,5 @@ SEEDS = seeds(8)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_the_configuration_promises_runs_at_every_step(seed: int) -> None:
+def test_the_disruption_budget_holds_at_every_step(seed: int) -> None:
     run(drains_and_updates(seed))

@@ -1,4 +1,4 @@
-"""The checks can fail: every seeded bug is caught, by a storm's rules or by what a configuration promises."""
+"""Verifies that the simulation's invariants detect every seeded bug."""
 
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -12,7 +12,7 @@ from tests.simulation.orchestration.storms import weather
 from tests.simulation.virtual_time import run
 
 _MAX_SEEDS = 60
-# Where the search begins, so that it need not be long.
+# The first seed to try for each bug, to keep the search short.
 FIRST = {
     "ForgetsReservedCpu": 3,
     "ForgetsGenericResources": 4,
@@ -33,7 +33,7 @@ def first_seed_that_fails(world: Callable[[int], Coroutine[Any, Any, None]], see
 
 
 @pytest.mark.parametrize("bug", STORMS)
-def test_a_storm_finds_the_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_chaos_scenario_detects_the_seeded_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for where, name, other in STORMS[bug]():
         monkeypatch.setattr(where, name, other)
     first = FIRST.get(bug, 0)
@@ -41,7 +41,7 @@ def test_a_storm_finds_the_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("bug", BUDGETS)
-def test_what_is_promised_is_broken_by_the_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_disruption_budget_check_detects_the_seeded_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for where, name, other in BUDGETS[bug]():
         monkeypatch.setattr(where, name, other)
     first = FIRST.get(bug, 0)
@@ -51,7 +51,7 @@ def test_what_is_promised_is_broken_by_the_bug(bug: str, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("bug", WEATHER)
-def test_weather_finds_the_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_partition_scenario_detects_the_seeded_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for where, name, other in WEATHER[bug]():
         monkeypatch.setattr(where, name, other)
     assert first_seed_that_fails(weather, range(ALWAYS)) is not None, f"no seed showed {bug}"

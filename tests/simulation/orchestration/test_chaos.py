@@ -13,5 +13,5 @@ from tests.simulation.virtual_time import run
 
 
 @pytest.mark.parametrize("seed", seeds(ALWAYS))
-def test_rules_hold_in_a_storm_and_services_converge_after_it(seed: int) -> None:
+def test_invariants_hold_under_random_faults_and_services_converge_afterwards(seed: int) -> None:
     run(storm(seed))

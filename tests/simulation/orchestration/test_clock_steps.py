@@ -1,4 +1,4 @@
-"""A wall clock steps, or a new leader's differs from the last one's, in the middle of every kind of wait."""
+"""Wall clock steps, and failovers to a leader with a different clock, during every kind of wait."""
 
 import asyncio
 import copy
@@ -66,7 +66,7 @@ async def test_an_update_monitors_each_task_for_the_whole_time_and_completes(wor
 @each_way
 @each_step
 @story(1)
-async def test_an_updates_deadline_is_neither_cut_short_nor_put_off(world, how, seconds):
+async def test_a_clock_step_neither_shortens_nor_extends_an_update_deadline(world, how, seconds):
     clock, spec = LeadersClock(world), world.spec("web")
     spec.update.deadline.seconds = 40
     service_id = await world.deploy(spec)
@@ -82,7 +82,7 @@ async def test_an_updates_deadline_is_neither_cut_short_nor_put_off(world, how, 
 @each_way
 @pytest.mark.parametrize("seconds", BACK)
 @story(1)
-async def test_a_restart_delay_does_not_wait_for_the_clock(world, how, seconds):
+async def test_a_backward_clock_step_does_not_extend_a_restart_delay(world, how, seconds):
     clock, spec = LeadersClock(world), world.spec("web")
     spec.task.restart.delay.seconds = 15
     world.duration_of = lambda task: None if task.replaces else 4.0
@@ -108,7 +108,7 @@ async def test_a_lost_nodes_task_is_replaced_after_lost_after(world, how, second
     await asyncio.sleep(10)
 
     await getattr(clock, how)(seconds)
-    # The check of the swarm's promises measures this node's silence by the leader's clock.
+    # The invariant checks measure the node's outage on the leader's clock, so adjust for the step.
     machine.heard_at += seconds
     await asyncio.sleep(45)
     assert len(world.runs(service_id)) == 1
@@ -134,7 +134,7 @@ async def test_updates_and_jobs_finish_once_under_a_series_of_steps(world, seed)
 
 
 @pytest.mark.parametrize("seed", seeds(2))
-def test_a_storm_keeps_the_promises_while_the_workers_clocks_step(seed):
+def test_invariants_hold_under_random_faults_while_worker_clocks_step(seed):
     run(weather(seed, clock_steps=True))
 
 
@@ -148,7 +148,7 @@ async def test_a_step_back_neither_revives_nor_prolongs_a_credential(world, how,
     await world.store.update(lambda tx: tx.update(cluster))
     await asyncio.sleep(65)
     if how == "fail_over":
-        # A new leader knows the last one's clock only from its transactions.
+        # A new leader learns the previous leader's time only from committed transactions.
         await world.deploy(world.spec("web"))
 
     await getattr(clock, how)(seconds)

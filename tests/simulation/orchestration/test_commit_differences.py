@@ -1,4 +1,4 @@
-"""What a commit changes in a followed stack, and what it leaves alone."""
+"""Tests which fields of a followed stack a commit changes, and which it preserves."""
 
 import asyncio
 import copy
@@ -23,7 +23,7 @@ def shop(version, more="", db="1"):
 
 
 @on_virtual_time
-async def test_changes_by_hand_stay_until_a_commit_changes_their_field_or_a_user_syncs():
+async def test_manual_changes_stay_until_a_commit_changes_their_field_or_a_user_syncs():
     async with followed() as world:
         await world.follow(shop(1), prune=True)
         await world.edit("stopped: true", "shop_db")
@@ -69,7 +69,7 @@ async def test_an_unrelated_commit_does_not_repeat_a_failed_one():
 
 
 @on_virtual_time
-async def test_the_running_commits_revision_outlasts_many_failed_ones():
+async def test_the_revision_of_the_running_commit_is_kept_after_many_failed_commits():
     async with followed() as world:
         await world.follow(shop(1))
         await world.edit("replicated { replicas: 3 }", "shop_web")
@@ -81,7 +81,7 @@ async def test_the_running_commits_revision_outlasts_many_failed_ones():
 
 @pytest.mark.parametrize("whole_stack", [False, True])
 @on_virtual_time
-async def test_a_users_rollback_is_no_drift(whole_stack):
+async def test_a_manual_rollback_does_not_count_as_drift(whole_stack):
     async with followed() as world:
         await world.follow(shop(1), undo_drift=True)
         await world.push(shop(2))
@@ -116,7 +116,7 @@ async def test_a_paused_update_stays_paused(undo_drift):
 
 
 @on_virtual_time
-async def test_a_suspended_stack_keeps_a_deploy_by_hand_until_it_is_resumed():
+async def test_a_suspended_stack_keeps_a_manual_deploy_until_it_is_resumed():
     async with followed() as world:
         await world.follow(shop(1), undo_drift=True)
         await world.do(git_sync.suspend, "shop", True)
@@ -136,7 +136,7 @@ async def test_a_suspended_stack_keeps_a_deploy_by_hand_until_it_is_resumed():
 
 
 @on_virtual_time
-async def test_following_a_stack_that_was_deployed_by_hand_starts_nothing_that_is_stopped():
+async def test_following_a_manually_deployed_stack_does_not_start_stopped_services():
     async with followed() as world:
         await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(shop(1))))
         await asyncio.sleep(100)
@@ -146,10 +146,10 @@ async def test_following_a_stack_that_was_deployed_by_hand_starts_nothing_that_i
 
 
 @on_virtual_time
-async def test_a_variable_that_was_unset_before_the_upgrade_is_a_problem_and_a_new_one_fails_the_commit():
+async def test_a_previously_unset_variable_is_reported_and_a_newly_unset_one_fails_the_commit():
     async with followed() as world:
         await world.follow(shop(1))
-        # What release 0.2.0 leaves behind: it deploys such a commit, and stores nothing about variables.
+        # Simulate release 0.2.0, which deploys commits with unset variables and does not record them.
         world.servers.commits["c1"] = shop("1$OLD")
         stack = copy.deepcopy(world.store.followed_stacks.by_name("shop"))
         stack.status.checks_variables, stack.status.content = False, ""
@@ -168,7 +168,7 @@ async def test_a_variable_that_was_unset_before_the_upgrade_is_a_problem_and_a_n
 
 
 @on_virtual_time
-async def test_nothing_new_is_stored_while_a_manager_of_the_last_release_may_lead():
+async def test_no_new_status_fields_are_stored_below_feature_level_5():
     async with followed() as world:
         await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 4))
         await world.follow(shop(1), paths=["compose.yml"])
@@ -180,7 +180,7 @@ async def test_nothing_new_is_stored_while_a_manager_of_the_last_release_may_lea
 
 
 @on_virtual_time
-async def test_a_commit_that_needs_a_stopped_service_is_held_until_that_is_started():
+async def test_a_commit_is_held_until_its_stopped_dependency_is_started():
     async with followed() as world:
         await world.follow(shop(1))
         await world.edit("stopped: true", "shop_db")

@@ -1,4 +1,4 @@
-"""Services that wait for what they depend on."""
+"""Tests `depends_on`: services wait for their dependencies."""
 
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
@@ -12,7 +12,7 @@ def depends(spec: ServiceSpec, on: str, condition: "Dependency.Condition.ValueTy
     return spec
 
 
-def test_a_service_gets_its_first_tasks_when_what_it_depends_on_is_healthy() -> None:
+def test_a_service_gets_its_first_tasks_once_its_dependency_is_healthy() -> None:
     async def story() -> None:
         async with World(120, Faults(step=(2.0, 3.0))).alive(3) as world:
             app_id = await world.create(depends(web(3, "app"), "db", Dependency.CONDITION_HEALTHY))
@@ -40,7 +40,7 @@ def test_a_service_waits_for_a_job_to_complete() -> None:
     run(story())
 
 
-def test_restarts_and_more_replicas_do_not_wait_again() -> None:
+def test_scaling_up_does_not_wait_for_dependencies() -> None:
     async def story() -> None:
         async with World(122).alive(3) as world:
             db_id = await world.create(web(1, "db"))
@@ -54,7 +54,7 @@ def test_restarts_and_more_replicas_do_not_wait_again() -> None:
     run(story())
 
 
-def test_an_update_waits_for_the_update_of_what_it_depends_on() -> None:
+def test_an_update_waits_for_the_update_of_its_dependency() -> None:
     async def story() -> None:
         async with World(123, Faults(step=(1.0, 2.0))).alive(3) as world:
             db_id = await world.create(web(3, "db"))

@@ -1,4 +1,4 @@
-"""A drain of a node whose services start first."""
+"""Draining a node that runs start-first services."""
 
 import asyncio
 
@@ -32,7 +32,7 @@ def test_a_drain_of_a_start_first_service_starts_the_new_task_before_the_old_one
     run(story())
 
 
-def test_a_drain_without_room_elsewhere_keeps_a_start_first_service_running() -> None:
+def test_a_drain_without_capacity_elsewhere_keeps_a_start_first_service_running() -> None:
     async def story() -> None:
         async with World(102).alive(2, cpus=2) as world:
             spec = web(2, start_first=True)
@@ -50,7 +50,7 @@ def test_a_drain_without_room_elsewhere_keeps_a_start_first_service_running() ->
     run(story())
 
 
-def test_a_move_that_fails_is_tried_again_after_the_restart_delay_and_the_old_task_runs_on() -> None:
+def test_a_failed_move_is_retried_after_the_restart_delay_while_the_old_task_runs() -> None:
     async def story() -> None:
         async with World(103).alive(2) as world:
             spec = web(1, start_first=True)
@@ -89,7 +89,7 @@ def test_a_move_that_every_node_rejects_waits_for_the_restart_delay_between_atte
     run(story())
 
 
-def test_a_new_spec_in_the_middle_of_a_drain_supersedes_the_task_that_was_on_its_way() -> None:
+def test_an_update_during_a_drain_supersedes_the_pending_replacement_task() -> None:
     async def story() -> None:
         async with World(104, Faults(step=(2.0, 4.0))).alive(3) as world:
             web_id = await world.create(web(2, start_first=True))
@@ -109,7 +109,7 @@ def test_a_new_spec_in_the_middle_of_a_drain_supersedes_the_task_that_was_on_its
     run(story())
 
 
-def test_tasks_leave_a_machine_that_shuts_down_as_they_leave_a_drained_one() -> None:
+def test_a_machine_shutdown_moves_tasks_like_a_drain() -> None:
     async def story() -> None:
         async with World(105).alive(3) as world:
             web_id = await world.create(web(2, start_first=True))
@@ -145,7 +145,7 @@ def test_all_machines_shut_down_at_once_and_none_waits_for_another() -> None:
             web_id = await world.create(web(3, start_first=True))
             await world.until(lambda: len(world.up(web_id)) == 3)
             for node_id in list(world.agents):
-                # Tasks are on their way from one to the next when that one goes, too.
+                # Each machine shuts down while tasks are still moving to it.
                 await world.change_node(node_id, lambda node: setattr(node.description, "shutting_down", True))
                 await asyncio.sleep(0.5)
             await world.until(lambda: not any(agent.running for agent in world.agents.values()), within=15)

@@ -35,7 +35,7 @@ async def notified(world):
 
 @pytest.mark.parametrize("seed", seeds(1))
 @on_virtual_time
-async def test_each_commit_is_deployed_once_whatever_leaders_come(seed):
+async def test_each_commit_is_deployed_once_despite_failovers(seed):
     async with followed(seed) as world:
         await world.follow(shop(0), every={"seconds": 5})
         good, version, db, deploys = "c1", 0, world.task_ids("db"), {}
@@ -72,7 +72,7 @@ async def test_a_failed_commit_is_reported_once_and_a_force_push_back_resolves_i
 
 
 @on_virtual_time
-async def test_a_branch_that_stays_away_is_reported_and_removes_nothing():
+async def test_a_missing_branch_is_reported_and_removes_nothing():
     async with followed() as world:
         receiver = await notified(world)
         await world.follow(shop(1), prune=True)
@@ -87,7 +87,7 @@ async def test_a_branch_that_stays_away_is_reported_and_removes_nothing():
 
 
 @on_virtual_time
-async def test_a_dropped_service_is_no_drift_and_survives_a_rollback():
+async def test_a_service_dropped_from_the_file_is_not_drift_and_survives_a_rollback():
     async with followed() as world:
         await world.follow(shop(1), undo_drift=True)
         db = world.task_ids("db")
@@ -116,7 +116,7 @@ async def test_tags_are_resolved_only_for_new_names_and_a_commit_waits_for_its_i
 
 
 @on_virtual_time
-async def test_an_image_that_was_changed_by_hand_is_drift_until_the_next_sync():
+async def test_a_manually_changed_image_is_drift_until_the_next_sync():
     async with followed() as world:
         await world.follow(shop(1))
         await world.edit('task { container { image: "other:1" } }', "shop_web")
@@ -149,7 +149,7 @@ async def test_a_followed_digest_survives_the_stacks_rollback_and_a_bad_one_is_t
 
 
 @on_virtual_time
-async def test_a_registry_is_asked_once_for_an_image_and_less_often_when_it_limits():
+async def test_a_registry_is_polled_once_per_image_and_less_often_when_rate_limited():
     async with followed() as world:
         for name in "abc":
             await world.add(f'follow_image {{}} task {{ container {{ image: "app:1@{digest("1")}" }} }}', name)
@@ -165,7 +165,7 @@ async def test_a_registry_is_asked_once_for_an_image_and_less_often_when_it_limi
 
 
 @on_virtual_time
-async def test_a_nodes_copy_of_the_tag_is_no_new_digest():
+async def test_a_node_local_image_id_does_not_count_as_a_new_digest():
     async with followed() as world:
         await world.follow(shop(1, FOLLOWS))
         tasks, config = world.task_ids("web"), "application/vnd.oci.image.config.v1+json"
@@ -175,7 +175,7 @@ async def test_a_nodes_copy_of_the_tag_is_no_new_digest():
 
 
 @on_virtual_time
-async def test_a_canary_may_take_longer_than_a_deploy_may_stand_still():
+async def test_a_canary_may_run_longer_than_the_stall_timeout():
     async with followed() as world:
         more = "x-flota: {routes: [web.test], canary: '10%:20m', canary_too_few: continue}"
         await world.follow(shop(1, more))
@@ -186,7 +186,7 @@ async def test_a_canary_may_take_longer_than_a_deploy_may_stand_still():
 
 
 @on_virtual_time
-async def test_a_commit_leaves_the_number_of_an_autoscaled_service_alone():
+async def test_a_commit_keeps_the_replica_count_of_an_autoscaled_service():
     async with followed() as world:
         more = "x-flota: {routes: [web.test], replicas_max: 9, target_requests: 10}"
         await world.follow(shop(1, more), undo_drift=True)
@@ -199,7 +199,7 @@ async def test_a_commit_leaves_the_number_of_an_autoscaled_service_alone():
 
 
 @on_virtual_time
-async def test_a_dead_node_holds_up_neither_a_commit_nor_an_image():
+async def test_a_dead_node_blocks_neither_a_commit_nor_an_image_update():
     async with followed() as world:
         more = f"deploy: {{mode: global}}, {FOLLOWS}"
         await world.follow(shop(1, more))
@@ -214,7 +214,7 @@ async def test_a_dead_node_holds_up_neither_a_commit_nor_an_image():
 
 
 @on_virtual_time
-async def test_commits_that_come_during_a_deploy_wait_and_only_the_last_is_deployed():
+async def test_commits_pushed_during_a_deploy_wait_and_only_the_last_is_deployed():
     async with followed() as world:
         more = "deploy: {replicas: 2, update_config: {delay: 10m}}"
         await world.follow(shop(1, more))
@@ -247,7 +247,7 @@ async def test_a_lost_image_is_built_again_while_the_newest_commit_has_failed(fa
         await world.push(failing)
         failure, reads = world.status.failure, world.servers.reads
         world.servers.lost.add(world.servers.built[0])
-        # Longer than the time between polls, which find the failed commit.
+        # The build outlasts the poll interval, so polls see the failed commit while it runs.
         world.servers.build_seconds = 200
         await asyncio.sleep(1200)
         _, second = world.servers.built
@@ -259,7 +259,7 @@ async def test_a_lost_image_is_built_again_while_the_newest_commit_has_failed(fa
 
 
 @on_virtual_time
-async def test_pruning_keeps_the_secrets_that_the_following_needs():
+async def test_pruning_keeps_the_git_and_webhook_secrets_of_a_followed_stack():
     async with followed() as world:
         for name in ("shop_token", "shop_hook", "shop_unused"):
             secret = Secret(id=name, spec={"annotations": {"name": name, "labels": {STACK: "shop"}}, "data": b"a" * 40})
@@ -272,7 +272,7 @@ async def test_pruning_keeps_the_secrets_that_the_following_needs():
 
 @pytest.mark.parametrize("end", ["commit", "suspend", "unfollow", "follow"])
 @on_virtual_time
-async def test_a_build_that_hangs_is_ended(end):
+async def test_a_hanging_build_is_cancelled(end):
     async with followed() as world:
         await world.follow(shop(1))
         world.servers.build_seconds = 1e6
@@ -293,7 +293,7 @@ async def test_a_build_that_hangs_is_ended(end):
 
 
 @on_virtual_time
-async def test_a_branch_whose_commits_come_faster_than_they_are_built_is_deployed():
+async def test_a_branch_is_deployed_even_if_commits_arrive_faster_than_they_build():
     async with followed() as world:
         await world.follow(shop(0))
         world.servers.build_seconds = 450

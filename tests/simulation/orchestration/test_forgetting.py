@@ -1,4 +1,4 @@
-"""The tables of the leader and of the workers' tasks forget what was removed."""
+"""The leader and the workers keep no in-memory references to removed objects."""
 
 import asyncio
 import gc
@@ -19,7 +19,7 @@ def remembering(keys: set[str]) -> set[str]:
 
 
 @story(3)
-async def test_nothing_stays_of_removed_services_and_networks(world: Weather) -> None:
+async def test_removed_services_and_networks_leave_no_references_in_memory(world: Weather) -> None:
     network = Network(id="short-lived-network")
     network.spec.annotations.name = "short-lived"
     await world.store.update(lambda tx: tx.create(network))

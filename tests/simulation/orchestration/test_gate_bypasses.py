@@ -1,4 +1,4 @@
-"""No way leads a version past its release command or canary; and scaling is no part of a version.
+"""A version cannot bypass its release command or canary, and scaling does not create a new version.
 
 See docs/reference/releases.md.
 """
@@ -42,7 +42,7 @@ async def go_back(web: Releases, how: str, number: int) -> None:
 
 @pytest.mark.parametrize("how", ["service", "stack"])
 @story(3)
-async def test_a_rollback_to_a_version_that_failed_meets_the_gate_again(world: Weather, how) -> None:
+async def test_a_rollback_to_a_failed_version_runs_its_canary_again(world: Weather, how) -> None:
     web = await running(world, canary="10%:1m")
     await web.update(image="app:bad")
     await asyncio.sleep(30)
@@ -60,7 +60,7 @@ async def test_a_rollback_to_a_version_that_failed_meets_the_gate_again(world: W
 
 
 @story(3)
-async def test_no_failure_rolls_back_to_a_version_whose_release_command_failed(world: Weather) -> None:
+async def test_an_automatic_rollback_never_targets_a_version_whose_release_command_failed(world: Weather) -> None:
     web = Releases(world)
     await web.create(release_command="false", update_failure_action="rollback")
     await asyncio.sleep(30)
@@ -73,7 +73,7 @@ async def test_no_failure_rolls_back_to_a_version_whose_release_command_failed(w
 
 
 @story(3)
-async def test_an_update_back_to_the_running_version_can_grow_and_be_given_up(world: Weather) -> None:
+async def test_an_update_back_to_the_running_version_can_be_scaled_and_rolled_back(world: Weather) -> None:
     web = await running(world, release_command="true")
     await web.update(image="app:2", release_command="false")
     await asyncio.sleep(30)
@@ -87,7 +87,7 @@ async def test_an_update_back_to_the_running_version_can_grow_and_be_given_up(wo
 
 @pytest.mark.parametrize("fate", ["crash", "drain"])
 @story(3)
-async def test_a_replica_that_cannot_be_made_again_waits_for_the_gate(world: Weather, fate) -> None:
+async def test_a_replica_that_cannot_be_recreated_waits_for_the_release_command(world: Weather, fate) -> None:
     web = await running(world, 2, update_order="start-first")
     spec = copy.deepcopy(web.service.spec)
     spec.task.container.image, spec.release.command[:] = "app:2", ["false"]

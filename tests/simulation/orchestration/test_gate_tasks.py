@@ -1,4 +1,4 @@
-"""What the tasks of a release command and of a canary have, and who can reach them (docs/reference/releases.md)."""
+"""The settings and network reachability of release command and canary tasks (docs/reference/releases.md)."""
 
 import asyncio
 
@@ -11,7 +11,9 @@ from tests.simulation.orchestration.weather import Weather
 
 
 def reached_by(world: Weather, program) -> tuple[bool, bool]:
-    """Whether the service's names, virtual addresses and ports lead to it; and the routes' share for canaries."""
+    """Return whether the task gets traffic through the service's DNS names and ports, and whether it gets canary
+    traffic.
+    """
     task = Task(networks=[{"network_id": "net", "addresses": ["10.0.0.2/24"]}])
     task.MergeFrom(world.store.tasks.get(program.task.id))
     peer = next(peers_of(task, world.store.nodes.get(task.node_id), is_ready(task), Endpoint(""), lambda _: False))
@@ -19,7 +21,7 @@ def reached_by(world: Weather, program) -> tuple[bool, bool]:
 
 
 @story(3)
-async def test_only_routes_lead_to_a_canary(world: Weather) -> None:
+async def test_a_canary_is_reachable_only_through_routes(world: Weather) -> None:
     web = await running(world, canary="10%")
     await web.update(image="app:2")
     await asyncio.sleep(20)

@@ -1,4 +1,4 @@
-"""Homes of volumes, judged by what the machines do: never two writers, never an older copy.
+"""Checks that volumes with a home node never have two writers and never serve a stale copy.
 
 See docs/reference/volumes.md.
 """
@@ -33,7 +33,7 @@ async def update(world: Weather, service_id: str, change=lambda spec: spec.task.
 
 
 def check_data(world: Weather) -> None:
-    """Every program that has ever mounted a volume, in the order of their starts."""
+    """Check that each local volume was only ever used on one machine, and that writers never overlapped."""
     by_volume = defaultdict(list)
     for program in world.promises.programs:
         for mount in program.task.spec.container.mounts:
@@ -63,7 +63,7 @@ async def weather(seed: int) -> None:
         storm.services.append(await world.create(database(world, "shard", "shard-{{.Task.Slot}}", 3)))
         await asyncio.sleep(3)
         for machine in world.machines:
-            # Every node has an older directory.
+            # Give every node a stale directory for the volume.
             await report(world, machine)
         drain = storm.drain
 
@@ -95,7 +95,7 @@ async def weather(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_one_writer_and_one_directory_in_any_weather(seed: int) -> None:
+def test_a_volume_has_one_writer_and_one_directory_under_random_faults(seed: int) -> None:
     run(weather(seed))
 
 
@@ -108,7 +108,7 @@ BUGS = {
 
 
 @pytest.mark.parametrize("bug", BUGS)
-def test_weather_finds_the_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fault_scenario_detects_the_seeded_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*BUGS[bug])
     for seed in range(2, 40, 2):
         try:
@@ -123,7 +123,7 @@ def test_weather_finds_the_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @story(3)
-async def test_a_task_waits_for_its_home_and_says_so(world: Weather) -> None:
+async def test_a_task_waits_for_its_volumes_home_node_and_reports_why(world: Weather) -> None:
     await set_swarm(world)
     db = await world.deploy(database(world, "db"))
     [home] = machines(world, db)
@@ -142,7 +142,7 @@ async def test_a_task_waits_for_its_home_and_says_so(world: Weather) -> None:
 
 
 @story(3)
-async def test_a_node_that_joins_again_gets_its_homes_back(world: Weather) -> None:
+async def test_a_rejoining_node_becomes_the_home_of_its_volumes_again(world: Weather) -> None:
     await set_swarm(world)
     db = await world.deploy(database(world, "db"))
     [home] = machines(world, db)
@@ -157,9 +157,9 @@ async def test_a_node_that_joins_again_gets_its_homes_back(world: Weather) -> No
 
 
 @story(3)
-async def test_a_swarm_of_an_earlier_release_starts_empty_only_when_the_home_is_lost(world: Weather) -> None:
+async def test_an_upgraded_swarm_starts_with_an_empty_volume_only_when_its_home_is_lost(world: Weather) -> None:
     await set_swarm(world, on_loss=0, level=3)
-    # These rules rest on standby tasks, which level 3 lacks.
+    # The update invariants require standby tasks, which feature level 3 lacks.
     world.promises._update_rules.broken = list
     first, second, _ = world.machines
     for machine in world.machines:
@@ -186,7 +186,7 @@ async def test_a_swarm_of_an_earlier_release_starts_empty_only_when_the_home_is_
 
 
 @story(3)
-async def test_scaled_up_replicas_spread_and_the_one_at_home_stays(world: Weather) -> None:
+async def test_scaled_up_replicas_spread_and_scaling_down_keeps_the_one_on_the_home_node(world: Weather) -> None:
     await set_swarm(world)
     db = await world.deploy(database(world, "db"))
     [home] = machines(world, db)
@@ -198,7 +198,7 @@ async def test_scaled_up_replicas_spread_and_the_one_at_home_stays(world: Weathe
 
 @pytest.mark.parametrize("waits", [True, False])
 @story(1)
-async def test_no_writer_starts_while_another_services_stops(world: Weather, waits, monkeypatch) -> None:
+async def test_no_writer_starts_while_another_services_writer_is_stopping(world: Weather, waits, monkeypatch) -> None:
     if not waits:
         monkeypatch.setattr(Tasks, "_stopping_writer", lambda *_: None)
     world.faults.stop = (8.0, 8.0)
@@ -239,7 +239,7 @@ async def lose(world: Weather, machine) -> None:
 
 
 @story(3)
-async def test_a_home_that_returns_without_its_volume_is_waited_for(world: Weather) -> None:
+async def test_a_task_waits_when_its_home_node_returns_without_the_volume(world: Weather) -> None:
     await set_swarm(world)
     db = await world.deploy(database(world, "db"))
     [home] = machines(world, db)
@@ -274,7 +274,7 @@ async def test_another_nodes_directory_replaces_a_lost_volume_only_on_request(wo
 
 @pytest.mark.parametrize("how", ["service", "mount"])
 @story(2)
-async def test_a_volume_that_was_removed_on_purpose_is_made_anew(world: Weather, how: str) -> None:
+async def test_a_deliberately_removed_volume_is_recreated(world: Weather, how: str) -> None:
     await set_swarm(world)
     spec = database(world, "db")
     db = await world.deploy(spec)
@@ -296,7 +296,7 @@ async def test_a_volume_that_was_removed_on_purpose_is_made_anew(world: Weather,
 
 @pytest.mark.parametrize("limit", [0, 1])
 @story(3)
-async def test_readers_that_came_first_go_to_the_home_if_they_fit(world: Weather, limit: int) -> None:
+async def test_readers_deployed_before_the_writer_move_to_the_home_node_if_they_fit(world: Weather, limit: int) -> None:
     await set_swarm(world)
     spec = database(world, "reader", replicas=3, read_only=True)
     spec.task.placement.max_replicas = limit
@@ -332,7 +332,7 @@ async def test_the_writer_of_a_bound_directory_leaves_its_node_only_for_a_drain(
 
 @pytest.mark.parametrize("old_node", ["slow", "silent", "dead"])
 @story(2)
-async def test_a_share_has_one_writer_when_its_service_is_made_anew(world: Weather, old_node: str) -> None:
+async def test_a_network_share_has_one_writer_when_its_service_is_recreated(world: Weather, old_node: str) -> None:
     await set_swarm(world)
     world.faults.stop = (8.0, 8.0)
     first, second = world.machines

@@ -46,7 +46,7 @@ async def test_a_version_that_exits_at_once_fails_however_late_the_node_is(world
 @pytest.mark.parametrize("order", _ORDERS)
 @pytest.mark.parametrize("late", [0.0, _LATE])
 @story(1)
-async def test_a_working_version_waits_only_for_the_answer_of_its_node(world: Weather, order, late) -> None:
+async def test_a_working_update_completes_as_soon_as_the_node_confirms(world: Weather, order, late) -> None:
     service_id = await deploy(world, order)
     await update_until_it_runs(world, service_id, "app:2")
     world.machines[0].report_delay, began = late, world.clock.now()
@@ -55,7 +55,7 @@ async def test_a_working_version_waits_only_for_the_answer_of_its_node(world: We
 
 
 @story(1)
-async def test_a_new_leader_gets_the_answer_that_the_former_one_asked_for(world: Weather) -> None:
+async def test_a_new_leader_receives_the_confirmation_requested_by_the_old_leader(world: Weather) -> None:
     service_id = await deploy(world)
     await update_until_it_runs(world, service_id, "app:2")
     world.machines[0].report_delay = _LATE
@@ -114,7 +114,7 @@ async def test_a_canary_that_exited_unnoticed_gets_no_requests(world: Weather, d
 
 
 async def create_and_wait(world: Weather, image: str, prepare) -> None:
-    """The wait of a stack's release for a new service. `prepare` changes the machine once the task runs."""
+    """Create a service and wait as a stack release does. `prepare` is called with the machine once the task runs."""
     world.crashing = lambda task: 0.5 if task.spec.container.image == "bad" else None
     spec = world.spec("web")
     spec.task.container.image, spec.update.monitor.seconds = image, _MONITOR

@@ -49,7 +49,7 @@ class SlowWeather(Weather):
 @pytest.mark.parametrize("order", [UpdateConfig.ORDER_STOP_FIRST, UpdateConfig.ORDER_START_FIRST])
 @pytest.mark.parametrize("change", ["update", "rollback", "drain", "new leader", "worker restart"])
 @virtual
-async def test_only_tasks_that_listen_get_traffic(change, order):
+async def test_only_listening_tasks_get_traffic(change, order):
     async with SlowWeather(1).alive(nodes=2) as world:
         web = await world.serving(order)
         first, before = world.machines[0], world.listening()

@@ -1,4 +1,4 @@
-"""Moves of volumes (docs/internals/volumes.md): the real controller, over disks that know whose writes they have."""
+"""Volume moves (docs/internals/volumes.md), with the real controller and fake disks that track each task's writes."""
 
 import asyncio
 from collections import defaultdict
@@ -27,7 +27,10 @@ ACTIVE = NodeAvailability.NODE_AVAILABILITY_ACTIVE
 
 
 class Disks:
-    """The nodes' side of moves. A directory is the set of finished runs whose writes it has."""
+    """Fakes the nodes' part of volume moves.
+
+    A directory is modelled as the set of task runs whose writes it contains.
+    """
 
     def __init__(self, world: Weather) -> None:
         self.world = world
@@ -167,7 +170,7 @@ def other(world: Weather, home):
 
 
 @with_database
-async def test_a_volume_goes_back_if_its_task_exits_at_once_on_a_node_that_is_late(world, disks, db, home) -> None:
+async def test_a_volume_moves_back_if_its_task_crashes_on_a_node_that_reports_late(world, disks, db, home) -> None:
     target = other(world, home)
     target.exit_delay = 8.0
     world.crashing = lambda task: 0.5 if task.node_id == target.id else None
@@ -179,7 +182,7 @@ async def test_a_volume_goes_back_if_its_task_exits_at_once_on_a_node_that_is_la
 
 @pytest.mark.parametrize("case", ["command", "drain", "constraint", "label"])
 @with_database
-async def test_a_task_runs_during_the_copy_and_goes_on_with_its_data(world, disks, db, home, case) -> None:
+async def test_a_task_runs_during_the_copy_and_restarts_with_its_data(world, disks, db, home, case) -> None:
     def constrain(text):
         def change(spec) -> None:
             spec.task.placement.constraints.append(text)
@@ -267,7 +270,7 @@ async def test_a_volume_stays_when_its_node_will_be_back(world, disks, db, home,
 
 @pytest.mark.parametrize("case", ["stopped", "cache"])
 @with_database
-async def test_a_drain_takes_the_volume_of_a_stopped_service_and_no_cache(world, disks, db, home, case) -> None:
+async def test_a_drain_moves_the_volume_of_a_stopped_service_but_not_a_cache(world, disks, db, home, case) -> None:
     if case == "stopped":
         await world.update(db, lambda spec: setattr(spec.replicated, "replicas", 0))
     else:
@@ -296,7 +299,7 @@ async def test_a_node_that_cannot_run_a_reader_is_refused(world, disks, db, home
 
 @pytest.mark.parametrize("case", ["backup-1"])
 @with_database
-async def test_no_task_stops_while_a_backup_has_the_volume(world, disks, db, home, case) -> None:
+async def test_a_move_stops_no_task_while_a_backup_uses_the_volume(world, disks, db, home, case) -> None:
     await disks.move("data", target := other(world, home))
     disks.users = [case]
     await asyncio.sleep(60)
@@ -313,7 +316,7 @@ def crash_away_from(world, *nodes) -> None:
 
 @pytest.mark.parametrize("case", ["command", "no restarts", "new leader", "drain"])
 @with_database
-async def test_a_volume_goes_back_when_its_task_fails_on_the_target(world, disks, db, home, case) -> None:
+async def test_a_volume_moves_back_when_its_task_fails_on_the_target(world, disks, db, home, case) -> None:
     if case == "no restarts":
         await world.update(db, lambda spec: setattr(spec.task.restart, "condition", RestartPolicy.CONDITION_NONE))
         await asyncio.sleep(30)
@@ -339,7 +342,7 @@ async def test_a_volume_goes_back_when_its_task_fails_on_the_target(world, disks
 
 @pytest.mark.parametrize("case", ["constraints", "last pass failed"])
 @with_database
-async def test_a_move_fails_although_the_volume_cannot_go_back(world, disks, db, home, case) -> None:
+async def test_a_start_failure_is_recorded_when_the_volume_cannot_move_back(world, disks, db, home, case) -> None:
     crash_away_from(world, home)
     if case == "constraints":
         await world.update(db, lambda spec: spec.task.placement.constraints.append(f"node.id!={home.id}"))
@@ -356,7 +359,7 @@ async def test_a_move_fails_although_the_volume_cannot_go_back(world, disks, db,
 
 @pytest.mark.parametrize("case", ["path", "volume"])
 @with_database
-async def test_a_node_that_lacks_what_the_task_needs_is_refused_and_a_drain_avoids_it(world, disks, db, home, case):
+async def test_a_node_that_lacks_a_tasks_mount_is_refused_and_a_drain_avoids_it(world, disks, db, home, case):
     bad, good = (one for one in world.machines if one is not home)
     if case == "path":
         mount, disks.without_paths = Mount(type=Mount.TYPE_BIND, source="/srv", target="/srv"), {bad.id}
@@ -421,5 +424,5 @@ async def weather(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(2))
-def test_no_task_finds_an_older_state_in_any_weather(seed: int) -> None:
+def test_no_task_sees_stale_data_under_random_faults(seed: int) -> None:
     run(weather(seed))

@@ -1,4 +1,4 @@
-"""Stories of nodes that are removed from the cluster: nobody will hear of their tasks, and what they held is free."""
+"""Removing a node orphans its tasks and frees their resources."""
 
 import pytest
 
@@ -15,7 +15,7 @@ ORPHANED = TaskState.TASK_STATE_ORPHANED
 
 
 async def small_network(world: World) -> str:
-    """A /28: fourteen addresses, of which services and gateways take some."""
+    """Create a /28 network. Services and gateways use some of its fourteen addresses."""
     network = Network(id="small")
     network.spec.annotations.name = "small"
     network.spec.ipam.add(subnet="10.78.0.0/28")
@@ -39,7 +39,7 @@ async def remove_node(world: World, node_id: str) -> None:
     await world.store.update(gone)
 
 
-def test_a_worker_that_rejoins_again_and_again_leaves_no_addresses_behind() -> None:
+def test_a_repeatedly_rejoining_worker_leaks_no_addresses() -> None:
     async def story() -> None:
         async with World(60).alive(0) as world:
             web_id = await world.create(web(4, network=await small_network(world)))
@@ -54,7 +54,7 @@ def test_a_worker_that_rejoins_again_and_again_leaves_no_addresses_behind() -> N
     run(story())
 
 
-def test_what_is_lost_with_a_removed_node_starts_elsewhere_without_delay() -> None:
+def test_tasks_of_a_removed_node_are_replaced_without_delay() -> None:
     async def story() -> None:
         async with World(61).alive(2) as world:
             web_id = await world.create(web(4))
@@ -72,7 +72,7 @@ def test_what_is_lost_with_a_removed_node_starts_elsewhere_without_delay() -> No
     run(story())
 
 
-def test_tasks_that_an_older_release_left_running_on_a_removed_node_are_given_up_by_the_next_leader() -> None:
+def test_a_new_leader_orphans_tasks_left_on_a_removed_node() -> None:
     async def story() -> None:
         async with World(62).alive(2) as world:
             web_id = await world.create(web(4))
@@ -92,7 +92,7 @@ def test_tasks_that_an_older_release_left_running_on_a_removed_node_are_given_up
     run(story())
 
 
-def test_a_node_that_is_down_for_a_day_loses_its_tasks_and_one_that_comes_back_keeps_them() -> None:
+def test_tasks_are_orphaned_after_their_node_is_down_for_a_day_unless_it_returns() -> None:
     async def story() -> None:
         async with World(63).alive(3) as world:
             web_id = await world.create(web(3))

@@ -1,4 +1,4 @@
-"""Notifications on virtual time: the real store, conditions and loop, with a list in the receiver's place."""
+"""Notifications on virtual time, with the real store, conditions and loop, and a fake receiver."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -26,7 +26,7 @@ BAD = 'task { container { image: "bad" } }'
 
 @pytest.mark.parametrize("seed", seeds(1))
 @on_virtual_time
-async def test_a_lost_node_is_reported_once_and_its_return_once_whatever_leaders_come(seed):
+async def test_a_lost_node_and_its_return_are_each_reported_once_despite_failovers(seed):
     async with notified(seed=seed) as (world, receiver):
 
         async def leaders_change():
@@ -52,7 +52,7 @@ async def test_a_lost_node_is_reported_once_and_its_return_once_whatever_leaders
 
 
 @on_virtual_time
-async def test_a_node_that_comes_and_goes_all_day_is_no_flood():
+async def test_notifications_about_a_flapping_node_are_rate_limited():
     async with notified() as (world, receiver):
         for _ in range(20):
             await set_state(world, DOWN)
@@ -73,7 +73,7 @@ async def test_a_node_that_comes_and_goes_all_day_is_no_flood():
 
 
 @on_virtual_time
-async def test_hundreds_of_lost_nodes_are_one_short_message():
+async def test_hundreds_of_lost_nodes_are_summarized_in_one_message():
     async with notified("node") as (world, receiver):
         nodes = [Node(id=f"n{number}") for number in range(300)]
         for node in nodes:
@@ -85,7 +85,7 @@ async def test_hundreds_of_lost_nodes_are_one_short_message():
 
 
 @on_virtual_time
-async def test_what_a_receiver_refuses_is_sent_later_and_holds_up_no_other():
+async def test_a_failed_delivery_is_retried_and_does_not_block_other_receivers():
     async with notified() as (world, receiver):
         await world.do(notifiers.create_notifier, "n0", "", "json://hangs", ())
         await set_state(world, DOWN)
@@ -106,7 +106,7 @@ async def test_what_a_receiver_refuses_is_sent_later_and_holds_up_no_other():
 
 
 @on_virtual_time
-async def test_a_service_short_of_replicas():
+async def test_a_service_with_missing_replicas_is_reported():
     async with notified("replicas") as (world, receiver):
         world.lasts = 1e6
         await world.add("replicated { replicas: 3 } task { placement { max_replicas: 1 } }", "web")
@@ -143,7 +143,7 @@ async def test_each_deploy_that_is_rolled_back_is_reported_until_one_succeeds():
 
 
 @on_virtual_time
-async def test_a_job_that_fails_again_and_again_is_reported_once_and_so_is_one_that_hangs():
+async def test_a_repeatedly_failing_or_hanging_job_is_reported_once():
     async with notified("run") as (world, receiver):
         await world.add(f"{HOURLY} {BAD}")
         await world.until_time("04:30:00")
@@ -172,7 +172,7 @@ async def test_a_backup_that_is_overdue_and_then_fails_is_one_alert():
 
 
 @on_virtual_time
-async def test_a_full_disk_goes_only_to_who_asked_for_it():
+async def test_a_notifier_receives_only_its_subscribed_topic():
     async with notified("disk") as (world, receiver):
         first, second = world.agents
         await set_state(world, DOWN, second)
@@ -185,7 +185,7 @@ async def test_a_full_disk_goes_only_to_who_asked_for_it():
 
 
 @on_virtual_time
-async def test_a_certificate_near_its_end_is_reported_without_any_change_of_the_store():
+async def test_an_expiring_certificate_is_reported_without_a_store_change():
     async with notified("certificate") as (world, receiver):
         world.lasts = 1e6
 
@@ -217,7 +217,7 @@ def certificate(host, begin, end):
 
 
 @on_virtual_time
-async def test_the_url_is_an_admins_secret():
+async def test_a_notifier_url_is_a_secret_that_only_admins_can_use():
     async with notified() as (world, _):
         for name, role in (("ann", UserRole.USER_ROLE_ADMIN), ("ben", UserRole.USER_ROLE_OPERATOR)):
             user = User(name=name, role=role, serial="1")

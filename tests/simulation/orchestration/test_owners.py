@@ -49,7 +49,7 @@ async def transfer(world, name, to):
 
 
 @on_virtual_time
-async def test_a_removal_lists_what_stops_and_a_transfer_makes_it_run_again():
+async def test_removing_a_user_lists_the_stopped_automation_and_a_transfer_resumes_it():
     async with jobs() as world:
         await add_users(world, eve=ADMIN, ben=OPERATOR)
         await delegate_all(world, "eve")
@@ -74,7 +74,7 @@ async def test_a_removal_lists_what_stops_and_a_transfer_makes_it_run_again():
 
 
 @on_virtual_time
-async def test_an_owner_who_loses_a_right_is_a_problem_only_for_what_needs_it():
+async def test_a_demoted_owner_is_reported_only_for_objects_that_need_the_lost_right():
     async with jobs() as world:
         await add_users(world, eve=ADMIN)
         await delegate_all(world, "eve", HOST_MOUNT)
@@ -106,7 +106,7 @@ async def test_a_refused_transfer_changes_nothing(name, to, error, words):
 
 
 @on_virtual_time
-async def test_a_webhook_is_never_transferred_and_goes_with_its_owner():
+async def test_a_webhook_is_never_transferred_and_is_removed_with_its_owner():
     async with jobs() as world:
         await add_users(world, eve=OPERATOR, ben=OPERATOR)
         web = await world.add("replicated { replicas: 0 }", "web")

@@ -29,7 +29,7 @@ def events(receiver):
 
 
 def pages(receiver):
-    """How often the service opens an incident, and the incidents that are open in the end."""
+    """Return the number of incidents that were opened, and the set of incidents that are still open."""
     count, opened = 0, set()
     for kind, incident in events(receiver):
         count += kind != "success" and incident not in opened
@@ -63,7 +63,7 @@ async def test_each_problem_is_one_incident_that_any_later_leader_resolves(seed)
 
 
 @on_virtual_time
-async def test_a_pager_that_was_unreachable_gets_only_the_present_state():
+async def test_a_pager_that_was_unreachable_gets_only_the_current_state():
     async with notified(url=PAGER, nodes=3) as (world, receiver):
         first, second, third = world.agents
         await set_state(world, DOWN, first)
@@ -80,7 +80,7 @@ async def test_a_pager_that_was_unreachable_gets_only_the_present_state():
 
 
 @on_virtual_time
-async def test_a_resolve_event_that_is_refused_for_good_delays_no_page():
+async def test_a_permanently_rejected_resolve_event_delays_no_page():
     async with notified(url=PAGER) as (world, receiver):
         first, second = world.agents
         await set_state(world, DOWN, first)
@@ -95,7 +95,7 @@ async def test_a_resolve_event_that_is_refused_for_good_delays_no_page():
 
 
 @on_virtual_time
-async def test_advice_and_acknowledged_problems_do_not_page_and_an_acknowledged_incident_is_still_resolved():
+async def test_advice_and_acknowledged_problems_do_not_page_but_open_incidents_resolve():
     async def acknowledge():
         listed = (await receiver.problems.current()).problems
         request = AcknowledgeProblemsRequest(reason="known", duration={"seconds": 3600})
@@ -124,7 +124,7 @@ async def test_advice_and_acknowledged_problems_do_not_page_and_an_acknowledged_
 
 
 @pytest.mark.parametrize(("scheme", "expected"), [("pagerduty", ["warning", "failure"]), ("json", ["failure"])])
-def test_only_a_pager_is_told_again_when_a_warning_becomes_critical(scheme, expected):
+def test_only_a_pager_is_notified_again_when_a_warning_becomes_critical(scheme, expected):
     notifier, sent = Notifier(id="n1", scheme=scheme), []
     for severity in (Problem.SEVERITY_WARNING, Problem.SEVERITY_CRITICAL) * 2:
         notifier, _ = decide.decide(notifier, {"replicas/web": Condition("web is short", severity=severity)}, 1000)
@@ -215,7 +215,7 @@ async def test_a_failing_notifier_is_reported_to_the_others():
 
 @pytest.mark.parametrize("topic", ["heartbeat", "deployed", "all"])
 @on_virtual_time
-async def test_the_new_topics_wait_until_all_managers_know_them(topic):
+async def test_new_topics_require_feature_level_5(topic):
     async with notified() as (world, _):
         await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 4))
         with pytest.raises(FailedPrecondition, match="needs feature level 5"):
@@ -259,7 +259,7 @@ async def test_a_stack_is_announced_as_a_whole_and_only_if_it_converges():
 
 
 @pytest.mark.parametrize("fields", [{"scheme": "json"}, {"scheme": "pagerduty"}, {"topics": ["heartbeat"]}])
-def test_a_successful_test_ends_the_backoff(fields):
+def test_a_successful_test_notification_resets_the_backoff(fields):
     notifier = Notifier(failures=9, failed_at={"seconds": 1000}, outbox=[{"at": {"seconds": 10}}], **fields)
     assert outbox.send_at(notifier, 1001) > 1001
     assert outbox.send_at(outbox.without_backoff(notifier), 1001) <= 1001

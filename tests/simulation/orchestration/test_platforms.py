@@ -1,4 +1,4 @@
-"""Stories of global services and jobs in a swarm of amd64 and arm64 nodes."""
+"""Global services and jobs in a swarm of amd64 and arm64 nodes."""
 
 import asyncio
 
@@ -37,7 +37,7 @@ async def add_arm(world):
 @pytest.mark.parametrize(
     ("mode", "condition"), [("global", Dependency.CONDITION_STARTED), ("global_job", Dependency.CONDITION_COMPLETED)]
 )
-def test_a_node_of_another_platform_gets_no_task_and_holds_up_no_dependent(mode, condition):
+def test_a_node_of_another_platform_gets_no_task_and_blocks_no_dependent(mode, condition):
     async def story():
         async with World(1).alive(2) as world:
             arm = await add_arm(world)
@@ -66,7 +66,7 @@ def test_a_global_service_follows_the_platforms_of_its_image():
     run(story())
 
 
-def test_an_image_for_none_of_the_nodes_stops_no_task():
+def test_an_update_to_an_image_that_no_node_can_run_stops_no_task():
     async def story():
         async with World(3).alive(2) as world:
             service_id = await running(world, agent("amd64"), 2)

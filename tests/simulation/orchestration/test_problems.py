@@ -57,7 +57,7 @@ async def short_of_a_replica():
 
 
 @on_virtual_time
-async def test_the_start_and_the_acknowledgement_survive_a_change_of_leader():
+async def test_a_problems_start_time_and_acknowledgement_survive_a_failover():
     async with short_of_a_replica() as (_, leader):
         assert await leader.states_after(40) == ["pending"]
         since = leader.listed()[0].since
@@ -107,7 +107,7 @@ async def test_a_lasting_problem_causes_no_further_writes():
 
 
 @on_virtual_time
-async def test_nothing_is_stored_while_an_earlier_manager_is_left():
+async def test_problems_are_not_stored_below_feature_level_5():
     async with short_of_a_replica() as (world, leader):
         await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 4))
         assert await leader.states_after(100) == ["active"]

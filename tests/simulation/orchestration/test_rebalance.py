@@ -1,4 +1,4 @@
-"""Nodes that come get tasks that run elsewhere, if a policy says so."""
+"""Rebalancing moves running tasks to new nodes, if a policy enables it."""
 
 import asyncio
 from collections import Counter
@@ -18,7 +18,7 @@ ALWAYS = RebalancePolicy.REBALANCE_POLICY_ALWAYS
 ON_JOIN = RebalancePolicy.REBALANCE_POLICY_ON_JOIN
 
 
-def test_without_a_policy_a_node_that_comes_gets_no_running_task() -> None:
+def test_without_a_policy_no_task_moves_to_a_new_node() -> None:
     async def story() -> None:
         async with World(110).alive(2) as world:
             web_id = await world.create(web(6))
@@ -30,7 +30,7 @@ def test_without_a_policy_a_node_that_comes_gets_no_running_task() -> None:
     run(story())
 
 
-def test_on_join_moves_as_few_tasks_as_needed_one_at_a_time_and_never_below_the_replicas() -> None:
+def test_on_join_moves_the_fewest_tasks_one_at_a_time_without_losing_replicas() -> None:
     async def story() -> None:
         async with World(111).alive(2) as world:
             spec = web(6, start_first=True)
@@ -50,14 +50,14 @@ def test_on_join_moves_as_few_tasks_as_needed_one_at_a_time_and_never_below_the_
             await world.until(watch(done))
             assert watch.fewest == 6
             assert len(before & {task.id for task in world.up(web_id)}) == 4
-            # The pace is the update's parallelism: one beside the six.
+            # The update's parallelism allows one extra task in addition to the six replicas.
             assert most == 7
             await world.until(lambda: not world.store.services.get(web_id).HasField("rebalance_asked"))
 
     run(story())
 
 
-def test_on_join_works_for_a_node_that_comes_back_and_only_then() -> None:
+def test_on_join_rebalances_when_a_node_returns_or_is_activated() -> None:
     async def story() -> None:
         async with World(112).alive(3) as world:
             spec = web(6)
@@ -77,7 +77,7 @@ def test_on_join_works_for_a_node_that_comes_back_and_only_then() -> None:
     run(story())
 
 
-def test_a_new_leader_goes_on_with_a_rebalance_that_was_asked_for() -> None:
+def test_a_new_leader_continues_a_requested_rebalance() -> None:
     async def story() -> None:
         async with World(113, Faults(step=(1.0, 2.0))).alive(2) as world:
             spec = web(9)
@@ -94,7 +94,7 @@ def test_a_new_leader_goes_on_with_a_rebalance_that_was_asked_for() -> None:
 
 
 @pytest.mark.parametrize("moment", ["just before", "while there is no leader", "while it is down without a leader"])
-def test_a_node_that_comes_around_a_change_of_leader_is_not_forgotten(moment: str) -> None:
+def test_a_node_that_arrives_during_a_failover_triggers_a_rebalance(moment: str) -> None:
     async def story() -> None:
         async with World(119).alive(2) as world:
             spec = web(6)
@@ -124,7 +124,7 @@ def test_a_node_that_comes_around_a_change_of_leader_is_not_forgotten(moment: st
     run(story())
 
 
-def test_nodes_that_a_new_leader_hears_of_again_have_not_come() -> None:
+def test_nodes_reconnecting_to_a_new_leader_do_not_trigger_a_rebalance() -> None:
     async def story() -> None:
         async with World(120).alive(2) as world:
             web_id = await world.create(web(6))
@@ -144,7 +144,7 @@ def test_nodes_that_a_new_leader_hears_of_again_have_not_come() -> None:
     run(story())
 
 
-def test_always_evens_out_what_a_scale_down_left() -> None:
+def test_the_always_policy_rebalances_onto_a_new_node() -> None:
     async def story() -> None:
         async with World(114).alive(1) as world:
             spec = web(4)
@@ -157,7 +157,7 @@ def test_always_evens_out_what_a_scale_down_left() -> None:
     run(story())
 
 
-def test_single_tasks_use_a_new_node_too_and_the_cluster_s_policy_counts_for_services_that_say_nothing() -> None:
+def test_the_cluster_policy_is_the_default_and_rebalances_single_task_services() -> None:
     async def story() -> None:
         async with World(115).alive(1) as world:
 
@@ -178,7 +178,7 @@ def test_single_tasks_use_a_new_node_too_and_the_cluster_s_policy_counts_for_ser
     run(story())
 
 
-def test_a_rebalance_respects_what_the_filters_say() -> None:
+def test_a_rebalance_respects_placement_constraints() -> None:
     async def story() -> None:
         async with World(116).alive(0) as world:
             for _ in range(2):
@@ -212,7 +212,7 @@ def test_a_rebalance_evens_out_the_branches_of_a_spread_tree() -> None:
     run(story())
 
 
-def test_a_service_that_is_not_whole_is_not_moved() -> None:
+def test_a_service_with_a_missing_replica_is_not_rebalanced() -> None:
     async def story() -> None:
         async with World(118).alive(2) as world:
             world.crashing = lambda task: 3.0 if task.slot == 1 else None

@@ -97,7 +97,7 @@ async def test_a_new_leader_continues_each_step_and_reboots_the_node_once(fleet,
 
 
 @story()
-async def test_a_manager_is_not_told_to_reboot_while_the_dead_leader_is_missing(fleet):
+async def test_a_manager_is_not_rebooted_while_the_former_leader_is_down(fleet):
     await fleet.request("m3")
     await fleet.until(lambda: fleet.phase("m3") == "rebooting")
     fleet.stop_leader()
@@ -113,7 +113,7 @@ async def test_a_manager_is_not_told_to_reboot_while_the_dead_leader_is_missing(
 
 
 @story()
-async def test_a_node_that_never_returns_stops_the_queue_for_good_and_is_a_problem(fleet):
+async def test_a_node_that_never_returns_stops_the_queue_and_is_reported(fleet):
     fleet.never_returns.add("w1")
     await fleet.require_reboot("w2")
     await fleet.request("w1", "w2")
@@ -138,7 +138,7 @@ async def test_a_node_that_never_returns_stops_the_queue_for_good_and_is_a_probl
 
 @pytest.mark.parametrize("when", ["rebooting", "failed"])
 @story()
-async def test_a_removed_node_does_not_keep_the_turn(fleet, when):
+async def test_a_removed_node_does_not_block_the_queue(fleet, when):
     fleet.never_returns.add("w1")
     await fleet.request("w1")
     await fleet.until(lambda: fleet.phase("w1") == when and not fleet.agents[fleet.ids["w1"]].alive, within=1000)
@@ -209,10 +209,10 @@ async def test_a_retry_still_waits_for_the_tasks_that_the_first_attempt_has_stop
 
 
 @story()
-async def test_a_move_that_never_ends_fails_without_a_reboot_and_the_task_runs_on(fleet):
+async def test_a_stuck_move_fails_the_reboot_and_the_task_keeps_running(fleet):
     site = await fleet.deploy(web(1, start_first=True), on="w1")
     [before] = fleet.up(site)
-    # No new task gets anywhere.
+    # New tasks take a day to start.
     fleet.faults.step = DAY, DAY
     await fleet.request("w1", "w2")
     await fleet.until_idle()
@@ -261,7 +261,7 @@ async def test_a_database_runs_until_the_shutdown_even_if_it_crashes_before(flee
 
 
 @story()
-async def test_the_next_node_waits_for_the_database_of_the_last(fleet):
+async def test_the_next_reboot_waits_for_the_previous_nodes_database(fleet):
     await fleet.database("w1")
     await fleet.request("w1", "w2")
     await fleet.until(lambda: fleet.phase("w1") == "rebooting")
@@ -271,7 +271,7 @@ async def test_the_next_node_waits_for_the_database_of_the_last(fleet):
 
 
 @story(managers=1, workers=2, cpus=2)
-async def test_a_node_whose_tasks_find_no_room_is_not_touched_until_there_is_some(fleet):
+async def test_a_node_is_not_rebooted_while_its_tasks_fit_nowhere_else(fleet):
     service = await fleet.deploy(large(3))
     [task] = (await fleet.plan("w1")).tasks
     assert (task.outcome, "insufficient resources on 2 nodes" in task.reason) == (PlannedTask.OUTCOME_NO_ROOM, True)
@@ -330,7 +330,7 @@ async def test_a_node_that_has_booted_meanwhile_is_not_rebooted_again(fleet):
 
 
 @story()
-async def test_the_window_reboots_what_requires_it_and_spares_databases(fleet):
+async def test_the_window_reboots_nodes_that_require_it_but_skips_database_nodes(fleet):
     await fleet.database("w1")
     await fleet.database("w2", "cache", allow_downtime=True)
     await fleet.require_reboot("m1", "m2", "w1", "w2")
@@ -346,7 +346,7 @@ async def test_the_window_reboots_what_requires_it_and_spares_databases(fleet):
 
 
 @story()
-async def test_the_window_spares_the_last_task_of_a_global_service(fleet):
+async def test_the_window_skips_the_node_with_the_only_task_of_a_global_service(fleet):
     everywhere, pinned = web(name="agent"), web(name="proxy")
     pinned.task.placement.constraints.append("node.hostname==w1")
     for spec in (everywhere, pinned):
@@ -361,7 +361,7 @@ async def test_the_window_spares_the_last_task_of_a_global_service(fleet):
 
 
 @story()
-async def test_the_window_spares_a_task_whose_other_node_is_lost_during_the_move(fleet):
+async def test_the_window_skips_a_node_whose_move_target_is_lost(fleet):
     spec = web(1, start_first=True)
     spec.task.placement.constraints.append("node.role==worker")
     site = await fleet.deploy(spec, on="w1")
@@ -390,7 +390,7 @@ async def test_a_node_that_is_cut_off_for_a_moment_while_its_tasks_move_is_reboo
 
 
 @story(managers=5, workers=45)
-async def test_the_window_takes_fifty_nodes_in_turn(fleet):
+async def test_the_window_reboots_fifty_nodes_one_at_a_time(fleet):
     site = await fleet.deploy(web(50, start_first=True))
     watch = Fewest(fleet, site)
     await fleet.require_reboot(*fleet.ids)
@@ -401,7 +401,7 @@ async def test_the_window_takes_fifty_nodes_in_turn(fleet):
 
 
 @story()
-async def test_no_node_begins_after_the_window_has_closed(fleet):
+async def test_no_reboot_starts_after_the_window_has_closed(fleet):
     await fleet.require_reboot("w1", "w2")
     fleet.never_returns.add("w1")
     await asyncio.sleep((12 * 3600 - fleet.clock.now()) % DAY)
@@ -415,7 +415,7 @@ async def test_no_node_begins_after_the_window_has_closed(fleet):
 
 
 @story()
-async def test_a_flag_that_survives_the_boot_causes_no_second_reboot(fleet):
+async def test_a_reboot_required_flag_that_survives_the_boot_causes_no_second_reboot(fleet):
     fleet.flag_survives.add("w1")
     await fleet.require_reboot("w1")
     await open_window(fleet, "@hourly")
@@ -441,7 +441,7 @@ async def test_with_autolock_the_window_skips_managers(fleet):
 
 @pytest.mark.parametrize("drain", [False, True])
 @story(managers=1, workers=2, cpus=4)
-async def test_the_plan_changes_nothing_and_comes_true(fleet, drain):
+async def test_the_maintenance_plan_is_read_only_and_matches_the_outcome(fleet, drain):
     await fleet.deploy(large(1, "filler", cpus=3), on="m1")
     service = await fleet.deploy(large(2), on="w1")
     await fleet.database("w1")

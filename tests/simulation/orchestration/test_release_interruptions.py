@@ -1,4 +1,4 @@
-"""Release commands and canaries that meet sleep, `service stop`, drains and later changes.
+"""Release commands and canaries that are interrupted by sleep, `service stop`, drains and later changes.
 
 See docs/reference/releases.md.
 """
@@ -70,7 +70,7 @@ async def test_time_in_which_a_service_is_stopped_does_not_count_for_a_step(worl
 
 @pytest.mark.parametrize("what", ["drain", "pause and sleep"])
 @story(3)
-async def test_a_release_command_runs_to_its_end(world: Weather, what) -> None:
+async def test_a_release_command_is_not_interrupted_by_a_drain_or_sleep(world: Weather, what) -> None:
     web = await running(world, sleep_after="1h")
     await web.update(image="app:2", release_command="true")
     await asyncio.sleep(5)
@@ -87,7 +87,7 @@ async def test_a_release_command_runs_to_its_end(world: Weather, what) -> None:
 
 
 @story(3)
-async def test_other_bounds_for_replicas_do_not_repeat_a_failed_release_command(world: Weather) -> None:
+async def test_changing_autoscaling_bounds_does_not_repeat_a_failed_release_command(world: Weather) -> None:
     web = await running(world, replicas_min="3", replicas_max="5", target_requests="100")
     await web.update(image="app:2", release_command="false")
     await asyncio.sleep(40)
@@ -117,7 +117,7 @@ async def test_a_release_command_does_not_move_with_the_volumes_of_its_service(w
 
 
 @story(3)
-async def test_dockers_clients_see_the_present_replicas_and_may_send_them_back(world: Weather) -> None:
+async def test_docker_clients_see_the_autoscaled_replica_count_and_may_send_it_back(world: Weather) -> None:
     web = await running(world, replicas_min="3", replicas_max="9", target_requests="50")
     web.rate = 250
     await asyncio.sleep(10)

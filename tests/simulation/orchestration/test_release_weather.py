@@ -1,4 +1,4 @@
-"""The update of a version that works ends, whatever happens to a node while it passes its gate."""
+"""An update with a release command and a canary always finishes, despite node faults."""
 
 import asyncio
 from random import Random
@@ -13,7 +13,7 @@ from tests.simulation.orchestration.weather import Weather
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 20))])
 @story(4)
-async def test_a_gated_update_ends(world: Weather, seed) -> None:
+async def test_a_gated_update_finishes_despite_node_faults(world: Weather, seed) -> None:
     random = Random(seed)
     flags = {"update_failure_action": "rollback", "update_monitor": "2s", "canary_too_few": "rollback"}
     web = await running(world, 2, canary="50%:15s", release_command="true", **flags)

@@ -1,4 +1,4 @@
-"""Release commands and canaries (docs/reference/releases.md), with real workers' rules and changing leaders."""
+"""Release commands and canaries (docs/reference/releases.md), with the real worker logic and failovers."""
 
 import asyncio
 from itertools import pairwise
@@ -68,7 +68,7 @@ async def test_a_new_service_waits_for_a_release_command_that_succeeds(world: We
 
 @pytest.mark.parametrize("fate", ["silent for a while", "reboots", "stays away", "too slow"])
 @story(3)
-async def test_a_release_command_is_never_started_again_by_itself(world: Weather, fate) -> None:
+async def test_a_release_command_is_never_retried_automatically(world: Weather, fate) -> None:
     web = await running(world)
     await web.update(image="app:2", release_command="true", release_timeout="10s" if fate == "too slow" else "2m")
     await asyncio.sleep(5)
@@ -134,7 +134,7 @@ async def test_a_bad_canary_is_rolled_back_and_says_why(world: Weather, image, w
 
 @pytest.mark.parametrize(("action", "state"), [("pause", PAUSED), ("continue", COMPLETED), ("rollback", ROLLED_BACK)])
 @story(3)
-async def test_too_few_requests_is_a_verdict_of_its_own(world: Weather, action, state) -> None:
+async def test_a_canary_with_too_few_requests_takes_the_configured_action(world: Weather, action, state) -> None:
     web = await running(world, canary="10%:30s", canary_too_few=action)
     web.rate = 10
     await web.update(image="app:2")

@@ -1,4 +1,4 @@
-"""Stories of room on nodes: what a slot keeps, the system's reserve, reserved nodes, the default maximum per node."""
+"""Node capacity: resources kept for replacements, the system reserve, reserved nodes and the default per-node limit."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ GIB = 1 << 30
 
 
 def reserving(name, replicas, what="memory"):
-    """Each task takes half of a node with 2 CPUs and 2 GiB, or its port."""
+    """Return a spec whose tasks each reserve one CPU, 1 GiB, one GPU or a host port."""
     spec = web(replicas, name)
     reserved = spec.task.resources.reservations
     if what == "memory":
@@ -69,7 +69,7 @@ async def reserve_node(world, node_id, name):
 
 @pytest.mark.parametrize("event", [crash, update, crash_without_a_leader])
 @pytest.mark.parametrize("what", ["memory", "cpu", "gpu", "port", "global", "volume"])
-def test_a_pending_task_does_not_take_the_room_of_one_that_is_replaced(what, event):
+def test_a_pending_task_does_not_take_the_resources_of_a_task_being_replaced(what, event):
     async def story():
         async with World(1).alive(1, cpus=2, memory=2 * GIB) as world:
             kind = "memory" if what in ("global", "volume") else what
@@ -90,7 +90,7 @@ def test_a_pending_task_does_not_take_the_room_of_one_that_is_replaced(what, eve
 
 
 @pytest.mark.parametrize("why", ["no restart", "smaller", "other node"])
-def test_room_that_no_successor_needs_is_free(why):
+def test_resources_that_no_replacement_task_needs_are_freed(why):
     async def story():
         async with World(2).alive(1, memory=2 * GIB) as world:
             spec = reserving("bank", 1)
@@ -113,7 +113,7 @@ def test_room_that_no_successor_needs_is_free(why):
 
 
 @pytest.mark.parametrize("event", [crash, update])
-def test_the_systems_reserve_keeps_new_tasks_out_and_takes_nothing_from_those_before_it(event):
+def test_the_system_reserve_blocks_new_tasks_but_not_existing_ones(event):
     async def story():
         async with World(3).alive(1, memory=2 * GIB) as world:
             bank, shop = [await started(world, reserving(name, 1), 1) for name in ("bank", "shop")]

@@ -1,4 +1,4 @@
-"""Stories of restarts: what counts as an attempt, crash loops, the history's limit, and scaling down."""
+"""Restarts: counting attempts, crash loops, the history limit, and scaling down."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from tests.simulation.virtual_time import run
 
 
 def count_starts(world, lifetime):
-    """Tasks run for `lifetime` seconds; gives back when each began."""
+    """Make tasks run for `lifetime` seconds. Returns a dict that records each task's start time."""
     starts = {}
 
     def crashing(task):
@@ -32,7 +32,7 @@ async def keep_history(world, limit):
     await world.store.update(change)
 
 
-def test_drains_and_lost_nodes_use_up_no_attempts_and_give_none_back():
+def test_drains_and_lost_nodes_neither_use_up_nor_reset_restart_attempts():
     async def story():
         async with World(230).alive(2) as world:
             spec = web(1)
@@ -65,7 +65,7 @@ def test_drains_and_lost_nodes_use_up_no_attempts_and_give_none_back():
     run(story())
 
 
-def test_a_crash_loop_slows_down_to_one_start_a_minute_and_a_long_run_ends_that():
+def test_crash_loop_backoff_reaches_a_minute_and_resets_after_a_long_run():
     async def story():
         async with World(231, Faults(step=(0.01, 0.02))).alive(1) as world:
             starts = count_starts(world, 0.01)
@@ -87,7 +87,7 @@ def test_a_crash_loop_slows_down_to_one_start_a_minute_and_a_long_run_ends_that(
 
 @pytest.mark.parametrize("limit", [0, 1, 5])
 @pytest.mark.parametrize(("kind", "runs"), [("none", 1), ("three attempts", 4), ("job", 2)])
-def test_how_much_history_is_kept_does_not_decide_what_runs(limit, kind, runs):
+def test_the_task_history_limit_does_not_affect_restarts(limit, kind, runs):
     async def story():
         async with World(232).alive(2) as world:
             await keep_history(world, limit)

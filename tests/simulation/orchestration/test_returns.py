@@ -1,4 +1,4 @@
-"""Silent nodes meet drains, updates and new leaders. The promises of promises.py hold in all stories."""
+"""Unreachable nodes combined with drains, updates and failovers. promises.py checks its guarantees throughout."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ _ACTIVE, _DRAIN = NodeAvailability.NODE_AVAILABILITY_ACTIVE, NodeAvailability.NO
 
 
 @story(3)
-async def test_no_original_is_stopped_for_a_replacement_task_that_a_new_leader_has_not_heard_of(world: Weather) -> None:
+async def test_an_original_task_is_not_stopped_for_a_replacement_on_an_unconfirmed_node(world: Weather) -> None:
     service_id = await world.deploy(world.spec("single"))
     [original] = world.programs(service_id)
     original.machine.cut()
@@ -73,7 +73,7 @@ async def test_a_task_that_a_drain_cannot_move_outlasts_the_outage_of_its_node(w
 
 
 @story(2)
-async def test_a_task_gets_a_replacement_task_while_its_start_first_update_has_no_room(world: Weather) -> None:
+async def test_a_lost_task_is_replaced_while_its_start_first_update_is_unschedulable(world: Weather) -> None:
     spec = world.spec("web", 2)
     spec.update.order = UpdateConfig.ORDER_START_FIRST
     service_id = await world.deploy(spec)
@@ -101,7 +101,7 @@ async def test_a_drain_stops_no_task_because_the_only_other_node_is_unreachable(
 
 
 @story(2)
-async def test_a_task_that_hears_late_that_it_is_to_stop_has_its_grace_before_its_successor(world: Weather) -> None:
+async def test_a_late_stop_request_gets_its_grace_period_before_the_replacement_starts(world: Weather) -> None:
     spec = world.spec("db")
     spec.lost_after.never = True
     service_id = await world.deploy(spec)
@@ -136,7 +136,7 @@ async def test_only_a_drain_that_begins_during_an_outage_declares_the_node_dead(
 
 
 async def flap(world: Weather, times: int = 2):
-    """The machine that has no programs is lost so often."""
+    """Make the idle machine unreachable `times` times, and return it."""
     [idle] = [machine for machine in world.machines if not machine.kernel.programs]
     for _ in range(times):
         await away(6, idle)
@@ -145,7 +145,7 @@ async def flap(world: Weather, times: int = 2):
 
 @pytest.mark.parametrize("order", [UpdateConfig.ORDER_STOP_FIRST, UpdateConfig.ORDER_START_FIRST])
 @story(3)
-async def test_an_update_gives_a_flapping_node_no_task_although_only_it_has_room(world: Weather, order) -> None:
+async def test_an_update_avoids_a_flapping_node_even_if_only_it_has_capacity(world: Weather, order) -> None:
     spec = world.spec("apart", 2)
     spec.update.order, spec.task.placement.max_replicas = order, 1
     service_id = await world.deploy(spec)
@@ -157,7 +157,7 @@ async def test_an_update_gives_a_flapping_node_no_task_although_only_it_has_room
 
 
 @story(2)
-async def test_a_drain_waits_until_the_only_other_node_is_steady(world: Weather) -> None:
+async def test_a_drain_waits_until_the_only_other_node_stops_flapping(world: Weather) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
     flapping = await flap(world)
@@ -209,7 +209,7 @@ async def test_a_flapping_node_takes_the_task_of_a_machine_that_shuts_down(world
 
 
 @story(2)
-async def test_a_flapping_node_takes_a_task_that_runs_nowhere_else_any_longer(world: Weather) -> None:
+async def test_a_flapping_node_gets_a_task_whose_old_node_has_failed(world: Weather) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
     await flap(world)
@@ -254,7 +254,7 @@ async def test_an_update_waits_for_the_unreachable_node_of_a_task_that_may_not_r
 
 
 @story(2)
-async def test_a_task_started_late_by_an_unreachable_node_runs_beside_its_replacement_until_the_node_returns(
+async def test_an_original_task_that_started_late_is_stopped_when_its_node_returns(
     world: Weather,
 ) -> None:
     for machine in world.machines:

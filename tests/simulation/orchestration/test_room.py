@@ -1,4 +1,4 @@
-"""Stories of updates that start first where the old task is in the new one's way: its host port, its place."""
+"""Start-first updates in which the old task holds a resource that the new task needs, such as a host port."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def has_all(world: World, service_id: str, image: str) -> bool:
 
 
 @pytest.mark.parametrize("what", ["host port", "place", "gpu", "global"])
-def test_what_only_the_old_tasks_node_can_take_stops_first_and_says_so(what: str) -> None:
+def test_start_first_falls_back_to_stop_first_if_only_the_old_node_fits(what: str) -> None:
     async def story() -> None:
         async with World(70).alive(2) as world:
             spec = web(2, start_first=True)
@@ -40,7 +40,7 @@ def test_what_only_the_old_tasks_node_can_take_stops_first_and_says_so(what: str
             fewest = Fewest(world, web_id)
             await world.update(web_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
             await world.until(fewest(lambda: has_all(world, web_id, "app:2")), 60)
-            # A place is free as soon as the old task is told to stop; the rest when it has.
+            # A `max_replicas` place is freed by the stop request. Other resources are freed once the task has stopped.
             assert fewest.fewest == (2 if what == "place" else 1), "one at a time, as its parallelism says"
             for task in world.tasks(web_id):
                 told = [decision.text for decision in task.decisions]
@@ -52,7 +52,7 @@ def test_what_only_the_old_tasks_node_can_take_stops_first_and_says_so(what: str
     run(story())
 
 
-def test_where_another_node_can_take_it_the_new_task_starts_first() -> None:
+def test_the_new_task_starts_first_if_another_node_fits_it() -> None:
     async def story() -> None:
         async with World(71).alive(4) as world:
             spec = with_host_port(3)
@@ -61,14 +61,14 @@ def test_where_another_node_can_take_it_the_new_task_starts_first() -> None:
             await world.until(lambda: len(world.up(web_id)) == 3)
             fewest = Fewest(world, web_id)
             await world.update(web_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
-            # One node is free: the others wait until the first to be replaced has left its own.
+            # Only one node is free, so the other new tasks wait until an old task has vacated its node.
             await world.until(fewest(lambda: has_all(world, web_id, "app:2")), 120)
             assert fewest.fewest == 3
 
     run(story())
 
 
-def test_for_cpu_and_memory_the_new_task_waits_while_the_old_one_runs() -> None:
+def test_start_first_does_not_fall_back_to_stop_first_for_cpu_or_memory() -> None:
     async def story() -> None:
         async with World(72).alive(1, cpus=4) as world:
             spec = web(1, start_first=True)

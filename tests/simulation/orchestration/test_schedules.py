@@ -33,7 +33,7 @@ def labels(**more):
 
 
 def expected_scheduled_times(zone, local_time, days):
-    """Without cronsim: the first instant of each day at which the zone's clocks show the time, or a later one."""
+    """Yield each day's first instant at or after `local_time` in the zone. Computed independently of cronsim."""
     for day in (date(2026, 1, 1) + timedelta(days=number) for number in range(367)):
         if days == "SUN" and day.isoweekday() != 7:
             continue
@@ -49,7 +49,7 @@ def expected_scheduled_times(zone, local_time, days):
     ("seed", "days"), [(0, "SUN"), *(pytest.param(n, "*", marks=pytest.mark.soak) for n in (0, 1))]
 )
 @on_virtual_time
-async def test_a_year_in_three_zones_with_changing_leaders_misses_and_doubles_no_scheduled_time(seed, days):
+async def test_a_year_of_schedules_in_three_zones_runs_each_time_once_despite_failovers(seed, days):
     # These times are skipped or repeated once in the year. Lord Howe's clocks change by half an hour.
     times = {"Europe/Madrid": time(2, 30), "America/Havana": time(0, 30), "Australia/Lord_Howe": time(2, 15)}
     if seed % 2:
@@ -66,7 +66,7 @@ async def test_a_year_in_three_zones_with_changing_leaders_misses_and_doubles_no
             expected[name] = [one for one in scheduled_times if "2026-01-01T00:02" < one < "2027-01-01"]
         changes = 0
         for scheduled_time in sorted(at(one) for scheduled_times in expected.values() for one in scheduled_times):
-            # Mostly just when a run is being started, or ends.
+            # Most failovers happen just as a run starts or ends.
             when = scheduled_time + world.rng.choice([-1, 0, 0.01, 0.03, 0.06, 0.3, 5.3, 900])
             if world.rng.random() < 0.25 and when > world.clock.now():
                 await asyncio.sleep(when - world.clock.now())
@@ -106,7 +106,7 @@ async def test_creating_updating_restarting_and_rolling_back_start_no_run():
 
 
 @on_virtual_time
-async def test_a_new_schedule_holds_at_once_and_owes_nothing_of_the_past():
+async def test_a_new_schedule_applies_immediately_without_catching_up():
     async with jobs() as world:
         await world.add()
         await world.until_time("00:40:00")
@@ -137,7 +137,7 @@ async def test_a_deploy_at_the_scheduled_time_neither_loses_the_run_nor_is_out_o
 
 
 @on_virtual_time
-async def test_a_run_that_meets_a_deploy_keeps_its_spec():
+async def test_a_run_in_progress_keeps_its_spec_during_a_deploy():
     async with jobs() as world:
         await world.add(f"{HOURLY} replicated_job {{ total_completions: 3 max_concurrent: 1 }}")
         await world.until_time("01:00:02")
@@ -183,7 +183,7 @@ async def test_after_an_outage_only_the_newest_scheduled_time_runs_if_it_is_not_
 
 
 @on_virtual_time
-async def test_a_new_leader_waits_for_news_of_the_run_before_it_skips_the_next():
+async def test_a_new_leader_waits_for_the_runs_status_before_skipping_the_next_run():
     async with jobs(1) as world:
         await world.add()
         await world.until_time("01:00:02")
@@ -200,7 +200,7 @@ async def test_a_new_leader_waits_for_news_of_the_run_before_it_skips_the_next()
 
 
 @on_virtual_time
-async def test_the_time_in_which_a_job_was_stopped_is_not_missed():
+async def test_scheduled_times_while_a_job_is_stopped_do_not_count_as_missed():
     async with jobs() as world:
         await world.add()
         await world.until_time("01:00:02")
@@ -223,7 +223,7 @@ async def test_the_time_in_which_a_job_was_stopped_is_not_missed():
     ],
 )
 @on_virtual_time
-async def test_overlap(overlap, expected):
+async def test_overlap_policies(overlap, expected):
     async with jobs() as world:
         world.lasts, world.faults.stop = 2.5 * 3600, (1, 9)
         await world.add(f"{HOURLY} replicated_job {{ total_completions: 3 }} schedule {{ overlap: OVERLAP_{overlap} }}")
@@ -323,7 +323,7 @@ async def test_a_lost_run_gets_a_replacement_task_which_is_dropped_when_the_firs
 
 @pytest.mark.parametrize(("idle_time", "result"), [(120, "succeeded"), (600, "failed")])
 @on_virtual_time
-async def test_without_restarts_a_run_is_made_at_most_once(idle_time, result):
+async def test_without_restarts_a_run_executes_at_most_once(idle_time, result):
     async with jobs() as world:
         world.lasts = 1000
         await world.add(f"{HOURLY} {NO_RESTART}")
@@ -346,7 +346,7 @@ async def test_a_manual_run_leaves_the_schedule_alone():
 
 
 @on_virtual_time
-async def test_runs_need_the_rights_of_who_set_the_schedule():
+async def test_runs_require_the_permissions_of_the_schedules_owner():
     async with jobs() as world:
         for name, stack in (("ann", "shop"), ("ben", "blog")):
             user = User(name=name, role=UserRole.USER_ROLE_OPERATOR, serial="1", stacks=[stack])
@@ -368,7 +368,7 @@ async def test_a_clock_that_is_set_back_a_little_repeats_no_run():
     async with jobs() as world:
         clock = LeadersClock(world)
         await world.add()
-        # Each time from five past the hour to five to it.
+        # Each correction sets the clock from five past the hour back to five to.
         for time, correct in (("01:05:00", clock.step), ("02:05:00", clock.fail_over)):
             await world.until_time(time)
             await correct(-600)
@@ -447,13 +447,13 @@ async def test_a_run_waits_for_its_dependencies_and_nothing_waits_for_a_schedule
 
 @pytest.mark.parametrize(("mode", "tasks"), [("replicated { replicas: 0 }", 2), ("global {}", 3)])
 @on_virtual_time
-async def test_labels_are_followed_and_swarm_cronjob_starts_no_second_run(mode, tasks):
+async def test_swarm_cronjob_labels_are_honored_without_duplicate_runs(mode, tasks):
     async with jobs(3) as world:
         await world.add(f"{mode} {NO_RESTART} {labels(schedule='0 0 3 * * *', replicas='2')}")
         itself = 'replicated { replicas: 0 } task { container { image: "a/swarm-cronjob:1" env: "TZ=Europe/Berlin" } }'
         await world.add(itself, "cronjob")
         for time, scale in (("02:00:00", 2), ("02:00:20", 0)):
-            # What swarm-cronjob does at its instant, and after the run.
+            # Simulate swarm-cronjob's updates at the scheduled time and after the run.
             await world.until_time(time)
             replicas = f"replicated {{ replicas: {scale} }}" if "replicated" in mode else ""
             await world.edit(f"{replicas} task {{ force_update: {scale + 7} }}")
@@ -466,7 +466,7 @@ async def test_labels_are_followed_and_swarm_cronjob_starts_no_second_run(mode, 
 
 
 @on_virtual_time
-async def test_labels_do_not_stop_a_server_and_those_of_an_earlier_release_are_taken_over():
+async def test_cronjob_labels_are_ignored_on_servers_and_adopted_after_an_upgrade():
     async with jobs() as world:
         world.lasts = 1e6
         assert "restarted whenever it ends" in schedule_warnings(await world.add(labels(), "server"))[0]

@@ -13,7 +13,7 @@ IMAGE = "sha256:" + "a" * 64
 
 
 @on_virtual_time
-async def test_a_service_says_that_no_node_may_keep_a_copy() -> None:
+async def test_an_image_that_no_other_node_may_copy_is_reported() -> None:
     async with jobs() as world:
         first, second = world.store.nodes
         holders, asked = ImageHolders(world.rng, lambda _: "host"), []

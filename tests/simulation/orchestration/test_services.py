@@ -1,4 +1,4 @@
-"""Stories of services and jobs on virtual time: how many tasks run, where, and what becomes of those that end."""
+"""Services and jobs on virtual time: replica counts, placement and restarts."""
 
 import pytest
 
@@ -120,7 +120,7 @@ def test_a_global_service_follows_the_nodes() -> None:
     run(story())
 
 
-def test_a_task_no_node_can_take_says_why_and_starts_when_one_can() -> None:
+def test_an_unschedulable_task_reports_why_and_starts_when_a_node_fits() -> None:
     async def story() -> None:
         async with World(8).alive(2) as world:
             spec = web(1)
@@ -136,7 +136,7 @@ def test_a_task_no_node_can_take_says_why_and_starts_when_one_can() -> None:
     run(story())
 
 
-def test_reservations_are_kept_and_free_room_is_used_as_soon_as_there_is_some() -> None:
+def test_reservations_are_enforced_and_freed_capacity_is_used_immediately() -> None:
     async def story() -> None:
         async with World(9).alive(2, cpus=4) as world:
             spec = web(8)
@@ -207,7 +207,7 @@ def test_history_is_kept_to_the_limit() -> None:
     run(story())
 
 
-def test_a_new_leader_carries_on_with_a_restart_that_was_waiting() -> None:
+def test_a_new_leader_continues_a_pending_restart_delay() -> None:
     async def story() -> None:
         async with World(13).alive(2) as world:
             world.crashing = lambda task: 1.0 if len(world.tasks(task.service_id)) == 1 else None
@@ -225,7 +225,7 @@ def test_a_new_leader_carries_on_with_a_restart_that_was_waiting() -> None:
     run(story())
 
 
-def test_a_replicated_job_completes_so_many_times_and_no_more_at_once_than_allowed() -> None:
+def test_a_replicated_job_respects_total_completions_and_max_concurrent() -> None:
     async def story() -> None:
         async with World(24).alive(3) as world:
             world.crashing = lambda task: 2.0
@@ -248,7 +248,7 @@ def test_a_replicated_job_completes_so_many_times_and_no_more_at_once_than_allow
     run(story())
 
 
-def test_a_global_job_runs_once_on_every_node_and_on_those_that_come_later() -> None:
+def test_a_global_job_runs_once_on_every_node_including_new_nodes() -> None:
     async def story() -> None:
         async with World(25).alive(3) as world:
             world.crashing = lambda task: 2.0
@@ -282,7 +282,7 @@ def test_host_ports_put_one_task_on_a_node() -> None:
     run(story())
 
 
-def test_a_service_that_ends_well_is_updated_and_lets_those_start_that_wait_for_it() -> None:
+def test_a_run_once_service_unblocks_its_dependents_and_can_be_updated() -> None:
     async def story() -> None:
         async with World(26).alive(2) as world:
             world.crashing = lambda task: 0.1 if task.service_annotations.name == "migrate" else None

@@ -1,4 +1,4 @@
-"""Services that sleep: put to sleep when no node reports a request, awake for the next one."""
+"""Services with `sleep_after` scale to zero when no node reports a request, and wake on the next request."""
 
 import asyncio
 from collections.abc import Callable
@@ -48,7 +48,7 @@ def test_a_service_sleeps_when_no_node_saw_a_request_and_wakes_when_one_waits() 
             await report(loop, web_id, ago=1)
             await asyncio.sleep(10)
             assert not world.up(web_id), "an earlier request was answered by tasks that are gone"
-            # Another leader goes on from the store.
+            # A new leader resumes from the stored state.
             running.cancel()
             loop = SleepingServices(world.store, world.clock)
             running = asyncio.create_task(loop.run())

@@ -10,7 +10,7 @@ from tests.simulation.virtual_time import run
 
 
 @pytest.mark.parametrize("seed", range(130, 140))
-def test_an_update_that_starts_first_leaves_the_service_as_evenly_spread_as_before(seed: int) -> None:
+def test_a_start_first_update_preserves_the_spread(seed: int) -> None:
     async def story() -> None:
         async with World(seed).alive(5) as world:
             spec = web(4, start_first=True)
