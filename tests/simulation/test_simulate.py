@@ -1,4 +1,4 @@
-"""`flota simulate`: the same decisions as the cluster's, the same every time."""
+"""`flota simulate` makes the same decisions as a real cluster, deterministically."""
 
 import json
 from pathlib import Path
@@ -57,7 +57,9 @@ def test_a_plan_is_deployed_loses_nodes_and_gets_them_back(plan: str, capsys: py
     assert simulate(capsys, *argv) == (status, phases)
 
 
-def test_what_finds_no_node_is_told_with_the_reason_and_a_status(plan: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unschedulable_tasks_are_reported_with_a_reason_and_exit_status_1(
+    plan: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     status, [phase] = simulate(capsys, "--nodes", "2", "--cpus", "4", "--label", "disk=ssd", "--services", plan)
     assert status == 1
     assert (phase["running"], phase["waiting"]) == (6, 8)
@@ -76,7 +78,9 @@ def test_nodes_have_generic_resources(tmp_path: Path, capsys: pytest.CaptureFixt
     assert (status, phase["running"], phase["waiting"]) == (1, 4, 1)
 
 
-def test_a_big_cluster_notices_later_as_its_heartbeats_are_further_apart(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_large_cluster_detects_failures_later_because_of_longer_heartbeats(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     _, [_, small] = simulate(capsys, "--nodes", "10", "--tasks", "20", "--fail", "1")
     _, [_, big] = simulate(capsys, "--nodes", "1000", "--tasks", "20", "--fail", "100")
     assert big["seconds"] > small["seconds"] + 5
@@ -123,7 +127,7 @@ def test_nodes_that_fail_and_come_back_get_exactly_their_share_again() -> None:
             tasks = [task for task in cluster.wanted() if task.status.state == TaskState.TASK_STATE_RUNNING]
             assert len(tasks) == 1000
             counts = [sum(1 for task in tasks if task.node_id == node) for node in nodes]
-            # Exactly what was lost came back, and no more was moved than that.
+            # The returned nodes get their original share, with no unnecessary moves.
             assert set(counts) == {5}
             assert sum(1 for task in tasks if task.moves) == 100
 

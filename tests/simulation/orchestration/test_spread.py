@@ -25,7 +25,7 @@ def test_a_start_first_update_preserves_the_spread(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(130, 140))
-def test_so_it_is_over_zones(seed: int) -> None:
+def test_a_start_first_update_preserves_the_spread_over_zones(seed: int) -> None:
     async def story() -> None:
         async with World(seed).alive(0) as world:
             zone_of = {await world.add_node({"zone": zone}): zone for zone in "aaabbb"}
@@ -42,7 +42,7 @@ def test_so_it_is_over_zones(seed: int) -> None:
 
 
 async def update_image(world: World, service_id: str, image: str) -> None:
-    """Update a service, and wait until none but the new tasks run."""
+    """Update a service's image, and wait until only new tasks run."""
     await world.update(service_id, lambda spec: setattr(spec.task.container, "image", image))
 
     def done() -> bool:

@@ -31,7 +31,7 @@ class Shop(Followed):
     def __post_init__(self):
         super().__post_init__()
         self.broken, self.command_lasts = set(), 30
-        # (service, version) of each replica that was created, and of each release command that was.
+        # The (service, version) of every created replica and release command task.
         self.replicas, self.commands = {}, {}
         check = self.ledger._after_each
 
@@ -218,7 +218,7 @@ async def test_new_leaders_continue_a_release_and_its_rollback(seed):
 
 
 @on_virtual_time
-async def test_a_retried_release_command_continues_the_release_and_keeps_changes_by_hand():
+async def test_a_retried_release_command_continues_the_release_and_keeps_manual_changes():
     async with shop() as world:
         world.command_lasts = 1
         await world.deploy(migrating(1))
@@ -283,7 +283,7 @@ async def test_a_failed_job_is_not_run_again_and_its_dependents_keep_their_versi
 
 @pytest.mark.parametrize("ending", ["promote", "service promote", "abort", "service abort", "revert"])
 @on_virtual_time
-async def test_a_quiet_canary_holds_the_release(ending):
+async def test_a_canary_with_too_few_requests_holds_the_release(ending):
     def text(version):
         return file(web=app(version, QUIET_CANARY), worker=app(version), nightly=cron(version))
 
@@ -353,7 +353,7 @@ async def test_a_superseded_release_is_rolled_back_with_the_one_that_fails():
 
 
 @on_virtual_time
-async def test_a_service_that_is_pruned_after_a_superseded_update_comes_back_with_its_completed_version():
+async def test_a_pruned_service_is_restored_with_its_last_completed_version():
     async with shop() as world:
         await world.follow(file(old=app(1), web=app(1)), prune=True)
         await world.push(file(old=app(2), web=app(2, deploy=NOWHERE)))
@@ -413,7 +413,7 @@ async def test_a_revert_whose_release_command_fails_leaves_no_paused_update():
 
 
 @on_virtual_time
-async def test_a_rollback_leaves_a_database_unless_its_own_update_failed():
+async def test_a_rollback_skips_a_database_unless_its_own_update_failed():
     async with shop() as world:
         await world.follow(file(db=db(1), api=app(1), web=app(1, depends_on=["db", "api"])))
         await world.push(file(db=db("bad"), api=app(1), web=app(1, depends_on=["db", "api"])))
@@ -431,7 +431,7 @@ async def scale(world, name, replicas):
 
 
 @on_virtual_time
-async def test_a_rollback_leaves_a_database_that_was_scaled_to_zero_after_its_update():
+async def test_a_rollback_skips_a_database_that_was_scaled_to_zero_after_its_update():
     async with shop() as world:
         await world.deploy(file(db=db(1), web=app(1, depends_on=["db"])))
         await world.deploy(file(db=db(2), web=app("bad", depends_on=["db"])))
@@ -442,7 +442,7 @@ async def test_a_rollback_leaves_a_database_that_was_scaled_to_zero_after_its_up
 
 
 @on_virtual_time
-async def test_a_mix_is_shown_however_often_the_service_is_scaled():
+async def test_mixed_versions_are_reported_even_after_repeated_scaling():
     async with shop() as world:
         await world.deploy(file(db=db(1), web=app(1, depends_on=["db"])))
         await world.deploy(file(db=db(2), web=app("bad", depends_on=["db"])), on_failure=ON_FAILURE_ROLLBACK)
@@ -464,7 +464,7 @@ async def test_a_rollback_restores_a_pruned_service_but_not_onto_a_converted_vol
 
 
 @on_virtual_time
-async def test_a_mix_is_shown_until_a_release_completes():
+async def test_mixed_versions_are_reported_until_a_release_completes():
     async with shop() as world:
         for database, web, is_mixed in ((1, 1, False), (2, "bad", True), (2, "bad too", True), (2, 2, False)):
             await world.deploy(file(db=db(database), web=app(web, depends_on=["db"])), on_failure=ON_FAILURE_ROLLBACK)
@@ -475,7 +475,7 @@ async def test_a_mix_is_shown_until_a_release_completes():
 
 
 @on_virtual_time
-async def test_a_service_that_was_unhealthy_before_fails_no_release():
+async def test_an_already_unhealthy_service_does_not_fail_a_release():
     async with shop() as world:
         await world.deploy(file(web=app(1), importer=app("bad")), detach=True)
         await world.deploy(file(web=app(2), importer=app("bad")), on_failure=ON_FAILURE_ROLLBACK)

@@ -28,7 +28,7 @@ def test_a_stopped_service_runs_nothing_and_starts_again_with_all_replicas(condi
     run(story())
 
 
-def test_a_stopped_global_service_and_job_go_on_when_they_are_started() -> None:
+def test_a_stopped_global_service_and_job_resume_when_started() -> None:
     async def story() -> None:
         async with World(131).alive(2) as world:
             world.crashing = lambda task: 30.0 if task.service_annotations.name == "job" else None

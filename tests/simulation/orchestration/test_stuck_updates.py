@@ -1,4 +1,4 @@
-"""Stories of what else happens to a service while its update is stuck, or after it has failed."""
+"""Crashes, drains and other events during a stuck or failed update."""
 
 import asyncio
 
@@ -79,7 +79,7 @@ def test_after_a_reboot_the_old_version_comes_back_if_the_new_one_fits_nowhere(s
 
 @pytest.mark.parametrize("crashes_first", [False, True])
 @pytest.mark.parametrize("start_first", [False, True])
-def test_a_task_that_waits_for_its_restart_is_not_given_up_for_one_that_fits_nowhere(start_first, crashes_first):
+def test_a_pending_restart_is_not_dropped_for_an_unschedulable_new_task(start_first, crashes_first):
     async def story():
         async with World(231).alive(1) as world:
             web_id = await running(world, web(1, start_first=start_first), 1)
@@ -134,7 +134,7 @@ def test_a_crashed_task_keeps_its_version_though_the_failed_update_publishes_a_p
 
 @pytest.mark.parametrize("action", [0, ROLLBACK])
 @pytest.mark.parametrize("condition", [RestartPolicy.CONDITION_NONE, RestartPolicy.CONDITION_ON_FAILURE])
-def test_a_task_that_has_done_its_work_does_not_run_again_because_an_update_failed_before(condition, action):
+def test_a_failed_update_does_not_cause_a_completed_task_to_run_again(condition, action):
     async def story():
         async with World(234).alive(1) as world:
             spec = web(1)
@@ -204,7 +204,7 @@ def test_a_leader_whose_clock_is_behind_comes_to_the_same_verdict():
     run(story())
 
 
-def test_a_new_leader_gives_no_verdict_before_the_nodes_could_report():
+def test_a_new_leader_waits_for_node_reports_before_completing_an_update():
     async def story():
         async with World(238).alive(1) as world:
             web_id = await running(world, web(1), 1)
@@ -249,7 +249,7 @@ def test_the_rollback_of_a_service_without_tasks_ends(why):
 
 
 @pytest.mark.parametrize("job_ends", ["well", "badly", "badly again and again"])
-def test_an_update_waits_for_a_job_while_that_runs_and_no_longer_than_its_deadline_after(job_ends):
+def test_an_update_waits_for_a_running_job_but_not_for_a_failing_one(job_ends):
     async def story():
         async with World(241).alive(1) as world:
             web_id = await running(world, web(1), 1)
@@ -275,7 +275,7 @@ def test_an_update_waits_for_a_job_while_that_runs_and_no_longer_than_its_deadli
     run(story())
 
 
-def test_resume_tries_a_slot_again_whose_task_may_not_restart():
+def test_resume_retries_a_slot_whose_task_may_not_restart():
     async def story():
         async with World(242).alive(1) as world:
             world.crashing = bad_crashes
@@ -293,7 +293,7 @@ def test_resume_tries_a_slot_again_whose_task_may_not_restart():
     run(story())
 
 
-def test_a_drain_does_not_wait_for_a_held_update_that_fits_nowhere():
+def test_a_drain_does_not_wait_for_a_paused_unschedulable_update():
     async def story():
         async with World(243).alive(2) as world:
             web_id = await running(world, web(1), 1)
@@ -307,7 +307,7 @@ def test_a_drain_does_not_wait_for_a_held_update_that_fits_nowhere():
     run(story())
 
 
-def test_failures_up_to_exactly_the_ratio_are_borne():
+def test_failures_up_to_exactly_the_ratio_are_tolerated():
     async def story():
         async with World(244).alive(2) as world:
             world.crashing = lambda task: bad_crashes(task) if task.slot <= 7 else None
@@ -323,7 +323,7 @@ def test_failures_up_to_exactly_the_ratio_are_borne():
 
 
 @pytest.mark.parametrize("start_first", [False, True])
-def test_beside_an_older_manager_no_task_is_on_standby_and_an_update_still_ends(start_first):
+def test_an_update_finishes_without_standby_tasks_at_feature_level_3(start_first):
     def lower_level(tx):
         cluster = Cluster()
         cluster.CopyFrom(next(iter(tx.clusters)))

@@ -1,4 +1,4 @@
-"""Stories of drains, evictions and rebalancing: each keeps the service's update order and pace."""
+"""Drains, evictions and rebalancing respect the service's update order and pace."""
 
 import asyncio
 
@@ -28,7 +28,7 @@ def on_ssd(replicas, start_first=False):
 
 @pytest.mark.parametrize("how", ["drain", "eviction", "rebalance"])
 @pytest.mark.parametrize("start_first", [False, True])
-def test_a_move_keeps_order_parallelism_and_delay_also_under_new_leaders(how, start_first):
+def test_a_move_respects_order_parallelism_and_delay_across_a_failover(how, start_first):
     async def story():
         async with World(220).alive(0) as world:
             first = await world.add_node(SSD)
@@ -62,7 +62,7 @@ def test_a_move_keeps_order_parallelism_and_delay_also_under_new_leaders(how, st
 
 
 @pytest.mark.parametrize("how", ["drain", "eviction"])
-def test_while_the_other_nodes_are_full_tasks_run_on_and_then_move_one_by_one(how):
+def test_tasks_keep_running_while_other_nodes_are_full_and_then_move_one_by_one(how):
     async def story():
         async with World(221).alive(0) as world:
             first = await world.add_node(SSD, cpus=6)
@@ -110,7 +110,7 @@ def test_a_drain_empties_a_node_of_a_service_with_one_task_per_node(nodes):
     run(story())
 
 
-def test_a_drain_goes_no_further_while_the_moved_task_does_not_start():
+def test_a_drain_pauses_while_the_replacement_task_does_not_start():
     async def story():
         async with World(223).alive(1) as world:
             [first] = world.agents

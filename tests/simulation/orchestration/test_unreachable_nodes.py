@@ -50,7 +50,7 @@ async def test_a_replacement_task_starts_after_lost_after(world: Weather, replic
 
 
 @story(2)
-async def test_never_holds_through_an_update_until_the_node_is_drained(world: Weather) -> None:
+async def test_lost_after_never_prevents_replacement_until_the_node_is_drained(world: Weather) -> None:
     spec = world.spec("db")
     spec.lost_after.never = True
     service_id = await world.deploy(spec)
@@ -91,7 +91,7 @@ async def test_a_short_deadline_waits_for_the_replacement_task_of_an_unreachable
 
 
 @story(3)
-async def test_what_nothing_has_replaced_runs_on(world: Weather) -> None:
+async def test_unreplaced_tasks_keep_running_when_their_node_returns(world: Weather) -> None:
     machine = world.machines[0]
     full, once = world.spec("full", 3), world.spec("once", on=machine)
     full.task.placement.max_replicas = 1
@@ -107,7 +107,7 @@ async def test_what_nothing_has_replaced_runs_on(world: Weather) -> None:
 
 
 @story(2)
-async def test_a_job_that_succeeded_meanwhile_is_complete(world: Weather) -> None:
+async def test_a_job_that_succeeded_on_an_unreachable_node_is_complete(world: Weather) -> None:
     service_id = await world.deploy(world.job("job", on=world.machines[0]))
     await away(40, world.machines[0])
     assert len(world.runs(service_id)) == 1
@@ -128,7 +128,7 @@ async def test_a_job_that_succeeded_on_a_node_that_was_given_up_does_not_run_aga
 
 
 @story(3)
-async def test_when_both_run_the_service_keeps_its_spread(world: Weather) -> None:
+async def test_a_returned_task_is_kept_over_its_replacement_to_restore_the_spread(world: Weather) -> None:
     service_id = await world.deploy(world.spec("web", 3))
     before = world.programs(service_id)
     await away(20, world.machines[0])
@@ -146,7 +146,7 @@ async def test_a_returned_single_replica_is_kept_only_if_it_has_the_data(world: 
 
 
 @story(3)
-async def test_a_replacement_task_is_not_stopped_for_a_task_that_went_with_its_machine(world: Weather) -> None:
+async def test_a_replacement_task_is_kept_if_the_original_died_with_its_machine(world: Weather) -> None:
     service_id = await world.deploy(world.spec("web", 3))
     await world.machines[0].lose_power()
     await asyncio.sleep(20)
@@ -168,7 +168,7 @@ async def test_a_service_that_was_stopped_meanwhile_stops_on_the_node_that_retur
 
 
 @story(4)
-async def test_a_leader_that_was_alone_ends_nothing_and_withdraws_nothing(world: Weather) -> None:
+async def test_an_isolated_leader_stops_no_tasks_and_removes_no_endpoints(world: Weather) -> None:
     service_id = await world.deploy(world.spec("web", 8))
     before = world.programs(service_id)
     for machine in world.machines:
@@ -183,7 +183,7 @@ async def test_a_leader_that_was_alone_ends_nothing_and_withdraws_nothing(world:
 
 
 @story(4)
-async def test_when_most_nodes_die_at_once_replacement_tasks_come_after_a_minute_and_slowly(world: Weather) -> None:
+async def test_replacements_are_delayed_and_throttled_when_most_nodes_fail_at_once(world: Weather) -> None:
     service_id = await world.deploy(world.spec("web", 4))
     for machine in world.machines[1:]:
         await machine.lose_power()
@@ -204,7 +204,7 @@ async def test_a_new_leader_waits_for_a_worker_that_is_slow_to_find_it(world: We
 
 
 @story(3)
-async def test_a_daemon_that_stops_in_order_is_waited_for_also_by_the_next_leader(world: Weather) -> None:
+async def test_an_announced_daemon_restart_delays_replacement_across_a_failover(world: Weather) -> None:
     service_id = await world.deploy(world.spec("web", 3))
     machine, other, _ = world.machines
     await machine.stop(in_order=True)
@@ -218,7 +218,7 @@ async def test_a_daemon_that_stops_in_order_is_waited_for_also_by_the_next_leade
 
 
 @story(2)
-async def test_a_node_that_was_lost_again_and_again_gets_no_healthy_tasks_for_a_while(world: Weather) -> None:
+async def test_a_flapping_node_temporarily_gets_no_new_tasks(world: Weather) -> None:
     spec = world.spec("web", 2)
     spec.rebalance = RebalancePolicy.REBALANCE_POLICY_ON_JOIN
     service_id = await world.deploy(spec)

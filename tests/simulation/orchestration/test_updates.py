@@ -1,4 +1,4 @@
-"""Stories of updates and rollbacks on virtual time: order, failures, what supersedes what."""
+"""Updates and rollbacks on virtual time: ordering, failures and superseding specs."""
 
 import copy
 
@@ -13,7 +13,7 @@ from tests.simulation.virtual_time import run
 RUNNING = TaskState.TASK_STATE_RUNNING
 
 
-def test_a_rolling_update_replaces_all_and_never_runs_more_or_fewer_than_it_may() -> None:
+def test_a_rolling_update_replaces_all_tasks_within_its_parallelism() -> None:
     async def story() -> None:
         async with World(14).alive(3) as world:
             spec = web(6)
@@ -35,14 +35,14 @@ def test_a_rolling_update_replaces_all_and_never_runs_more_or_fewer_than_it_may(
             assert fewest == 4
             assert {t.spec.container.image for t in world.up(web_id)} == {"app:2"}
             assert len(world.up(web_id)) == 6
-            # Three rounds of two with two delays between, and the monitor afterwards.
+            # Three batches of two tasks, two delays between them, and then the monitor time.
             assert world.clock.now() - began >= 2 * 3 + 5
             assert world.rules.max_running[web_id] == 6
 
     run(story())
 
 
-def test_start_first_never_runs_fewer() -> None:
+def test_start_first_never_drops_below_the_replica_count() -> None:
     async def story() -> None:
         async with World(15).alive(3) as world:
             spec = web(4)
@@ -144,7 +144,7 @@ def test_a_rollback_that_fails_pauses() -> None:
     run(story())
 
 
-def test_an_update_that_continues_ignores_failures() -> None:
+def test_failure_action_continue_ignores_failures() -> None:
     async def story() -> None:
         async with World(19).alive(3) as world:
             world.crashing = lambda task: 1.0 if task.spec.container.image == "bad" and task.slot > 1 else None
@@ -158,7 +158,7 @@ def test_an_update_that_continues_ignores_failures() -> None:
     run(story())
 
 
-def test_failures_up_to_the_ratio_are_borne() -> None:
+def test_failures_up_to_the_ratio_are_tolerated() -> None:
     async def story() -> None:
         async with World(20).alive(3) as world:
             world.crashing = lambda task: 1.0 if task.spec.container.image == "bad" and task.slot == 2 else None
@@ -188,7 +188,7 @@ def test_a_newer_spec_supersedes_the_update_in_progress() -> None:
     run(story())
 
 
-def test_a_manual_rollback_goes_back_and_a_second_one_returns() -> None:
+def test_a_second_manual_rollback_undoes_the_first() -> None:
     async def story() -> None:
         async with World(22).alive(3) as world:
             web_id = await world.create(web(3))
@@ -207,7 +207,7 @@ def test_a_manual_rollback_goes_back_and_a_second_one_returns() -> None:
     run(story())
 
 
-def test_force_update_restarts_all_and_a_mere_change_of_replicas_none() -> None:
+def test_force_update_restarts_all_tasks_but_scaling_restarts_none() -> None:
     async def story() -> None:
         async with World(23).alive(3) as world:
             web_id = await world.create(web(3))
@@ -224,7 +224,7 @@ def test_force_update_restarts_all_and_a_mere_change_of_replicas_none() -> None:
     run(story())
 
 
-def test_an_update_that_continues_ends_although_history_is_deleted_faster_than_it_watches() -> None:
+def test_an_update_finishes_even_if_task_history_is_reaped_during_the_monitor_time() -> None:
     async def story() -> None:
         async with World(24, Faults(step=(0.01, 0.02))).alive(3) as world:
             world.crashing = lambda task: 0.05 if task.spec.container.image == "bad" and task.slot > 1 else None
@@ -239,13 +239,13 @@ def test_an_update_that_continues_ends_although_history_is_deleted_faster_than_i
                 lambda: world.store.services.get(web_id).update_status.state == UpdateStatus.STATE_COMPLETED, 60
             )
             assert world.clock.now() - began < 30
-            # Whose witness the updater was is history like the others now.
+            # After the update, the tasks that it was judged by are reaped like other history.
             await world.until(lambda: all(len(world.store.tasks.by("slot", (web_id, n))) <= 6 for n in (1, 2, 3, 4)))
 
     run(story())
 
 
-def test_stop_first_holds_for_as_long_as_the_old_task_may_take_to_stop() -> None:
+def test_stop_first_waits_for_the_old_tasks_full_grace_period() -> None:
     async def story() -> None:
         async with World(25, Faults(stop=(85, 90))).alive(2) as world:
             spec = web(2)
@@ -262,7 +262,7 @@ def test_stop_first_holds_for_as_long_as_the_old_task_may_take_to_stop() -> None
     run(story())
 
 
-def test_what_has_to_leave_its_node_has_stopped_before_another_starts_in_its_place() -> None:
+def test_an_evicted_task_stops_before_its_replacement_starts() -> None:
     async def story() -> None:
         async with World(28, Faults(stop=(20, 25))).alive(0) as world:
             nodes = [await world.add_node({"disk": "ssd"}) for _ in range(2)]
@@ -286,7 +286,7 @@ def test_what_has_to_leave_its_node_has_stopped_before_another_starts_in_its_pla
 @pytest.mark.parametrize(
     ("action", "ratio"), [(UpdateConfig.FAILURE_ACTION_CONTINUE, 0.0), (UpdateConfig.FAILURE_ACTION_PAUSE, 0.25)]
 )
-def test_an_update_that_starts_first_and_bears_failures_ends(
+def test_a_start_first_update_with_tolerated_failures_completes(
     action: "UpdateConfig.FailureAction.ValueType", ratio: float
 ) -> None:
     async def story() -> None:

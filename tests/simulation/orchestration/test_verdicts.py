@@ -1,4 +1,4 @@
-"""Stories of updates that meet lost nodes, new leaders and no room: each ends, and its verdict is true."""
+"""Updates finish with the correct result despite lost nodes, failovers and lack of capacity."""
 
 import asyncio
 
@@ -53,7 +53,7 @@ def test_a_node_lost_in_the_middle_does_not_change_the_verdict(start_first, lost
 
 
 @pytest.mark.parametrize(("crash_after", "expected"), [(1.0, PAUSED), (20.0, COMPLETED)])
-def test_new_leaders_judge_as_the_first_would_have(crash_after, expected):
+def test_a_failover_does_not_change_the_update_result(crash_after, expected):
     async def story():
         async with World(201).alive(3) as world:
             spec = web(3)
@@ -68,7 +68,7 @@ def test_new_leaders_judge_as_the_first_would_have(crash_after, expected):
             agent = world.agents[first.node_id]
             agent.running.discard(first.id)
             await agent.report(first.id, TaskState.TASK_STATE_FAILED, "killed")
-            # Longer than the deadline.
+            # The time without a leader exceeds the update's deadline.
             await asyncio.sleep(700)
             world.start_leader()
             assert await verdict(world, web_id) == expected
@@ -113,7 +113,7 @@ def test_an_update_that_fits_nowhere_stops_nothing_and_fails_at_its_deadline(cha
     run(story())
 
 
-def test_without_a_deadline_of_its_own_a_task_that_never_starts_fails_after_ten_minutes():
+def test_a_task_that_never_starts_fails_at_the_default_ten_minute_deadline():
     async def story():
         async with World(203).alive(1) as world:
             web_id = await running(world, web(1, start_first=True), 1)
@@ -143,7 +143,7 @@ def test_an_old_task_that_crashes_during_a_stuck_update_comes_back_in_its_own_ve
 
 
 @pytest.mark.parametrize("start_first", [False, True])
-def test_a_paused_update_finishes_the_slot_that_it_began_and_goes_on_when_resumed(start_first):
+def test_a_paused_update_finishes_its_current_slot_and_continues_when_resumed(start_first):
     async def story():
         async with World(205, Faults(step=(1, 2))).alive(3) as world:
             spec = web(3, start_first=start_first)
@@ -164,7 +164,7 @@ def test_a_paused_update_finishes_the_slot_that_it_began_and_goes_on_when_resume
 
 
 @pytest.mark.parametrize(("mended", "expected"), [(True, COMPLETED), (False, PAUSED)])
-def test_resuming_after_a_failure_judges_the_slot_anew(mended, expected):
+def test_resuming_after_a_failure_evaluates_the_slot_again(mended, expected):
     async def story():
         async with World(206).alive(3) as world:
             world.crashing = lambda task: 1.0 if task.spec.container.image == "app:2" else None
@@ -180,7 +180,7 @@ def test_resuming_after_a_failure_judges_the_slot_anew(mended, expected):
     run(story())
 
 
-def test_room_that_is_free_beside_two_old_tasks_is_promised_to_one_successor_only():
+def test_spare_capacity_is_promised_to_only_one_replacement_task():
     async def story():
         async with World(207).alive(1, memory=3 * GIB) as world:
             spec = web(2)
@@ -200,7 +200,7 @@ def test_room_that_is_free_beside_two_old_tasks_is_promised_to_one_successor_onl
 
 
 @pytest.mark.parametrize("kind", ["stop-first", "start-first", "global"])
-def test_pressure_refuses_no_task_that_takes_anothers_place_but_any_more(kind):
+def test_a_node_under_pressure_accepts_replacement_tasks_but_no_additional_ones(kind):
     async def story():
         async with World(208).alive(1) as world:
             spec = web(1, start_first=kind == "start-first")
@@ -240,7 +240,7 @@ def test_a_global_service_leaves_the_nodes_that_new_constraints_exclude_at_the_u
     run(story())
 
 
-def test_constraints_that_its_node_fulfils_reach_a_task_without_a_restart():
+def test_constraints_that_the_node_satisfies_are_applied_without_a_restart():
     async def story():
         async with World(210).alive(0) as world:
             first = await world.add_node({"zone": "east"})
@@ -271,7 +271,7 @@ def test_a_task_that_waits_for_a_node_is_replaced_when_its_constraints_are_corre
     run(story())
 
 
-def test_an_update_that_waits_in_vain_for_another_service_fails_at_its_deadline():
+def test_an_update_blocked_by_a_dependency_fails_at_its_deadline():
     async def story():
         async with World(212).alive(1) as world:
             db_id = await running(world, web(1, "db"), 1)

@@ -21,7 +21,7 @@ def database(replicas: int, volume: str, *, follows: bool = True) -> ServiceSpec
 
 
 async def report(world: World, node_id: str, *names: str) -> None:
-    """The node has volumes."""
+    """Make the node report these volumes."""
     await world.change_node(node_id, lambda node: node.description.volumes.extend(Volume(name=one) for one in names))
 
 
@@ -47,7 +47,7 @@ def test_a_task_stays_with_its_volume_even_if_it_has_to_wait_for_the_node() -> N
     run(story())
 
 
-def test_without_affinity_it_goes_where_there_is_room() -> None:
+def test_without_volume_affinity_tasks_spread_over_all_nodes() -> None:
     async def story() -> None:
         async with World(2).alive(3) as world:
             holder = next(iter(world.agents))
@@ -58,7 +58,7 @@ def test_without_affinity_it_goes_where_there_is_room() -> None:
     run(story())
 
 
-def test_a_volume_that_nobody_has_binds_nobody() -> None:
+def test_a_volume_that_exists_on_no_node_does_not_constrain_placement() -> None:
     async def story() -> None:
         async with World(3).alive(3) as world:
             db = await world.create(database(3, "new"))
@@ -67,7 +67,7 @@ def test_a_volume_that_nobody_has_binds_nobody() -> None:
     run(story())
 
 
-def test_every_slot_has_a_volume_of_its_own() -> None:
+def test_each_slot_follows_its_templated_volume() -> None:
     async def story() -> None:
         async with World(4).alive(4) as world:
             order = list(world.agents)[:3]
@@ -75,7 +75,7 @@ def test_every_slot_has_a_volume_of_its_own() -> None:
                 await report(world, node_id, f"db-{slot}")
             db = await world.create(database(3, "{{.Service.Name}}-{{ .Task.Slot }}"))
             await world.until(lambda: nodes_of(world, db) == order)
-            # The first one's node goes; it waits, and the others do not care.
+            # When the first slot's node fails, that slot waits and the other slots are unaffected.
             await world.kill(order[0])
             await world.until(lambda: any(t.status.state == PENDING and t.slot == 1 for t in world.tasks(db)))
             assert [t.node_id for t in world.up(db) if t.slot > 1] == order[1:]
@@ -83,7 +83,7 @@ def test_every_slot_has_a_volume_of_its_own() -> None:
     run(story())
 
 
-def test_a_volume_that_was_removed_binds_nobody_any_longer() -> None:
+def test_a_removed_volume_no_longer_constrains_placement() -> None:
     async def story() -> None:
         async with World(5).alive(3) as world:
             holder, other = list(world.agents)[:2]
@@ -99,7 +99,7 @@ def test_a_volume_that_was_removed_binds_nobody_any_longer() -> None:
     run(story())
 
 
-def test_the_old_task_runs_on_when_changed_options_cannot_be_mounted() -> None:
+def test_the_old_task_keeps_running_when_changed_volume_options_cannot_be_mounted() -> None:
     async def story() -> None:
         async with World(6).alive(1) as world:
             spec = database(1, "share", follows=False)

@@ -27,8 +27,8 @@ from flota.v1.users_pb2 import Owner
 from tests.simulation.orchestration.followed import Followed, followed
 from tests.simulation.scenes import on_virtual_time
 
-# ok: succeeds. warns: succeeds, and says what it skipped. fails: ends with a cause. waits: says on what, and times out.
-# -: the condition does not apply to the command.
+# Expected results. ok: succeeds. warns: succeeds and reports skipped work. fails: fails with a cause. waits: reports
+# the blocker and times out. A dash means that the condition does not apply to the command.
 TABLE = """
 command                down   paused drained no_place crash  exit_0 leader
 create                 ok     ok     ok      waits    fails  ok     ok
@@ -83,7 +83,7 @@ class Swarm(Followed):
 
 @dataclass
 class Result:
-    """How a command has ended, and what it has said. It observes the wait as a display does."""
+    """A command's result and its messages. Also serves as the wait's progress observer."""
 
     end: str = "ok"
     said: list[str] = field(default_factory=list)
@@ -323,7 +323,7 @@ def running(world, name):
 
 
 @on_virtual_time
-async def test_the_first_batch_proves_the_version():
+async def test_a_bad_version_gets_no_further_than_the_first_batch():
     async with followed(kind=Swarm) as world:
         await deploy(world, stack(web={"deploy": {"replicas": 10}}))
         good = world.lifetime
@@ -338,7 +338,7 @@ async def test_the_first_batch_proves_the_version():
 
 
 @on_virtual_time
-async def test_a_slot_without_a_node_holds_up_neither_other_slots_nor_dependents():
+async def test_a_slot_without_a_node_blocks_neither_other_slots_nor_dependents():
     def text(version):
         limit = {"replicas": 3, "placement": {"max_replicas_per_node": 1}}
         image = {"image": f"app:{version}"}

@@ -1,6 +1,7 @@
-"""Storms in which nodes are only away: partitions (one-way too), stalls, restarts, slow starts, flapping links, lost
-quorum and new leaders, during updates, rollbacks, drains, jobs and rebalancing. The promises of promises.py hold
-throughout, and afterwards every slot has one program, which gets traffic.
+"""Random temporary node faults during updates, rollbacks, drains, jobs and rebalancing.
+
+The faults are partitions (including one-way), stalls, restarts, slow starts, flapping links, quorum loss and failovers.
+The guarantees in promises.py must hold throughout. Afterwards every slot must have one program, which gets traffic.
 
 `make soak SEEDS=2000` runs more seeds (seeds.py).
 """
@@ -20,7 +21,7 @@ ALWAYS = 4
 
 
 @pytest.mark.parametrize("seed", seeds(ALWAYS))
-def test_promises_hold_in_any_weather_and_all_is_calm_after_it(seed: int) -> None:
+def test_guarantees_hold_under_random_node_faults_and_the_swarm_recovers(seed: int) -> None:
     run(weather(seed))
 
 

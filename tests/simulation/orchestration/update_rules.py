@@ -1,9 +1,12 @@
-"""What users are promised about updates, moves and restarts; checked after every transaction, beside rules.py.
+"""The invariants of updates, moves and restarts. Like rules.py, they are checked after every transaction.
 
-1. When an update is completed, no running task on a node that answers has the old version, and the new one has run.
-2. A running task is replaced only by one that has a node, or is sure of the old one's.
-3. A task is evicted only from a node that fails its own constraints, or lacks what it reserves.
-4. A slot has used up no more restart attempts than its programs have failed.
+1. When an update completes, the new version has run, and no running task on a reachable node has the old version.
+
+2. A running task is stopped only for a replacement that has a node, or is certain to get the old task's node.
+
+3. A task is evicted only from a node that violates its constraints or lacks its reserved resources.
+
+4. A slot never uses more restart attempts than it has had failures.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ _ENDED = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.
 
 
 class UpdateRules:
-    """Compares tasks and services with what they were at the last poll."""
+    """Checks the invariants by comparing tasks and services with their state at the last check."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -76,7 +79,7 @@ class UpdateRules:
         if newly_evicted and node and unchanged and node_fits(task.spec.placement.constraints, node):
             yield f"{task.id} is evicted from a node that fulfils its constraints"
         stopped = before.desired_state == before.status.state == _RUNNING < task.desired_state and not task.on_trial
-        # Beside a manager of an older release no task is on standby.
+        # Standby tasks require feature level 4.
         stopped = stopped and store.cluster is not None and store.cluster.feature_level >= 4
         if stopped and task.decisions and task.decisions[-1].text.startswith(("replaced by", "moved", "stops first")):
             others = [one for one in store.tasks.by("slot", (task.service_id, place_of(task))) if one.id != task.id]

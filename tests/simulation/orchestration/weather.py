@@ -29,7 +29,7 @@ JOB_SECONDS = 8.0
 
 
 class Weather(World):
-    """`machines` take the place of the agents."""
+    """A world whose nodes are `machines` running the real worker logic, instead of simple agents."""
 
     machine_kind, promises_kind = Machine, Promises
 
@@ -37,7 +37,7 @@ class Weather(World):
         super().__post_init__()
         self.machines: list[Machine] = []
         self.term: Term | None = None
-        # The heartbeats that waited for a stalled leader were late: until then it gives all nodes more time.
+        # After a leader stall, the time until which the leader allows all nodes extra time for heartbeats.
         self.patient_until = 0.0
         self.promises = self.promises_kind(self)
         self.ledger = Ledger(self.store, Random(self.seed + 1), self.promises.check)
@@ -57,7 +57,7 @@ class Weather(World):
                 yield self
 
     def spawn(self, work: Coroutine) -> asyncio.Task:
-        """Runs until the world ends, at most."""
+        """Start a background task that is cancelled when the simulation ends."""
         self._agent_tasks.append(self._group.create_task(work))
         return self._agent_tasks[-1]
 
@@ -88,7 +88,7 @@ class Weather(World):
             term.end(Unavailable("this manager does not lead any longer"))
 
     def stall_leader(self, seconds: float) -> None:
-        """Its timers are late by so long, and it has heard nothing meanwhile."""
+        """Freeze the leader for `seconds`. Its timers fire late, and it receives nothing in the meantime."""
         asyncio.get_running_loop().jump(seconds)
         self.patient_until = self.clock.now() + GRACE + seconds
         if self.leader_since is not None:
@@ -98,7 +98,7 @@ class Weather(World):
         """Seconds until the program ends by itself."""
         return JOB_SECONDS if task.HasField("job_iteration") else self.crashing(task)
 
-    # For stories.
+    # Helpers for tests.
 
     def spec(self, name: str, replicas: int | None = 1, *, on: Machine | None = None, volume: bool = False):
         """A service with a published port; global if `replicas` is None."""
@@ -128,9 +128,9 @@ class Weather(World):
         return service_id
 
     def programs(self, service_id: str) -> list[Program]:
-        """Those that run now."""
+        """Return the service's running programs."""
         return [program for program in self.runs(service_id) if program.ended is None]
 
     def runs(self, service_id: str) -> list[Program]:
-        """All that were ever started."""
+        """Return all programs of the service that were ever started."""
         return [program for program in self.promises.programs if program.task.service_id == service_id]

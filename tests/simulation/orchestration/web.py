@@ -1,4 +1,4 @@
-"""The service that stories are about, and how evenly and how whole it runs."""
+"""A sample service for simulations, and helpers that measure its spread and availability."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -32,7 +32,7 @@ def spread(world: World, service_id: str) -> list[int]:
 
 
 class Fewest:
-    """The fewest slots that ran at any time, looked at with every change."""
+    """Records the minimum number of running slots. Wrap a wait's condition with it to sample at every change."""
 
     def __init__(self, world: World, service_id: str) -> None:
         self.world, self.service_id = world, service_id

@@ -1,7 +1,7 @@
-"""A cluster without containers: the real store and leader loops, and agents that drive tasks as workers would.
+"""A cluster without containers: the real store and leader loops, with simulated workers (agents).
 
-Agents are seeded: how long each step takes, what fails, when a node dies or comes back. After every committed
-transaction the rules that must always hold are checked (rules.py).
+A seed determines how long each step takes, which steps fail, and when nodes fail or return. The invariants in rules.py
+are checked after every committed transaction.
 """
 
 import asyncio
@@ -41,24 +41,27 @@ _STEPS = [
 
 @dataclass
 class Faults:
-    """How the world misbehaves; all chances are per step or per second of running."""
+    """Fault settings.
+
+    `step` and `stop` are the ranges of seconds that a task needs to advance one state and to stop.
+    """
 
     step: tuple[float, float] = (0.01, 0.3)
     stop: tuple[float, float] = (0.01, 2.0)
-    # A step fails.
+    # The probability that a step fails.
     refuses: float = 0.0
     # Mean seconds until a running task crashes; 0 = never.
     crash_after: float = 0.0
 
 
 class Agent:
-    """One worker: what it was told of its tasks, and what they do."""
+    """A simulated worker that drives the tasks assigned to its node."""
 
     def __init__(self, world: "World", node_id: str) -> None:
         self.world = world
         self.node_id = node_id
         self.alive = True
-        # Tasks whose container exists and runs on this node, whatever managers think.
+        # The tasks whose containers really run on this node, regardless of their state in the store.
         self.running: set[str] = set()
         self._driving: dict[str, asyncio.Task[None]] = {}
 
@@ -85,7 +88,7 @@ class Agent:
         driver.add_done_callback(lambda _: self._driving.pop(task_id, None))
 
     async def _life(self, task_id: str) -> None:
-        """One step of the task after the other, as long as the node lives and the task is wanted further on."""
+        """Advance a task towards its desired state, pausing while the node is down."""
         faults, rng = self.world.faults, self.world.rng
         while True:
             await self._back()
@@ -133,7 +136,7 @@ class Agent:
             await self.report(task_id, reached)
 
     async def _runs(self, task_id: str) -> bool:
-        """Wait while it runs; True when it ended by itself."""
+        """Wait for a store change or the task's exit. Returns True if the task exited."""
         ends = self.world.lifetime(task_id)
         try:
             async with asyncio.timeout(ends):
@@ -165,7 +168,7 @@ class Agent:
             await changes.next()
 
     async def report(self, task_id: str, state: "TaskState.ValueType", error: str = "") -> None:
-        """What the dispatcher does with a status: only news are taken."""
+        """Store a task status as the dispatcher does, ignoring states that are not newer."""
 
         def change(tx: Transaction) -> None:
             stored = tx.tasks.get(task_id)
@@ -187,7 +190,7 @@ class Agent:
 
 @dataclass
 class World:
-    """Everything of one simulation."""
+    """The complete state of one simulation."""
 
     seed: int
     faults: Faults = field(default_factory=Faults)
@@ -199,11 +202,11 @@ class World:
         self.agents: dict[str, Agent] = {}
         self.rules = Rules(self)
         self.ledger = Ledger(self.store, Random(self.seed + 1), self.rules.check)
-        # Since when the leader leads (virtual seconds); None = there is none.
+        # The virtual time at which the current leader started, or None without a leader.
         self.leader_since: float | None = None
         self.crashing: Callable[[Task], float | None] = self._by_chance
 
-    # What tasks do.
+    # Task behavior.
 
     def _by_chance(self, task: Task) -> float | None:
         mean = self.faults.crash_after
@@ -215,16 +218,16 @@ class World:
         return None if task is None else self.crashing(task)
 
     def end_of(self, task_id: str) -> "TaskState.ValueType":
-        """How a task ends: jobs complete."""
+        """Return a task's final state: COMPLETE for jobs, otherwise FAILED."""
         task = self.store.tasks.get(task_id)
         job = task is not None and task.desired_state == TaskState.TASK_STATE_COMPLETE
         return TaskState.TASK_STATE_COMPLETE if job else TaskState.TASK_STATE_FAILED
 
-    # Life of the cluster.
+    # Cluster lifecycle.
 
     @asynccontextmanager
     async def alive(self, nodes: int = 3, cpus: int = 64, memory: int = 1 << 40) -> AsyncIterator["World"]:
-        """A cluster with a leader and so many nodes, checked at every step, taken down at the end."""
+        """Run a cluster with a leader and `nodes` nodes for the duration of the context."""
         async with asyncio.TaskGroup() as group:
             self._group = group
             self._loops: list[asyncio.Task[None]] = []
@@ -250,7 +253,7 @@ class World:
                     agent.cancel()
 
     def start_leader(self) -> None:
-        """A manager becomes leader: fresh loops over the store as it is."""
+        """Simulate an election by starting fresh leader loops on the current store."""
         context = copy_context()
         context.run(BY_LEADER.set, True)
         self.leader_since = self.clock.now()
@@ -260,7 +263,7 @@ class World:
         ]
 
     def stop_leader(self) -> None:
-        """Leadership is lost, wherever the loops are."""
+        """Simulate loss of leadership by cancelling the leader loops."""
         self.leader_since = None
         for loop in self._loops:
             loop.cancel()
@@ -276,7 +279,7 @@ class World:
         return cluster
 
     async def add_node(self, labels: dict[str, str] | None = None, cpus: int = 64, memory: int = 1 << 40) -> str:
-        """A node joins and is ready."""
+        """Add a ready node, and return its id."""
         node = Node(id=new_id(self.rng))
         node.spec.annotations.labels.update(labels or {})
         node.status.state = NodeState.NODE_STATE_READY
@@ -306,14 +309,14 @@ class World:
         await self.store.update(write)
 
     async def kill(self, node_id: str) -> None:
-        """The node dies with its containers, and managers have noticed."""
+        """Kill a node and its containers, and mark it DOWN."""
         agent = self.agents[node_id]
         agent.alive = False
         agent.running.clear()
         await self.change_node(node_id, lambda node: setattr(node.status, "state", NodeState.NODE_STATE_DOWN))
 
     async def revive(self, node_id: str) -> None:
-        """The node is back, without its containers: its worker says so of every task it still had."""
+        """Bring a killed node back. Its worker reports its former tasks as failed."""
         agent = self.agents[node_id]
         agent.alive = True
         await self.change_node(node_id, lambda node: setattr(node.status, "state", NodeState.NODE_STATE_READY))
@@ -335,7 +338,7 @@ class World:
     # Services, as the control API writes them.
 
     async def create(self, spec: ServiceSpec) -> str:
-        """Create a service; gives back its id."""
+        """Create a service, and return its id."""
         service = Service(id=new_id(self.rng), spec=spec)
         if spec.WhichOneof("mode") in ("replicated_job", "global_job"):
             service.job_status.iteration.index = 0
@@ -344,7 +347,7 @@ class World:
         return service.id
 
     async def change(self, service_id: str, change: Callable[[Service], None]) -> None:
-        """Write a service back, changed."""
+        """Apply `change` to the stored service."""
 
         def write(tx: Transaction) -> None:
             stored = tx.services.get(service_id)
@@ -357,7 +360,7 @@ class World:
         await self.store.update(write)
 
     async def update(self, service_id: str, change: Callable[[ServiceSpec], None]) -> None:
-        """A new spec: the old one becomes the previous, the update status is cleared."""
+        """Update the spec. The old spec becomes the previous spec, and the update status is cleared."""
 
         def new_spec(service: Service) -> None:
             service.previous_spec.CopyFrom(service.spec)
@@ -397,7 +400,7 @@ class World:
 
         await self.store.update(gone)
 
-    # Looking and waiting.
+    # Queries and waits.
 
     def tasks(self, service_id: str) -> list[Task]:
         """All kept tasks of a service."""
@@ -408,7 +411,7 @@ class World:
         return [t for t in self.tasks(service_id) if t.status.state == RUNNING and t.desired_state == RUNNING]
 
     async def until(self, what: Callable[[], bool], within: float = 300.0) -> None:
-        """Wait until a condition holds; virtual seconds."""
+        """Wait up to `within` virtual seconds for a condition."""
         with self.store.watch() as changes:
             try:
                 async with asyncio.timeout(within):
@@ -419,7 +422,7 @@ class World:
                 raise AssertionError(f"not within {within} s:\n{self.snapshot()}") from None
 
     def snapshot(self) -> str:
-        """All tasks, for people who look at a failed run."""
+        """Format all services and tasks, for failure messages."""
         lines = [
             f"{t.service_annotations.name} {t.slot or t.node_id[:5]} {t.id[:5]} v{t.spec_version.index} "
             f"{TaskState.Name(t.desired_state)[11:]}/{TaskState.Name(t.status.state)[11:]} on {t.node_id[:5]} "

@@ -1,4 +1,4 @@
-"""Seeded bugs, each with the invariant that must find it. A bug is a list of replacements: where, name and value."""
+"""Seeded bugs, each with the invariant that must detect it. A bug is a list of (object, name, value) patches."""
 
 from flota.manager.controllers.git_sync import commits, decisions
 from flota.manager.controllers.stacks import admission, members
@@ -14,7 +14,7 @@ def _rolls_back_writers():
 
 
 def _forgets_failed_commits():
-    """A revert is compared only with the last good commit, so it changes nothing of what the failed one has left."""
+    """Compare a revert only with the last good commit, so that the failed commit's changes are not undone."""
     return [(admission.git_sync, "note_commit", lambda tx, name, fields: None)]
 
 
@@ -37,7 +37,7 @@ def _unrelated_commit_hides_a_failure():
     return [(commits, "with_same_content", with_same_content)]
 
 
-# The bug, the invariant, and the seed at which the search begins.
+# Maps each bug's name to its patches, the invariant that detects it, and the first seed to try.
 BUGS = {
     "no order": (_no_order, "no new code without its migration", 0),
     "rolls back writers": (_rolls_back_writers, "no automatic downgrade of a volume's writer", 1),

@@ -1,4 +1,4 @@
-"""The team's stack, and a cluster that runs it. Three invariants are checked after every transaction."""
+"""A sample stack, and a simulated cluster that runs it. Three invariants are checked after every transaction."""
 
 import asyncio
 from dataclasses import dataclass
@@ -23,7 +23,7 @@ class Violation(AssertionError):
 class Layout:
     """How a team writes its Compose file and follows it."""
 
-    # A job of its own, or else the release command of web.
+    # Whether the migration is a separate job, rather than the release command of web.
     migrates_by_job: bool
     # Whether the worker names the service that migrates in `depends_on`.
     worker_depends: bool
@@ -38,7 +38,7 @@ class Layout:
 class Commit:
     code: int = 1
     database: int = 1
-    # What fails: migration, web or worker in this code; the start of this database; or reading the file.
+    # The part that fails: "migration", "web", "worker", "database" or "file". Empty for a good commit.
     flaw: str = ""
 
     @property
@@ -71,7 +71,7 @@ class Commit:
 
 
 class Registry(Servers):
-    """Only the tag of the cache moves."""
+    """A registry in which only the cache image's tag gets new digests."""
 
     async def resolve(self, reference, registry_auth):
         moving = await super().resolve(reference, registry_auth)
@@ -92,7 +92,7 @@ def _migrates(task):
 
 
 class Shop(Followed):
-    """The invariants rest on what the programs do, not on what flota says about them."""
+    """A world that checks the invariants against the programs' real behavior, not against flota's reported state."""
 
     def __post_init__(self):
         super().__post_init__()
@@ -155,7 +155,7 @@ class Shop(Followed):
     def _starts(self, task):
         name, tag = name_of(task), tag_of(task.spec)
         if name in APPLICATION and not _migrates(task):
-            # In the first deploy nothing orders a service that names no dependency, and there is no old schema.
+            # The first deploy is exempt: services without dependencies are unordered, and there is no old schema.
             is_safe = tag in self.migrated or tag == Commit().app_image
             self.require(is_safe, "no new code without its migration", f"{name} starts with {tag}")
         elif name == "db" and not tag.endswith("-broken"):

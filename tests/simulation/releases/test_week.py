@@ -1,4 +1,4 @@
-"""A team's week keeps the five invariants of a release, and each invariant finds its seeded bug."""
+"""A simulated week of deploys upholds the five release invariants, and each invariant detects its seeded bug."""
 
 import pytest
 

@@ -1,7 +1,7 @@
-"""A team's week, chosen by a seed: commits, reverts, new digests, changes by hand, drains and leader changes.
+"""Simulates a team's week from a seed: commits, reverts, new digests, manual changes, drains and failovers.
 
-Actions come in bursts, so that they hit running releases. After each burst the state that flota shows is compared with
-what runs. Every evening the team ends what it has begun, and the last good commit has to run.
+Actions come in bursts, so that they hit releases in progress. After each burst, flota's reported state is compared with
+the running tasks. Every evening the team undoes its manual interventions, and the last good commit must then run.
 """
 
 import asyncio
@@ -42,12 +42,12 @@ def layout_of(seed):
 class Team:
     def __init__(self, world, seed):
         self.world, self.rng, self.layout = world, Random(f"team {seed}"), layout_of(seed)
-        # By the id in the repository.
+        # The commits, by their id in the repository.
         self.commits = {"c1": Commit()}
         self.tip = Commit()
         self.codes = self.digests = 1
         self.good_digest = digest("1")
-        # What users have done to the stack since the last evening.
+        # Manual changes to the stack since the last evening.
         self.replicas, self.drained, self.is_suspended, self.has_aborted = 0, None, False, False
         self.has_paused = False
 
@@ -72,7 +72,7 @@ class Team:
                 self._check_state()
             await self._evening()
 
-    # What the team does.
+    # The team's actions.
 
     async def good_commit(self):
         self._push(self._next(""))
@@ -84,7 +84,7 @@ class Team:
         self._push(self.tip)
 
     async def revert(self):
-        """Back to the last good code. The team knows that its database cannot be downgraded."""
+        """Push a revert to the last good code, without downgrading the database."""
         older = [one for one in self.commits.values() if not one.flaw and one.code < self.tip.code]
         self._push(Commit(older[-1].code if older else 1, self.tip.database))
 
@@ -108,13 +108,13 @@ class Team:
         await self._edit("worker", lambda spec: setattr(spec.replicated, "replicas", self.replicas))
 
     async def drain(self):
-        """Any node but that of the database's volume."""
+        """Drain a random node other than the database's node."""
         await self._activate()
         self.drained = self.rng.choice(list(self.world.agents)[1:])
         await self.world.set_availability(self.drained, NodeAvailability.NODE_AVAILABILITY_DRAIN)
 
     async def change_leader(self):
-        """At the next write of the stack's release, if there is one soon."""
+        """Trigger a failover during one of the release's next writes, if they happen soon."""
         with self.world.store.watch("stack_run", "followed_stack") as changes, suppress(TimeoutError):
             async with asyncio.timeout(_POLL_INTERVAL):
                 for _ in range(self.rng.randint(1, 4)):
@@ -164,7 +164,7 @@ class Team:
         if self.drained:
             await self.world.set_availability(self.drained, NodeAvailability.NODE_AVAILABILITY_ACTIVE)
 
-    # What has to come of it.
+    # Checks of the expected outcome.
 
     @property
     def _shown(self):
@@ -251,6 +251,6 @@ class Team:
 
 
 async def week(seed):
-    """Raises Violation, inside an ExceptionGroup."""
+    """Simulate one week. Raises an ExceptionGroup with a Violation if an invariant fails."""
     async with followed(seed, Shop, nodes=3) as world:
         await Team(world, seed).work()

@@ -1,4 +1,4 @@
-"""Tables of a cluster for decisions, without a store: put things in, ask for a decision, carry it out."""
+"""In-memory cluster tables for testing decisions without a store."""
 
 from random import Random
 
@@ -21,7 +21,7 @@ REMOVE = TaskState.TASK_STATE_REMOVE
 
 
 class Tables:
-    """A cluster at a moment."""
+    """A snapshot of a cluster, to which decisions can be applied."""
 
     waits_restart_at = 0.0
 
@@ -47,7 +47,7 @@ class Tables:
         availability: "NodeAvailability.ValueType" = NodeAvailability.NODE_AVAILABILITY_ACTIVE,
         **labels: str,
     ) -> Node:
-        """Put a node, or another state of it; its id is its name."""
+        """Add or replace a node. Its id is its name."""
         node = Node(id=name)
         node.description.hostname = name
         node.status.state, node.spec.availability = state, availability
@@ -56,7 +56,7 @@ class Tables:
         return node
 
     def service(self, name: str = "web", replicas: int | None = None, spec: ServiceSpec | None = None) -> Service:
-        """Put a service, or a changed spec of it; its id is its name."""
+        """Add a service or update its spec. Its id is its name."""
         made = ServiceSpec()
         made.CopyFrom(spec or ServiceSpec())
         made.annotations.name = name
@@ -82,7 +82,7 @@ class Tables:
         age: float = 100.0,
         **fields: object,
     ) -> Task:
-        """Put a task of the service's present spec; a slot that is text is a node (global services)."""
+        """Add a task with the service's current spec. For a global service, pass the node's name as `slot`."""
         of = self.services.get(service)
         assert of is not None
         task = Task(id=f"{service}.{slot}.{self.version}", service_id=service, desired_state=desired)
@@ -105,7 +105,7 @@ class Tables:
         return task
 
     def turn(self, task: Task, state: "TaskState.ValueType") -> None:
-        """A task gets into another state now."""
+        """Set a task's state at the current time."""
         changed = Task()
         changed.CopyFrom(self.get(task))
         changed.status.state = state
@@ -126,7 +126,7 @@ class Tables:
         return sorted(tasks, key=lambda task: (task.slot, task.node_id, task.meta.created_at.ToNanoseconds()))
 
     def decide(self, service: str = "web") -> Decision:
-        """Decide for a service, and carry it out."""
+        """Run the orchestrator's decision for a service, and apply its writes."""
         decision = decide(service, World(self, self.now, self._rng))
         for group in decision.groups:
             for task in group.create:

@@ -1,4 +1,4 @@
-"""Which nodes have come, and from when on tasks are moved because of it."""
+"""Tests which nodes count as new arrivals, and when they trigger a rebalance."""
 
 import pytest
 
@@ -12,7 +12,7 @@ ACTIVE, PAUSE = NodeAvailability.NODE_AVAILABILITY_ACTIVE, NodeAvailability.NODE
 
 
 class Nodes:
-    """Nodes as they change, and what is noted of them; `write` does what is asked for."""
+    """Feeds node changes to an `Arrivals` tracker. `write` applies the tracker's writes."""
 
     def __init__(self) -> None:
         self.tables = Tables()
@@ -39,7 +39,7 @@ class Nodes:
         return [group.owner for group in groups]
 
 
-def test_a_node_that_came_is_due_when_it_has_been_there_for_a_while_and_once() -> None:
+def test_an_arrival_is_due_once_after_the_settle_time() -> None:
     nodes = Nodes()
     nodes.put(now=100.0)
     nodes.put(now=101.0)
@@ -51,7 +51,7 @@ def test_a_node_that_came_is_due_when_it_has_been_there_for_a_while_and_once() -
 
 
 @pytest.mark.parametrize(("state", "availability"), [(DOWN, ACTIVE), (READY, PAUSE)])
-def test_one_that_went_is_news_when_it_comes_back_also_when_that_was_quick(
+def test_a_node_that_was_down_or_paused_counts_as_an_arrival_when_it_returns(
     state: "NodeState.ValueType", availability: "NodeAvailability.ValueType"
 ) -> None:
     nodes = Nodes()
@@ -67,7 +67,7 @@ def test_one_that_went_is_news_when_it_comes_back_also_when_that_was_quick(
 
 
 @pytest.mark.parametrize("state", [NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DISCONNECTED])
-def test_one_that_was_only_not_heard_of_for_a_moment_has_not_come(state: "NodeState.ValueType") -> None:
+def test_a_briefly_disconnected_node_is_not_an_arrival(state: "NodeState.ValueType") -> None:
     nodes = Nodes()
     nodes.put()
     nodes.write(came=True)
@@ -76,7 +76,7 @@ def test_one_that_was_only_not_heard_of_for_a_moment_has_not_come(state: "NodeSt
     assert (nodes.arrivals.due_at, nodes.write(came=False)) == (None, [])
 
 
-def test_one_that_is_gone_is_forgotten() -> None:
+def test_a_removed_node_is_forgotten() -> None:
     nodes = Nodes()
     nodes.put()
     nodes.arrivals.forget("n1")

@@ -1,4 +1,4 @@
-"""Many tasks at once are made in pieces: the event loop of a leader carries heartbeats, too."""
+"""The leader splits large amounts of work into batches, so that its event loop can keep sending heartbeats."""
 
 import asyncio
 from collections import Counter
@@ -36,7 +36,7 @@ SERVICES, REPLICAS = 8, 500
 
 
 class Rounds:
-    """How often functions are called within one round of the event loop, at most."""
+    """Records the maximum number of calls to each function within one event loop iteration."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.most: Counter[str] = Counter()
@@ -59,7 +59,7 @@ class Rounds:
             await asyncio.sleep(0)
 
 
-async def test_services_that_come_together_are_not_done_together(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tasks_of_many_new_services_are_created_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     store, rounds = Store(), Rounds(monkeypatch)
     LocalProposer(store)
     rounds.count(slots, "new_task")
@@ -79,7 +79,7 @@ async def test_services_that_come_together_are_not_done_together(monkeypatch: py
     try:
         with store.watch("task") as changes:
             async with asyncio.timeout(60):
-                # Without a node they go no further.
+                # Without nodes, the tasks stay PENDING.
                 while len(store.tasks.by("state", TaskState.TASK_STATE_PENDING)) < SERVICES * REPLICAS:
                     await changes.next()
     finally:
@@ -101,7 +101,7 @@ async def test_a_new_leader_reads_a_large_store_step_by_step(monkeypatch: pytest
         tx.create(task)
 
     def begin(tx: Transaction) -> None:
-        """So that there is nothing to do."""
+        """Create a service whose replica count matches the tasks, so that the loops have no writes."""
         service, node = Service(id="web"), Node(id="n1")
         service.spec.annotations.name = "web"
         service.spec.replicated.replicas = REPLICAS * 4
@@ -128,7 +128,7 @@ async def test_a_new_leader_reads_a_large_store_step_by_step(monkeypatch: pytest
     assert len(rounds.most) == 4
 
 
-async def test_workers_that_all_ask_a_new_leader_are_not_told_everything_at_once(
+async def test_a_new_leader_sends_full_assignments_to_only_a_few_workers_at_a_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store, rounds = Store(), Rounds(monkeypatch)
@@ -154,7 +154,7 @@ async def test_workers_that_all_ask_a_new_leader_are_not_told_everything_at_once
     assert 0 < rounds.most["complete"] <= 4
 
 
-async def test_a_manager_that_leads_no_longer_ends_many_sessions_one_after_the_other(
+async def test_a_deposed_leader_closes_its_sessions_in_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store, rounds = Store(), Rounds(monkeypatch)
@@ -173,7 +173,7 @@ async def test_a_manager_that_leads_no_longer_ends_many_sessions_one_after_the_o
     assert 0 < rounds.most["end"] <= 64
 
 
-def test_one_large_service_is_filled_bit_by_bit() -> None:
+def test_a_large_service_is_filled_in_batches() -> None:
     tables = Tables()
     tables.service(replicas=3 * replicated.AT_ONCE)
     for times in (1, 2, 3):
@@ -185,13 +185,13 @@ def test_one_large_service_is_filled_bit_by_bit() -> None:
 @pytest.mark.parametrize(
     ("state", "decided"),
     [
-        # All nodes are that for a moment when another leader takes over: no reason to look at every task of a cluster.
+        # Every node passes through these states during a failover, so they must not trigger a scan of all tasks.
         (NodeState.NODE_STATE_UNKNOWN, False),
         (NodeState.NODE_STATE_DISCONNECTED, False),
         (NodeState.NODE_STATE_DOWN, True),
     ],
 )
-def test_only_a_node_that_is_lost_is_news_for_services(state: "NodeState.ValueType", decided: bool) -> None:
+def test_only_a_down_node_triggers_decisions_for_its_services(state: "NodeState.ValueType", decided: bool) -> None:
     store = Store()
     there = Node(id="n1")
     there.status.state = NodeState.NODE_STATE_READY

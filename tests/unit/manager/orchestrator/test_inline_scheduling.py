@@ -1,4 +1,4 @@
-"""New tasks have their addresses and a node from the transaction that creates them, if there are any for them."""
+"""New tasks get their addresses and node in the transaction that creates them, where possible."""
 
 import asyncio
 from collections import Counter
@@ -16,7 +16,7 @@ from flota.v1.types_pb2 import NodeState, TaskState
 
 ASSIGNED, PENDING = TaskState.TASK_STATE_ASSIGNED, TaskState.TASK_STATE_PENDING
 CPU = 1_000_000_000
-# Of the event loop, after which a leader's loops have read an empty store.
+# Event loop iterations that the leader's loops need to read an empty store.
 _ROUNDS = 20
 
 
@@ -53,7 +53,7 @@ def service(replicas: int, cpus: int = 0) -> Service:
 
 
 async def first_events(things: Iterable[StoreObject], tasks: int, losses: int = 0) -> tuple[Store, list[Task]]:
-    """Have a leader look after a new cluster with these things; gives its tasks as they were created."""
+    """Run the leader's loops on a cluster with `things`. Returns the store and the tasks as first created."""
     store = Store()
     Flapping(store, losses)
     network = Network(id="back")
@@ -89,13 +89,13 @@ async def test_a_new_service_takes_one_transaction_for_its_endpoint_and_one_for_
     assert store.index == 3
 
 
-async def test_a_task_without_room_waits_and_says_why() -> None:
+async def test_a_task_that_fits_on_no_node_is_created_as_pending() -> None:
     _, created = await first_events([node("n1", cpus=2), service(replicas=3, cpus=1)], tasks=3)
     assert Counter(task.status.state for task in created) == {ASSIGNED: 2, PENDING: 1}
     assert [bool(task.node_id) for task in created] == [task.status.state == ASSIGNED for task in created]
 
 
-async def test_what_was_not_committed_holds_neither_room_nor_addresses() -> None:
+async def test_a_failed_commit_leaks_neither_resources_nor_addresses() -> None:
     _, created = await first_events([node("n1", cpus=2), service(replicas=2, cpus=1)], tasks=2, losses=2)
     assert [task.status.state for task in created] == [ASSIGNED] * 2
     assert len({task.networks[0].addresses[0] for task in created}) == 2

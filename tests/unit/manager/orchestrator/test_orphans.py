@@ -1,4 +1,4 @@
-"""Tasks of nodes that stay away."""
+"""Orphaning the tasks of down and removed nodes."""
 
 from flota.manager.orchestrator.lost_nodes.orphans import ORPHAN_AFTER, orphaned
 from flota.v1.types_pb2 import NodeState, TaskState
@@ -13,7 +13,7 @@ def given_up(tables: Tables, node: str) -> set[str]:
     return {task.id for task in changed}
 
 
-def test_tasks_of_a_node_that_is_down_are_given_up_after_a_day_and_of_one_that_is_gone_at_once() -> None:
+def test_tasks_are_orphaned_after_a_day_on_a_down_node_and_at_once_on_a_removed_one() -> None:
     tables = Tables()
     tables.now = 10 * ORPHAN_AFTER
     tables.service(replicas=4)

@@ -1,4 +1,4 @@
-"""No running task is stopped for an image that its successor, or a later one, may not get."""
+"""An update stops no running task until the new image is available on the service's nodes."""
 
 import pytest
 
@@ -78,7 +78,7 @@ def test_a_node_that_cannot_get_the_image_fails_the_update_before_any_task_stops
     assert (update.stopped, update.new()) == (0, ["app:1", "app:1"])
 
 
-def test_a_failure_within_the_ratio_is_borne() -> None:
+def test_a_failure_within_the_ratio_is_tolerated() -> None:
     update = Rollout(max_failure_ratio=0.5)
     update.image("app:2")
     update.answer("n2", "no space is left")
@@ -87,7 +87,7 @@ def test_a_failure_within_the_ratio_is_borne() -> None:
     assert not update.service.update_status.failure
 
 
-def test_the_deadline_names_the_node_that_still_fetches() -> None:
+def test_the_deadline_failure_names_the_node_that_is_still_pulling() -> None:
     update = Rollout()
     update.image("app:2")
     update.answer("n1")
@@ -113,7 +113,7 @@ def test_an_update_that_continues_after_failures_stops_nothing_for_a_missing_ima
     assert (update.state, update.stopped) == (UpdateStatus.STATE_PAUSED, 0)
 
 
-def test_a_drain_stops_a_task_when_its_successor_has_the_image() -> None:
+def test_a_drain_stops_a_task_once_its_replacement_has_the_image() -> None:
     update = Rollout()
     update.tables.node("n1", availability=NodeAvailability.NODE_AVAILABILITY_DRAIN)
     update.tables.decide()

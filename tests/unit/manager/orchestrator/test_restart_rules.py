@@ -1,4 +1,4 @@
-"""The restart supervisor's rules (docs/reference/services.md, "Restarts"), each by its name."""
+"""One test for each restart rule in docs/reference/services.md ("Restarts")."""
 
 import pytest
 
@@ -36,17 +36,19 @@ def cluster(condition: "RestartPolicy.Condition.ValueType" = ANY, **policy: int)
         (NONE, COMPLETE, False), (NONE, FAILED, False),
     ],
 )  # fmt: skip
-def test_condition(condition: "RestartPolicy.Condition.ValueType", ended: int, restarts: bool) -> None:
+def test_the_restart_condition_decides_whether_a_task_is_replaced(
+    condition: "RestartPolicy.Condition.ValueType", ended: int, restarts: bool
+) -> None:
     tables = cluster(condition)
     tables.task(1, ended)  # type: ignore[arg-type]
     tables.decide()
     assert len(tables.wanted()) == restarts
-    # What is not restarted fills its slot all the same: no other task is made for it.
+    # A task that is not restarted still occupies its slot, so no other task is created.
     tables.decide()
     assert len(tables.tasks) == 1 + restarts
 
 
-def test_a_successor_is_a_new_task_wanted_ready_until_the_delay_is_over_five_seconds_when_unset() -> None:
+def test_a_replacement_stays_ready_for_the_default_five_second_restart_delay() -> None:
     tables = cluster()
     old = tables.task(1, FAILED)
     decision = tables.decide()
@@ -62,7 +64,7 @@ def test_a_successor_is_a_new_task_wanted_ready_until_the_delay_is_over_five_sec
     assert tables.get(new).desired_state == RUNNING
 
 
-def test_no_delay_for_a_drained_node_nor_for_one_that_is_down() -> None:
+def test_tasks_of_drained_or_down_nodes_are_replaced_without_delay() -> None:
     for state, availability in (
         (NodeState.NODE_STATE_READY, NodeAvailability.NODE_AVAILABILITY_DRAIN),
         (NodeState.NODE_STATE_DOWN, NodeAvailability.NODE_AVAILABILITY_ACTIVE),
@@ -76,7 +78,7 @@ def test_no_delay_for_a_drained_node_nor_for_one_that_is_down() -> None:
 
 
 @pytest.mark.parametrize("grace", [None, 0, 90, 3600])
-def test_a_successor_waits_for_its_predecessors_own_grace_and_not_longer_than_a_minute_more(grace: int | None) -> None:
+def test_a_replacement_waits_at_most_the_grace_period_plus_a_minute(grace: int | None) -> None:
     tables = cluster(delay=0)
     old = tables.task(1)
     if grace is not None:
@@ -95,7 +97,7 @@ def test_a_successor_waits_for_its_predecessors_own_grace_and_not_longer_than_a_
 
 @pytest.mark.parametrize("kind", ["TYPE_BIND", "TYPE_VOLUME"])
 @pytest.mark.parametrize("read_only", [False, True])
-def test_a_successor_waits_as_long_as_its_predecessor_may_write(kind: str, read_only: bool) -> None:
+def test_a_replacement_waits_as_long_as_its_predecessor_may_write(kind: str, read_only: bool) -> None:
     tables = cluster(delay=0)
     old = tables.task(1)
     old.spec.container.mounts.add(type=kind, source="data", target="/data", read_only=read_only)
@@ -112,7 +114,7 @@ def test_a_successor_waits_as_long_as_its_predecessor_may_write(kind: str, read_
     assert tables.get(new).desired_state == RUNNING
 
 
-def test_a_successor_does_not_wait_for_one_on_a_node_that_is_down() -> None:
+def test_a_replacement_does_not_wait_for_a_task_on_a_down_node() -> None:
     tables = cluster(delay=0)
     tables.task(1)
     tables.node("n1", NodeState.NODE_STATE_DOWN)
@@ -121,7 +123,7 @@ def test_a_successor_does_not_wait_for_one_on_a_node_that_is_down() -> None:
     assert tables.wanted()[0].desired_state == RUNNING
 
 
-def test_a_restart_asked_for_while_one_is_pending_waits_for_it() -> None:
+def test_a_replacement_that_fails_early_is_not_replaced_before_its_delay_ends() -> None:
     tables = cluster(delay=30)
     tables.task(1, FAILED)
     tables.decide()
@@ -145,7 +147,7 @@ def test_max_attempts_counts_restarts_of_the_slot_at_this_spec_version() -> None
                 tables.turn(task, FAILED)
         tables.now += 1
     assert len(tables.tasks) == 3
-    # Another spec version begins anew.
+    # A new spec version resets the count.
     spec = ServiceSpec()
     spec.CopyFrom(tables.services.get("web").spec)  # type: ignore[union-attr]
     spec.task.container.image = "app:2"
@@ -154,13 +156,13 @@ def test_max_attempts_counts_restarts_of_the_slot_at_this_spec_version() -> None
     assert len(tables.wanted()) == 1
 
 
-def test_max_attempts_are_counted_within_the_window_before_the_time_managers_learned_of_the_end() -> None:
+def test_max_attempts_counts_only_restarts_within_the_window() -> None:
     tables = cluster(max_attempts=1, delay=0, window=50)
     second = tables.task(1, FAILED, RUNNING, age=300)
     second.restarts.attempts = 1
     second.restarts.recent.append(tables.now - 300)
     tables.tasks.put(second)
-    # Its end was learned of 150 s ago, and the one restart was 150 s before that: out of the window.
+    # The failure was reported 150 s ago. The only restart was 150 s before that, outside the window.
     tables.decide()
     [third] = tables.wanted()
     tables.turn(third, FAILED)
@@ -168,7 +170,7 @@ def test_max_attempts_are_counted_within_the_window_before_the_time_managers_lea
     assert not tables.wanted()
 
 
-def test_the_attempts_of_a_task_that_an_older_release_made_are_counted_from_the_history() -> None:
+def test_attempts_of_a_task_from_an_older_release_are_counted_from_the_history() -> None:
     tables = cluster(max_attempts=1, delay=0)
     tables.task(1, FAILED, SHUTDOWN, age=400)
     tables.task(1, FAILED, RUNNING, age=300).not_before.FromSeconds(700)

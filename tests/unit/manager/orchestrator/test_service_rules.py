@@ -1,4 +1,4 @@
-"""Replicated and global services, jobs, the enforcer and the reaper: their rules, each by its name."""
+"""One test for each rule of replicated and global services, jobs, the constraint enforcer and the reaper."""
 
 import pytest
 
@@ -31,7 +31,7 @@ def test_missing_slots_are_filled_from_the_lowest_free_number() -> None:
     assert [task.slot for task in tables.wanted()] == [1, 2, 3, 5]
 
 
-def test_scaling_down_takes_what_has_no_node_then_the_nth_copies_on_a_node_then_high_numbers() -> None:
+def test_scaling_down_removes_unscheduled_tasks_first_then_duplicates_on_a_node() -> None:
     tables = two_nodes()
     tables.service(replicas=2)
     for slot, node in ((1, "n1"), (2, "n1"), (3, "n2")):
@@ -53,7 +53,7 @@ def test_scaling_down_keeps_running_tasks_before_others() -> None:
     assert [task.slot for task in tables.wanted()] == [2]
 
 
-def test_what_no_worker_knows_ends_at_once_when_it_is_not_wanted() -> None:
+def test_an_unassigned_task_is_shut_down_immediately_when_unwanted() -> None:
     tables = two_nodes()
     tables.service(replicas=0)
     waiting = tables.task(1, TaskState.TASK_STATE_PENDING, node="")
@@ -61,7 +61,7 @@ def test_what_no_worker_knows_ends_at_once_when_it_is_not_wanted() -> None:
     assert tables.get(waiting).status.state == SHUTDOWN
 
 
-def test_a_removed_services_tasks_are_wanted_removed() -> None:
+def test_a_removed_services_tasks_are_marked_for_removal() -> None:
     tables = two_nodes()
     tables.service(replicas=1)
     task = tables.task(1)
@@ -70,7 +70,7 @@ def test_a_removed_services_tasks_are_wanted_removed() -> None:
     assert tables.get(task).desired_state == REMOVE
 
 
-def test_a_slot_whose_old_task_still_runs_gets_one_that_waits_for_it() -> None:
+def test_a_new_task_waits_for_the_old_task_that_still_runs_in_its_slot() -> None:
     tables = two_nodes()
     tables.service(replicas=1)
     old = tables.task(1, RUNNING, REMOVE)
@@ -88,7 +88,7 @@ def test_a_slot_whose_old_task_still_runs_gets_one_that_waits_for_it() -> None:
         (Mount(type=Mount.TYPE_VOLUME, source="data"), READY),
     ],
 )
-def test_a_request_does_not_wait_for_tasks_that_stop_as_their_service_was_falling_asleep(
+def test_a_waking_service_waits_for_stopping_tasks_only_if_they_write_shared_files(
     mount: Mount | None, state: "TaskState.ValueType"
 ) -> None:
     tables = two_nodes()
@@ -113,7 +113,7 @@ def global_service(tables: Tables, *constraints: str) -> None:
     tables.service(spec=spec)
 
 
-def test_one_task_on_every_node_that_fulfils_the_constraints_and_takes_tasks() -> None:
+def test_a_global_service_runs_on_every_available_node_that_meets_its_constraints() -> None:
     tables = Tables()
     tables.node("fits", disk="ssd")
     tables.node("other", disk="hdd")
@@ -125,7 +125,7 @@ def test_one_task_on_every_node_that_fulfils_the_constraints_and_takes_tasks() -
     assert [task.node_id for task in tables.wanted()] == ["fits"]
 
 
-def test_a_paused_node_keeps_its_task_a_drained_one_and_one_that_does_not_fit_lose_it() -> None:
+def test_a_global_task_stays_on_a_paused_node_but_not_on_a_drained_or_ineligible_one() -> None:
     tables = Tables()
     global_service(tables, "node.labels.disk==ssd")
     for node in ("paused", "drained", "other"):
@@ -156,7 +156,7 @@ def job(tables: Tables, total: int, at_once: int) -> None:
     tables.services.put(service)
 
 
-def test_a_job_runs_no_more_at_once_than_allowed_and_no_more_in_all_than_asked() -> None:
+def test_a_job_respects_max_concurrent_and_total_completions() -> None:
     tables = two_nodes()
     job(tables, total=5, at_once=2)
     tables.decide()
@@ -215,7 +215,7 @@ def test_a_global_job_runs_once_on_every_node() -> None:
 # Stopped services.
 
 
-def test_a_stopped_service_has_no_wanted_task_and_a_started_one_fills_all_slots_whatever_the_restart_policy() -> None:
+def test_starting_a_stopped_service_refills_all_slots_regardless_of_restart_policy() -> None:
     tables = two_nodes()
     spec = ServiceSpec()
     spec.task.restart.condition = 2
@@ -239,7 +239,7 @@ def test_a_stopped_service_has_no_wanted_task_and_a_started_one_fills_all_slots_
 # The constraint enforcer.
 
 
-def test_a_task_whose_node_no_longer_fits_its_constraints_has_to_leave_it() -> None:
+def test_a_task_is_evicted_when_its_node_no_longer_meets_its_constraints() -> None:
     tables = two_nodes()
     spec = ServiceSpec()
     spec.task.placement.constraints.append("node.labels.disk==ssd")
@@ -265,7 +265,7 @@ def test_only_active_nodes_evict() -> None:
         assert evicted(tables.node("n1", availability=availability), tables, tables.now) == []
 
 
-def test_tasks_that_no_longer_have_room_are_evicted_the_newest_ones() -> None:
+def test_the_newest_tasks_are_evicted_when_a_node_loses_capacity() -> None:
     tables = two_nodes()
     spec = ServiceSpec()
     spec.task.resources.reservations.nano_cpus = 10**9
@@ -281,7 +281,7 @@ def test_tasks_that_no_longer_have_room_are_evicted_the_newest_ones() -> None:
 # The reaper.
 
 
-def test_history_keeps_five_tasks_in_a_slot_or_what_the_cluster_says_and_enough_to_count_attempts() -> None:
+def test_the_history_limit_comes_from_the_default_the_cluster_or_max_attempts() -> None:
     tables = two_nodes()
     service = tables.service(replicas=1)
     assert limit_for(None, service) == 5
@@ -294,7 +294,7 @@ def test_history_keeps_five_tasks_in_a_slot_or_what_the_cluster_says_and_enough_
     assert limit_for(cluster, service) == -1
 
 
-def test_only_what_has_ended_and_is_not_wanted_is_deleted_oldest_first() -> None:
+def test_only_terminated_unwanted_tasks_are_deleted_oldest_first() -> None:
     tables = two_nodes()
     tables.service(replicas=1)
     oldest = tables.task(1, FAILED, SHUTDOWN, age=500)

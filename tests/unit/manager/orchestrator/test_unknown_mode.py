@@ -1,4 +1,4 @@
-"""A service whose mode only a newer release knows is left alone, and people are told."""
+"""A service with a mode from a newer release is left unchanged and shown as unknown."""
 
 from random import Random
 
@@ -17,11 +17,11 @@ from flota.v1.types_pb2 import TaskState
 RUNNING = TaskState.TASK_STATE_RUNNING
 
 
-async def test_its_tasks_stay_and_its_spec_cannot_be_changed() -> None:
+async def test_a_service_with_an_unknown_mode_keeps_its_tasks_and_rejects_spec_changes() -> None:
     service = Service(id="s")
     service.spec.annotations.name = "web"
     service.spec.task.container.image = "busybox"
-    # Field 2000, two bytes: a mode of tomorrow.
+    # An unknown field (number 2000, two bytes long) represents a mode from a future release.
     service.spec.MergeFromString(bytes([0x82, 0x7D, 2, 8, 5]))
 
     def fill(tx: Transaction) -> None:

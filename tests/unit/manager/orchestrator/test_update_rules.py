@@ -1,4 +1,4 @@
-"""The updater's rules (docs/reference/services.md, "Updates"), each by its name."""
+"""One test for each update rule in docs/reference/services.md ("Updates")."""
 
 import pytest
 
@@ -12,7 +12,7 @@ from tests.unit.manager.orchestrator.tables import FAILED, READY, RUNNING, SHUTD
 from tests.unit.manager.orchestrator.updates import CONTINUE, PAUSE, ROLLBACK, Update
 
 
-def test_stop_first_makes_the_new_task_ready_while_the_old_one_stops_and_starts_it_then() -> None:
+def test_stop_first_prepares_the_new_task_and_starts_it_after_the_old_one_stops() -> None:
     update = Update(1)
     [old] = update.tables.wanted()
     update.image("app:2")
@@ -37,7 +37,7 @@ def test_stop_first_makes_the_new_task_ready_while_the_old_one_stops_and_starts_
 @pytest.mark.parametrize(
     ("monitor", "healthy", "after"), [(None, False, 5), (8, False, 8), (0, False, 0), (8, True, 0)]
 )
-def test_start_first_lets_the_old_task_run_until_the_new_one_has_run_for_the_monitor_time_or_is_healthy(
+def test_start_first_keeps_the_old_task_until_the_new_one_is_healthy_or_monitored(
     monitor: int | None, healthy: bool, after: int
 ) -> None:
     update = Update(2, start_first=True, **({} if monitor is None else {"monitor": monitor}))
@@ -63,7 +63,7 @@ def test_start_first_lets_the_old_task_run_until_the_new_one_has_run_for_the_mon
     ]
 
 
-def test_a_new_task_gets_visitors_when_the_old_one_is_lost_meanwhile() -> None:
+def test_a_new_task_gets_traffic_early_if_the_old_one_fails() -> None:
     update = Update(1, start_first=True)
     [old] = update.tables.wanted()
     update.image("app:2")
@@ -77,7 +77,7 @@ def test_a_new_task_gets_visitors_when_the_old_one_is_lost_meanwhile() -> None:
 
 
 @pytest.mark.parametrize("action", [PAUSE, ROLLBACK])
-def test_start_first_a_new_task_that_soon_ends_leaves_the_old_one_as_it_is(
+def test_start_first_keeps_the_old_task_if_the_new_one_fails_early(
     action: "UpdateConfig.FailureAction.ValueType",
 ) -> None:
     update = Update(1, start_first=True, failure_action=action)
@@ -100,14 +100,14 @@ def test_a_monitor_time_of_0_is_no_wait_after_the_last_slot() -> None:
 
 
 @pytest.mark.parametrize(("parallelism", "at_once"), [(1, 1), (3, 3), (0, 4)])
-def test_parallelism_is_how_many_slots_are_under_way_and_0_is_all(parallelism: int, at_once: int) -> None:
+def test_parallelism_limits_the_slots_in_progress_and_0_means_all(parallelism: int, at_once: int) -> None:
     update = Update(4, parallelism=parallelism)
     update.image("app:2")
     update.tables.decide()
     assert update.new().count("app:2") == at_once
 
 
-def test_the_next_slot_comes_when_the_new_task_has_run_for_the_delay() -> None:
+def test_the_next_slot_starts_after_the_new_task_has_run_for_the_delay() -> None:
     update = Update(2, delay=10)
     update.image("app:2")
     update.go(rounds=4)
@@ -148,7 +148,7 @@ def test_a_failure_after_the_monitor_time_does_not_count() -> None:
     assert update.state != UpdateStatus.STATE_PAUSED
 
 
-def test_failures_up_to_the_ratio_of_the_dirty_slots_are_borne() -> None:
+def test_failures_up_to_the_ratio_of_the_updated_slots_are_tolerated() -> None:
     update = Update(4, max_failure_ratio=0.25, parallelism=2, monitor=5)
     update.image("bad")
     update.go(rounds=3)
@@ -218,7 +218,7 @@ def test_the_monitor_time_is_longer_than_the_delay() -> None:
     assert Plan.of(service).monitor == 5
 
 
-def test_a_paused_update_touches_nothing_until_it_is_asked_again() -> None:
+def test_a_paused_update_is_superseded_by_a_new_spec() -> None:
     update = Update(2)
     update.image("bad")
     update.go(bad="bad", rounds=4)
@@ -262,7 +262,7 @@ def test_a_newer_spec_keeps_one_task_in_each_slot_that_starts_first() -> None:
     assert sorted(update.new()) == ["app:1", "app:3"]
 
 
-def test_what_makes_a_task_dirty() -> None:
+def test_which_spec_changes_make_a_task_outdated() -> None:
     tables = Tables()
     node = tables.node("n1", disk="ssd")
     spec = ServiceSpec()
@@ -297,7 +297,7 @@ def test_what_makes_a_task_dirty() -> None:
 
 
 @pytest.mark.parametrize("how", [ConfigChange.CONFIG_CHANGE_SIGNAL, ConfigChange.CONFIG_CHANGE_NOTHING])
-def test_running_tasks_get_other_configs_without_being_replaced(how: "ConfigChange.ValueType") -> None:
+def test_running_tasks_get_new_configs_in_place(how: "ConfigChange.ValueType") -> None:
     update = Update(replicas=2)
     container = update.spec.task.container
     container.on_config_change = how
@@ -318,7 +318,7 @@ def test_running_tasks_get_other_configs_without_being_replaced(how: "ConfigChan
     assert not {task.id for task in update.tables.wanted()} & before, "a config at another place takes a new container"
 
 
-def test_tasks_are_replaced_for_other_configs_unless_the_service_wants_it_otherwise() -> None:
+def test_a_config_change_replaces_tasks_by_default() -> None:
     update = Update(replicas=1)
     reference = update.spec.task.container.configs.add(config_id="1")
     update.image("app:1")
@@ -331,7 +331,7 @@ def test_tasks_are_replaced_for_other_configs_unless_the_service_wants_it_otherw
 
 
 @pytest.mark.parametrize(("ran_for", "state"), [(2, UpdateStatus.STATE_PAUSED), (20, UpdateStatus.STATE_COMPLETED)])
-def test_a_task_that_its_node_restarted_has_failed_if_it_crashed_within_the_monitor_time(ran_for, state) -> None:
+def test_a_local_restart_within_the_monitor_time_counts_as_a_failure(ran_for, state) -> None:
     update = Update(1, monitor=10)
     update.image("app:2")
     update.go()
@@ -345,7 +345,7 @@ def test_a_task_that_its_node_restarted_has_failed_if_it_crashed_within_the_moni
 
 @pytest.mark.parametrize("reported", [RUNNING, FAILED], ids=["restarted", "ended"])
 @pytest.mark.parametrize(("ran_for", "state"), [(2, UpdateStatus.STATE_PAUSED), (20, UpdateStatus.STATE_COMPLETED)])
-def test_a_task_whose_start_no_manager_heard_of_is_judged_by_how_long_it_ran(ran_for, state, reported) -> None:
+def test_a_task_whose_start_was_never_reported_is_judged_by_its_run_time(ran_for, state, reported) -> None:
     update = Update(1, monitor=10)
     update.image("app:2")
     update.go()

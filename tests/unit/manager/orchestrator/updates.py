@@ -11,7 +11,7 @@ PAUSE, CONTINUE, ROLLBACK = (
 
 
 class Update:
-    """A service of some running tasks whose image changes; `go` lets its tasks do what they are told."""
+    """A running service to update. `image` starts an update, and `go` advances its tasks."""
 
     def __init__(self, replicas: int = 4, start_first: bool = False, **config: object) -> None:
         self.tables = Tables()

@@ -1,4 +1,4 @@
-"""Evaluates the rules once, for tests of what they find."""
+"""Evaluates the problem rules once, for tests."""
 
 from flota.manager.problems.evaluator import Evaluator
 from flota.manager.problems.model import Facts, View
@@ -6,7 +6,7 @@ from flota.v1.problems_pb2 import Problem
 
 
 async def found(store, now, *codes, **facts):
-    """What the rules with these codes (default: all) find now, regardless of grace periods."""
+    """Return the current problems with these codes (default: all), ignoring grace periods."""
     evaluator = Evaluator()
     await evaluator.evaluate(View(store, now, Facts(**facts)))
     problems = [one for one in evaluator.findings().values() if isinstance(one, Problem)]

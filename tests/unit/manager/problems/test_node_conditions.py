@@ -1,4 +1,4 @@
-"""The problems that follow from the conditions that nodes report."""
+"""Problems derived from the conditions that nodes report."""
 
 import time
 from copy import deepcopy
@@ -37,7 +37,7 @@ async def swarm():
     return made
 
 
-async def test_what_fills_a_disk_is_named_only_while_the_disk_is_full(swarm):
+async def test_the_largest_disk_user_is_named_only_while_the_disk_is_full(swarm):
     await swarm.report("w1", (Code.DISK_FULL, "volume data", "9GiB"))
     assert await swarm.said() == []
     node = deepcopy(swarm.node("w1"))
@@ -90,7 +90,7 @@ async def test_a_path_that_both_ends_report_is_one_problem(swarm):
     assert await swarm.said() == [("data-path-loss", "traffic between node w1 and w2 is lost: why")]
 
 
-async def test_a_node_that_nobody_reaches_is_one_problem(swarm):
+async def test_a_node_that_no_peer_can_reach_is_one_problem(swarm):
     for name in ("m1", "w1", "w2"):
         await swarm.loses(name, "w3")
     assert await swarm.said() == [("data-path-loss", "traffic between node w3 and m1, w1, w2 is lost: why")]
@@ -104,7 +104,7 @@ async def test_a_lossy_path_is_undecided_while_one_of_its_nodes_registers_again(
     assert evaluator.findings()[problem.id] == Undecided(problem.id)
 
 
-async def test_a_hanging_proxy_is_not_also_a_port_that_loses_traffic(swarm):
+async def test_a_hanging_proxy_is_not_also_reported_as_load_balancer_loss(swarm):
     await swarm.report("w1", (Code.BALANCER_LOSS, "port 80 of the reverse proxy", "lost"))
     assert [code for code, _ in await swarm.said()] == ["load-balancer-loss"]
     await swarm.report("w1", (Code.PROXY_DOWN, "4321", "no answer"))

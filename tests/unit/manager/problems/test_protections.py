@@ -1,4 +1,4 @@
-"""A protection that an upgraded swarm has not switched on is a problem."""
+"""Protections that an upgraded swarm has not enabled are reported as problems."""
 
 import copy
 from types import SimpleNamespace
@@ -43,7 +43,7 @@ async def listed(cluster):
 
 
 @pytest.mark.parametrize("choice", [OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_EMPTY])
-async def test_volumes_are_a_problem_while_a_service_is_exposed_and_nobody_has_chosen(choice):
+async def test_an_unset_volume_on_loss_policy_is_reported_while_a_service_depends_on_it(choice):
     cluster = await upgraded()
     await add_database(cluster, "chosen", "volume_on_loss: ON_LOSS_WAIT")
     assert [one.severity for one in await listed(cluster)] == [Problem.SEVERITY_ADVICE]

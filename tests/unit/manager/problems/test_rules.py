@@ -1,4 +1,4 @@
-"""What the rules find in a store. tests/cluster/problems causes the same problems with real daemons."""
+"""Tests the problem rules against a store. tests/cluster/problems causes the same problems with real daemons."""
 
 import re
 import time
@@ -103,7 +103,7 @@ async def test_a_replica_on_a_node_that_is_down_names_the_node(swarm):
 
 
 @pytest.mark.parametrize(("running", "count"), [(1, 0), (0, 1)])
-async def test_an_update_may_take_replicas_away_but_not_all(swarm, running, count):
+async def test_replicas_missing_during_an_update_are_reported_only_if_none_is_ready(swarm, running, count):
     await swarm.add(replicas=2, running=running)
     await swarm.change(swarm.service("web"), "update_status { state: STATE_UPDATING }")
     assert len(await swarm.said("service-replicas")) == count
@@ -125,7 +125,7 @@ async def test_a_global_service_that_publishes_a_port_needs_a_task(swarm, ports,
     assert await swarm.said("service-replicas") == [line] * count
 
 
-async def test_a_route_whose_tasks_have_completed(swarm):
+async def test_a_route_whose_tasks_have_completed_is_reported(swarm):
     (task,) = await swarm.add(
         'routes { host: "a.test" } task { restart { condition: CONDITION_ON_FAILURE } }', running=1
     )
@@ -162,7 +162,7 @@ def test_an_acknowledged_overdue_backup_does_not_hide_a_failed_one(code, state):
         ([86400, 86400, 86400], 10, False),
     ],
 )
-async def test_a_crash_loop_ends_when_a_task_outlives_those_before_it(swarm, runs, since, is_listed):
+async def test_a_crash_loop_clears_when_a_task_outlives_its_predecessors(swarm, runs, since, is_listed):
     (current,) = await swarm.add(running=1)
     at = time.time() - since
     await swarm.change(current, f"restarts {{ attempts: {len(runs)} }} running_since {{ seconds: {int(at)} }}")
@@ -191,13 +191,13 @@ async def test_an_update_or_deploy_stalls_only_beyond_its_configured_waits(swarm
     ("spec", "replicas", "count"),
     [("", 0, 1), ("", 1, 0), ("stopped: true", 0, 0)],
 )
-async def test_a_route_without_replicas(swarm, spec, replicas, count):
+async def test_a_route_without_replicas_is_reported(swarm, spec, replicas, count):
     await swarm.add(f'{spec} routes {{ host: "shop.test" }}', replicas, running=replicas)
     line = "warning: route shop.test answers 503: service web has no replicas → flota service scale web=1"
     assert await swarm.said("route-no-backend") == [line] * count
 
 
-async def test_a_route_to_a_port_where_nothing_listens(swarm):
+async def test_a_route_to_a_closed_port_is_reported(swarm):
     (task,) = await swarm.add('routes { host: "shop.test" }', running=1)
     await swarm.change(swarm.node("m1"), f'description {{ silent_ports {{ key: "{task.id}" value: 80 }} }}')
     (line,) = await swarm.said("route-no-backend")
@@ -207,7 +207,7 @@ async def test_a_route_to_a_port_where_nothing_listens(swarm):
 @pytest.mark.parametrize(
     ("targets", "closed", "severity"), [([80], 2, "critical"), ([80], 1, "warning"), ([80, 443], 2, "warning")]
 )
-async def test_a_published_port_where_nothing_listens(swarm, targets, closed, severity):
+async def test_a_published_port_without_a_listener_is_reported(swarm, targets, closed, severity):
     tasks = await swarm.add(replicas=2, running=2)
     for port in targets:
         ports = f"ports {{ target_port: {port} published_port: {8000 + port} }}"
@@ -229,7 +229,7 @@ async def test_a_published_port_of_a_service_that_is_scaled_to_zero_is_no_alarm(
 
 
 @pytest.mark.parametrize(("port", "count"), [(80, 1), (8080, 0)])
-async def test_a_published_port_that_takes_the_requests_for_routes(swarm, port, count):
+async def test_a_published_port_that_shadows_routes_is_reported(swarm, port, count):
     await swarm.add('routes { host: "shop.test" }', running=1)
     ports = f"endpoint {{ ports {{ target_port: 8000 published_port: {port} }} }}"
     await swarm.put(Merge(f'spec {{ annotations {{ name: "old" }} }} {ports}', Service(id="s2")))
@@ -237,7 +237,7 @@ async def test_a_published_port_that_takes_the_requests_for_routes(swarm, port, 
     assert await swarm.said("route-misconfigured") == [line] * count
 
 
-async def test_a_floating_address_that_has_failed_over_to_a_node_without_a_reverse_proxy(swarm):
+async def test_a_floating_address_on_a_node_without_a_reverse_proxy_is_reported(swarm):
     await swarm.add('routes { host: "shop.test" }', running=1)
     for name, subnet in (("w1", "10.0.0.0/24"), ("w2", "10.0.9.0/24")):
         await swarm.add_node(name)
@@ -279,7 +279,7 @@ async def test_a_new_task_raises_no_alarm_within_its_start_period(swarm, task, a
         (0, "", 10, False),
     ],
 )
-async def test_each_step_of_scaling_up_has_its_own_minute(swarm, running, task, after, is_pending):
+async def test_each_added_replica_gets_a_minute_before_it_counts_as_missing(swarm, running, task, after, is_pending):
     await swarm.add(replicas=running + 1, running=running)
     new = await swarm.add_task("web", 2, state=TaskState.TASK_STATE_PENDING)
     await swarm.change(swarm.store.tasks.get(new.id), task)
@@ -295,7 +295,7 @@ async def test_a_new_replica_is_pending_before_its_task_is_created(swarm, after,
 
 
 @pytest.mark.parametrize(("other", "after", "count"), [(FAILED, 500, 0), (FAILED, 700, 1), (RUNNING, 700, 0)])
-async def test_a_job_that_finds_no_node(swarm, other, after, count):
+async def test_an_unschedulable_job_is_reported_after_ten_minutes(swarm, other, after, count):
     await swarm.put(Merge('spec { annotations { name: "report" } replicated_job {} }', Service(id="s1")))
     complete = TaskState.TASK_STATE_COMPLETE
     await swarm.add_task("report", 1, "m1", other, complete)
@@ -323,14 +323,14 @@ async def test_a_written_volume_needs_a_copy_or_a_backup(swarm, mount, spec, cou
 
 
 @pytest.mark.parametrize(("progress", "count"), [({}, 0), ({"m1": 900}, 0), ({"m1": 870}, 1), ({"other": 0}, 0)])
-async def test_a_move_that_makes_no_progress(swarm, progress, count):
+async def test_a_stalled_volume_move_is_reported(swarm, progress, count):
     await swarm.put(VolumeHome(id="h1", name="db", hostname="w1", move={"id": "m1"}))
     problems = await found(swarm.store, 1000, "volume-move-failed", move_progress=lambda: progress)
     text = "the move of volume db from w1 has made no progress since 1970-01-01 00:14:30 UTC"
     assert [one.text for one in problems] == [text] * count
 
 
-async def test_missing_copies(swarm):
+async def test_missing_volume_copies_are_reported(swarm):
     await swarm.put(VolumeHome(id="h1", name="db", copy_trouble="no other node fits"))
     assert await swarm.said() == [
         "warning: the copies of volume db are behind: no other node fits → flota volume inspect db"
@@ -338,14 +338,14 @@ async def test_missing_copies(swarm):
 
 
 @pytest.mark.parametrize(("managers", "words"), [(1, "only one"), (2, "two managers"), (3, ""), (4, "4 managers")])
-async def test_the_number_of_managers_is_advice(swarm, managers, words):
+async def test_a_single_manager_or_an_even_number_of_managers_gets_advice(swarm, managers, words):
     await swarm.add_node("w1")
     for number in range(2, managers + 1):
         await swarm.add_node(f"m{number}", MANAGER)
     assert [line.startswith("advice") and words in line for line in await swarm.said()] == [True] * bool(words)
 
 
-async def test_managers_that_take_no_part(swarm):
+async def test_lagging_unreachable_and_failed_managers_are_reported(swarm):
     for number in range(2, 6):
         await swarm.add_node(f"m{number}", MANAGER)
     swarm.members[2] = replace(swarm.members[2], behind=7)
@@ -376,7 +376,7 @@ async def test_a_node_that_is_down_on_purpose_is_no_alarm(swarm, text, begins):
 
 
 @pytest.mark.parametrize(("availability", "code"), [("ACTIVE", "node-down"), ("DRAIN", "manager-unreachable")])
-async def test_notifiers_are_told_once_of_a_lost_manager_even_if_it_is_drained(swarm, availability, code):
+async def test_a_lost_manager_raises_one_alarm_even_if_it_is_drained(swarm, availability, code):
     for name in ("m2", "m3"):
         await swarm.add_node(name, MANAGER)
     swarm.members[2] = replace(swarm.members[2], reachable=False)
@@ -410,7 +410,7 @@ async def test_routes_need_a_reverse_proxy_on_a_node_that_is_up(swarm, state, co
 
 
 @pytest.mark.parametrize(("down_since", "is_named"), [(1006, True), (5, False)])
-async def test_a_node_that_was_lost_when_the_managers_moved_gets_their_address(swarm, down_since, is_named):
+async def test_the_fix_for_a_node_lost_in_a_manager_address_change_names_the_new_address(swarm, down_since, is_named):
     await swarm.change(swarm.node("m1"), "description { moved_at: 1000 }")
     await swarm.add_node("w1", state=NodeState.NODE_STATE_DOWN)
     await swarm.change(swarm.node("w1"), f"status {{ silent_since {{}} since {{ seconds: {down_since} }} }}")
@@ -427,13 +427,13 @@ async def test_a_node_that_was_lost_when_the_managers_moved_gets_their_address(s
         ("10.0.0.22", "10.0.0.2", 1),
     ],
 )
-async def test_an_advertised_address_that_the_node_does_not_have(swarm, advertised, seen, count):
+async def test_a_wrong_advertised_address_is_reported(swarm, advertised, seen, count):
     description = f'description {{ data_path_address: "{advertised}" reach {{ translated: true }} }}'
     await swarm.change(swarm.node("m1"), f'{description} status {{ address: "{seen}" }}')
     assert [f"--advertise-addr {seen} " in line for line in await swarm.said()] == [True] * count
 
 
-async def test_a_floating_address_that_no_node_holds(swarm):
+async def test_an_unassigned_floating_address_is_reported(swarm):
     await swarm.change(swarm.store.cluster, 'spec { floating_addresses: "10.0.0.9/24" }')
     assert len(await swarm.said("floating-address-unassigned")) == 1
     await swarm.change(
@@ -443,7 +443,7 @@ async def test_a_floating_address_that_no_node_holds(swarm):
 
 
 @pytest.mark.parametrize(("after", "count"), [(2600, 0), (2800, 1)])
-async def test_a_user_s_certificate_in_the_last_quarter_of_its_life(swarm, after, count):
+async def test_a_user_certificate_is_reported_in_the_last_quarter_of_its_lifetime(swarm, after, count):
     now = int(time.time())
     user = f'name: "ann" created_at {{ seconds: {now} }} expires_at {{ seconds: {now + 3600} }}'
     await swarm.change(swarm.store.cluster, f'users {{ key: "ann" value {{ {user} }} }}')
@@ -457,7 +457,7 @@ async def test_a_task_s_error_stays_one_short_line(swarm):
     assert len(line) < 700
 
 
-async def test_a_lost_node_whose_certificate_has_expired_points_to_the_clocks(swarm):
+async def test_a_lost_node_with_an_expired_certificate_suggests_checking_the_clocks(swarm):
     node = swarm.node("m1")
     signed = type(node).FromString(node.SerializeToString())
     chain = Signer(*create_root()).sign(create_request()[0], node.id, MANAGER, "c1", timedelta(days=90))

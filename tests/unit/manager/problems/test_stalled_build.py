@@ -1,4 +1,4 @@
-"""A node reports a build for as long as it prints nothing."""
+"""A node reports a build as stalled while it produces no output."""
 
 import asyncio
 from types import SimpleNamespace

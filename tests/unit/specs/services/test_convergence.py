@@ -1,4 +1,4 @@
-"""Has a service got there? A pure reading of its tasks; what may go wrong on the way is told apart."""
+"""Tests how `Convergence` derives a service's progress and failures from its tasks."""
 
 from typing import Any
 
@@ -62,19 +62,19 @@ def watch(of: Service, *tasks: Task, **more: Any) -> Convergence:
     return made
 
 
-def test_all_slots_run_from_the_newest_spec() -> None:
+def test_a_service_converges_when_all_slots_run_the_newest_spec() -> None:
     web = service()
     task = Tasks(web)
     assert watch(web, task(1), task(2)).progress().converged
     progress = watch(web, task(1), task(2, version=4)).progress()
     assert (progress.done, progress.wanted, progress.converged) == (1, 2, False)
-    # A task of an older version whose spec is the same is as good (scaling makes no new tasks).
+    # A task of an older version with the same task spec is up to date, as after scaling.
     old = task(2, version=4)
     old.spec.CopyFrom(web.spec.task)
     assert watch(web, task(1), old).progress().converged
 
 
-def test_what_is_to_go_must_have_gone() -> None:
+def test_convergence_waits_for_removed_tasks_to_stop() -> None:
     web = service(1)
     task = Tasks(web)
     leaving = task(2, RUNNING, REMOVE)
@@ -85,7 +85,7 @@ def test_what_is_to_go_must_have_gone() -> None:
     assert watch(service(0)).progress().converged
 
 
-def test_a_slots_newest_live_task_stands_for_it() -> None:
+def test_a_slot_is_represented_by_its_newest_live_task() -> None:
     web = service(1)
     task = Tasks(web)
     progress = watch(web, task(1, FAILED, SHUTDOWN), task(1), task(1, READY, READY)).progress()
@@ -93,7 +93,7 @@ def test_a_slots_newest_live_task_stands_for_it() -> None:
     assert not progress.converged
 
 
-def test_a_slot_that_fails_again_and_again_is_a_failure() -> None:
+def test_a_crash_loop_is_a_failure() -> None:
     web = service(1)
     task = Tasks(web)
     failed = [task(1, FAILED, SHUTDOWN, error="no\n such  image") for _ in range(3)]
@@ -103,13 +103,13 @@ def test_a_slot_that_fails_again_and_again_is_a_failure() -> None:
     assert convergence.progress().failure == ""
     convergence.observe_task(failed[2])
     assert convergence.progress().failure == "task web.1 failed 3 times (last on m1): no such image"
-    # It came right in the end.
+    # A running task clears the failure.
     convergence.observe_task(task(1))
     assert convergence.progress().failure == ""
     assert convergence.progress().converged
 
 
-def test_failures_of_the_time_before_are_history() -> None:
+def test_failures_from_before_the_wait_are_ignored() -> None:
     web = service(1)
     task = Tasks(web)
     failed = [task(1, FAILED, SHUTDOWN) for _ in range(5)]
@@ -121,7 +121,7 @@ def test_failures_of_the_time_before_are_history() -> None:
 
 
 @pytest.mark.parametrize(("condition", "attempts", "tolerated"), [("NONE", 0, 1), ("ANY", 1, 2), ("ON_FAILURE", 9, 3)])
-def test_fewer_failures_are_tolerated_when_there_will_be_no_more_tries(
+def test_the_wait_fails_sooner_when_the_restart_policy_is_exhausted(
     condition: str, attempts: int, tolerated: int
 ) -> None:
     web = service(1)
@@ -141,7 +141,7 @@ def test_fewer_failures_are_tolerated_when_there_will_be_no_more_tries(
     assert convergence.progress().failure == f"task web.1 failed {times} (last on n1): no reason given"
 
 
-def test_a_task_that_may_end_and_ended_well_is_done() -> None:
+def test_a_completed_task_counts_as_done_unless_it_will_be_restarted() -> None:
     web = service(1)
     task = Tasks(web)
     assert not watch(web, task(1, COMPLETE, RUNNING)).progress().converged
@@ -150,20 +150,20 @@ def test_a_task_that_may_end_and_ended_well_is_done() -> None:
 
 
 @pytest.mark.parametrize("condition", ["NONE", "ON_FAILURE"])
-def test_one_that_has_done_its_work_is_done_when_managers_want_it_no_longer(condition: str) -> None:
+def test_a_completed_task_still_counts_as_done_after_it_is_shut_down(condition: str) -> None:
     web = service(2)
     web.spec.task.restart.condition = RestartPolicy.Condition.Value(f"CONDITION_{condition}")
     task = Tasks(web)
     progress = watch(web, task(1, FAILED, SHUTDOWN), task(1, COMPLETE, SHUTDOWN), task(2)).progress()
     assert (progress.done, progress.converged, progress.failure) == (2, True, "")
-    # Not one of the spec before: that is about to be replaced.
+    # A completed task of the previous spec does not count, because it is about to be replaced.
     assert not watch(web, task(1, COMPLETE, SHUTDOWN, version=4), task(2)).progress().converged
-    # Nor one that was to go, or that was stopped.
+    # A removed or stopped task does not count either.
     assert not watch(web, task(1, COMPLETE, REMOVE), task(2)).progress().converged
     assert not watch(web, task(1, SHUTDOWN, SHUTDOWN), task(2)).progress().converged
 
 
-def test_one_that_is_not_restarted_is_a_failure_also_if_it_failed_before() -> None:
+def test_a_task_that_will_not_restart_is_a_failure_even_if_it_predates_the_wait() -> None:
     web = service(1)
     web.spec.task.restart.max_attempts = 1
     task = Tasks(web)
@@ -199,7 +199,7 @@ def test_a_running_task_counts_as_long_as_its_node_fulfils_the_new_constraints(r
     assert not convergence.progress().converged
 
 
-def test_an_update_on_its_way_is_waited_for_and_a_paused_one_is_told() -> None:
+def test_an_update_in_progress_is_awaited_and_a_paused_one_is_a_failure() -> None:
     web = service(1)
     task = Tasks(web)
     mark = update_mark(web)
@@ -208,7 +208,7 @@ def test_an_update_on_its_way_is_waited_for_and_a_paused_one_is_told() -> None:
     web.update_status.state, web.update_status.message = UpdateStatus.STATE_PAUSED, "too many failures"
     paused = watch(web, task(1, FAILED), old_update=mark).progress()
     assert paused.failure == "service update paused: too many failures"
-    # Paused before we came: not our news.
+    # An update that was paused before the wait began is ignored.
     assert watch(web, task(1, FAILED), old_update=update_mark(web)).progress().failure == ""
 
 
@@ -223,7 +223,7 @@ def test_a_rollback_is_a_failure_unless_it_was_asked_for() -> None:
     assert watch(web, task(1), old_update=mark, rollback_wanted=True).progress().converged
 
 
-def test_a_global_service_wants_what_its_nodes_have() -> None:
+def test_a_global_service_needs_tasks_only_on_available_nodes() -> None:
     web = service()
     getattr(web.spec, "global").SetInParent()
     task = Tasks(web)
@@ -257,7 +257,7 @@ def test_success_names_the_unreachable_nodes_that_may_run_an_earlier_version() -
     assert convergence.warnings() == ["service web: an earlier version may still run on unreachable node old"]
 
 
-def test_a_job_counts_what_this_run_has_completed() -> None:
+def test_a_job_counts_only_completions_of_its_current_run() -> None:
     job = service()
     job.spec.replicated_job.total_completions = 3
     job.spec.replicated_job.max_concurrent = 1
@@ -281,7 +281,7 @@ def test_a_waiting_task_says_why() -> None:
     assert (line.state, line.note, line.node) == ("pending", "no suitable node (2 nodes not available)", "")
 
 
-def test_the_reason_of_an_end() -> None:
+def test_reason_prefers_the_error_then_the_message_then_the_exit_code() -> None:
     task = Task()
     assert reason(task) == "no reason given"
     task.status.container.exit_code = 137
@@ -303,7 +303,9 @@ def test_the_reason_of_an_end() -> None:
         (Goal.COMPLETED, (COMPLETE, COMPLETE), True),
     ],
 )
-def test_what_a_service_is_waited_for(goal: Goal, states: tuple["TaskState.ValueType", ...], converged: bool) -> None:
+def test_each_goal_requires_its_task_states(
+    goal: Goal, states: tuple["TaskState.ValueType", ...], converged: bool
+) -> None:
     of = service()
     of.spec.task.container.healthcheck.test.extend(["CMD", "true"])
     of.spec.task.restart.condition = RestartPolicy.CONDITION_ON_FAILURE
@@ -328,7 +330,7 @@ def test_without_a_health_check_starting_is_not_started() -> None:
     assert not made.progress().converged
 
 
-def test_of_a_job_one_task_is_enough_to_have_started() -> None:
+def test_a_job_counts_as_started_once_one_task_runs() -> None:
     of = Service(id="s")
     of.spec.replicated_job.total_completions = of.spec.replicated_job.max_concurrent = 5
     task = Tasks(of)
@@ -336,8 +338,8 @@ def test_of_a_job_one_task_is_enough_to_have_started() -> None:
     assert not watch(of, task(1), goal=Goal.COMPLETED).progress().converged
 
 
-def test_a_service_that_is_stable_leaves_nothing_to_wake_up_for_while_another_is_not() -> None:
-    """Else the wait for several would not wait at all, but look again and again."""
+def test_a_stable_service_schedules_no_wakeup_while_another_is_pending() -> None:
+    """Otherwise a wait for several services would be a busy loop."""
     there, missing = service(1), service(1)
     there.spec.update.monitor.SetInParent()
     missing.id = "s2"
