@@ -63,7 +63,8 @@ def main() -> None:
         nodes = views.nodes(tables)
         text = template.render(
             summary=summarize(services, nodes, []), services=services, nodes=nodes, waiting=[], events=[], charts=[],
-            small=overview.is_small(nodes), bars=overview.bars, far=False, path="/", csrf="", theme="", trouble="",
+            small=overview.needs_compact_layout(nodes),
+            bars=overview.bars, far=False, path="/", csrf="", theme="", trouble="",
             heard=0, missing=[], whole=False, live=True, own=[], may=Rights(),
         )  # fmt: skip
         return time.perf_counter() - begun, text

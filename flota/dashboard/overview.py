@@ -55,7 +55,7 @@ async def overview(request: web.Request) -> web.StreamResponse:
             "own": [(name, [each for each in services if each.stack == name]) for name in rights.stacks],
             "nodes": nodes,
             "waiting": [cell for service in services for cell in service.cells if not cell.node],
-            "small": is_small(nodes),
+            "small": needs_compact_layout(nodes),
             "bars": bars,
             "charts": charts(app[FIGURES].points(ALL, far), wall_time(), far),
             "far": far,
@@ -65,7 +65,7 @@ async def overview(request: web.Request) -> web.StreamResponse:
     return await show(request, "overview.html", make)
 
 
-def is_small(nodes: list[NodeView]) -> bool:
+def needs_compact_layout(nodes: list[NodeView]) -> bool:
     """Whether the overview needs its compact layout, because there are too many nodes or tasks for one cell each."""
     return len(nodes) > _MAX_TILES or sum(len(node.cells) for node in nodes) > _MAX_CELLS
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.restart import ended_by_itself
 from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import has_no_room, serves
+from flota.manager.orchestrator.tasks import is_unschedulable, serves
 from flota.manager.orchestrator.update import update_status
 from flota.specs.services.replicas import cpu_base, replicas_of, within_bounds
 from flota.specs.services.service_tasks import is_asleep
@@ -160,5 +160,5 @@ def _against_growth(service: Service, tasks: Collection[Task]) -> str:
     is_failing = crashed or update_status.has_failed(service) or status.state == UpdateStatus.STATE_ROLLBACK_STARTED
     if is_failing and not service.gate.stage:
         return "its update fails"
-    waits = any(is_replica(task) and is_wanted(task) and has_no_room(task) and not task.replaces for task in tasks)
+    waits = any(is_replica(task) and is_wanted(task) and is_unschedulable(task) and not task.replaces for task in tasks)
     return "tasks wait for a node" if waits else ""

@@ -30,10 +30,10 @@ from flota.manager.orchestrator.restart import (
     waits,
     why_ended,
 )
-from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_ended, successor_of
+from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_ended, new_replacement_task
 from flota.manager.orchestrator.start_time import ran_since
 from flota.manager.orchestrator.task_version import awaits_gate
-from flota.manager.orchestrator.tasks import has_no_room, wanted
+from flota.manager.orchestrator.tasks import is_unschedulable, wanted
 from flota.manager.orchestrator.update import standby
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import has_failed, is_paused, is_under_way
@@ -81,7 +81,7 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
         for slot in live
         for task in slot.live
         # The move's chosen target node turned out not to fit the task.
-        if task.moves and task.node_id and has_no_room(task)
+        if task.moves and task.node_id and is_unschedulable(task)
     }
     if pairs or leaving:
         plan = Plan.of(service)
@@ -91,7 +91,7 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
                 may_go = free > 0 or _cannot_wait(old, world)
                 groups[slot.key] = _continue(service, slot, old, new, may_go, world, decision)
                 # A task that the scheduler has not processed yet also counts, because it will soon be ready.
-                free -= new.standby and (standby.has_place(new) or not has_no_room(new))
+                free -= new.standby and (standby.has_place(new) or not is_unschedulable(new))
         for slot, old in leaving:
             if len(slot.live) > 1:
                 groups[slot.key] = _clear_the_way(service, slot, old, world)
@@ -104,7 +104,7 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
 
 def begin(service: Service, old: Task, world: World, node_id: str, why: str) -> Group:
     """Create the replacement for `old` on `node_id`, or on any suitable node if `node_id` is empty."""
-    new = successor_of(service, old.slot, old, world, _READY, node_id, why, MOVE)
+    new = new_replacement_task(service, old.slot, old, world, _READY, node_id, why, MOVE)
     succeed(new, old)
     new.moves = True
     new.on_trial = starts_first(service)
@@ -118,10 +118,10 @@ def is_changing(service: Service, slot: Slot, plan: Plan, world: World, decision
         if task.desired_state > _RUNNING or not (task.moves or (task.replaces and is_under_way(service))):
             continue
         if task.standby:
-            if not task.moves and (standby.has_place(task) or not has_no_room(task)):
+            if not task.moves and (standby.has_place(task) or not is_unschedulable(task)):
                 return True
         elif task.status.state != _RUNNING:
-            if not has_no_room(task) or task.room_after:
+            if not is_unschedulable(task) or task.room_after:
                 return True
         elif task.on_trial:
             return True
@@ -150,7 +150,9 @@ def _clear_the_way(service: Service, slot: Slot, old: Task, world: World) -> lis
     The new task is kept unless the update has failed, is at its gate, or is paused while the task is unschedulable.
     """
     tried = [task for task in slot.live if task is not old]
-    if not (has_failed(service) or service.gate.stage) and not (is_paused(service) and all(map(has_no_room, tried))):
+    if not (has_failed(service) or service.gate.stage) and not (
+        is_paused(service) and all(map(is_unschedulable, tried))
+    ):
         return []
     return drop(service, tried, _SHUTDOWN, world, f"its update is paused, and {short(old.id)} has to move", MOVE)
 

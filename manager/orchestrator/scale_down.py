@@ -4,7 +4,7 @@ from collections import Counter
 
 from flota.manager.orchestrator.slots import Slot, World, has_ended
 from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import has_no_room, is_node_ready, serves
+from flota.manager.orchestrator.tasks import is_node_ready, is_unschedulable, serves
 from flota.manager.volumes.homes import local_volumes, own_home
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
@@ -45,7 +45,7 @@ def _is_at_home(task: Task, world: World) -> bool:
 
 def _use(task: Task, world: World) -> int:
     node = world.node(task.node_id)
-    if node is None or has_no_room(task):
+    if node is None or is_unschedulable(task):
         return _NO_NODE
     if not serves(task):
         return _ENDED if has_ended(task, world) or task.restarts.short_runs else _STARTS

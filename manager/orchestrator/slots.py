@@ -34,9 +34,9 @@ from flota.manager.orchestrator.task_version import awaits_gate, version_for
 from flota.manager.orchestrator.tasks import (
     Desired,
     expect_ports,
-    has_no_room,
     is_gone,
     is_node_ready,
+    is_unschedulable,
     must_leave,
     new_task,
     serves,
@@ -331,7 +331,9 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
     if restarts:
         node_id = task.node_id if isinstance(slot.key, str) else ""
         told = f"{short(task.id)} {why}; {restarts_in_words(service, task, slot.tasks, world.now)}"
-        successor = successor_of(service, slot.key, task, world, TaskState.TASK_STATE_READY, node_id, told, RESTART)
+        successor = new_replacement_task(
+            service, slot.key, task, world, TaskState.TASK_STATE_READY, node_id, told, RESTART
+        )
         successor.on_trial = task.on_trial
         schedule(successor, task, world.node(task.node_id), world.now, slot.tasks)
         group.create.append(successor)
@@ -343,11 +345,11 @@ def _takes_over(service: Service, other: Task, task: Task, world: World) -> bool
     if other.moves and other.replaces == task.id:
         return True
     is_stable = serves(other) and world.now - ran_since(other) >= STABLE_AFTER
-    stuck = has_no_room(other) or ((other.restarts.short_runs or has_failed(service)) and not is_stable)
+    stuck = is_unschedulable(other) or ((other.restarts.short_runs or has_failed(service)) and not is_stable)
     return not stuck and not is_outdated(service, other, world.node(other.node_id))
 
 
-def successor_of(
+def new_replacement_task(
     service: Service, key: Key, task: Task, world: World, desired: Desired, node_id: str = "", why: str = "",
     by: str = ORCHESTRATOR,
 ) -> Task:  # fmt: skip

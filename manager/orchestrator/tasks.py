@@ -144,7 +144,7 @@ def serves(task: Task) -> bool:
     return task.status.state == task.desired_state == TaskState.TASK_STATE_RUNNING
 
 
-def has_no_room(task: Task) -> bool:
+def is_unschedulable(task: Task) -> bool:
     """Whether the allocator or scheduler has tried and failed to place the task."""
     return task.status.state <= TaskState.TASK_STATE_PENDING and bool(task.status.error)
 

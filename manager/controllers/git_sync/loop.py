@@ -95,7 +95,7 @@ class FollowedStacks(KeyedController[str], Collector):
     def _keys_of(self, event: Event) -> Iterator[str]:
         if not isinstance(event.object, StackRun):
             syncer = self._syncers.get(event.object.id)
-            if event.kind == StoreAction.KIND_REMOVE or (syncer is not None and syncer.is_reading_in_vain()):
+            if event.kind == StoreAction.KIND_REMOVE or (syncer is not None and syncer.is_read_obsolete()):
                 self.interrupt(event.object.id)
             yield event.object.id
         elif (stack := self._store.followed_stacks.by_name(event.object.stack)) is not None:

@@ -84,7 +84,7 @@ class StackSyncer:
         self._due = min(self._due, self._clock.now() + delay)
         self._recheck.set()
 
-    def is_reading_in_vain(self) -> bool:
+    def is_read_obsolete(self) -> bool:
         """Whether the commit being read is obsolete: its source changed or was suspended. Call on each change."""
         self._recheck.set()
         try:

@@ -5,7 +5,7 @@ from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import UPDATE, short
 from flota.manager.orchestrator.restart import stopped_at, succeed
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, fresh
-from flota.manager.orchestrator.tasks import has_no_room, is_gone, serves, wanted
+from flota.manager.orchestrator.tasks import is_gone, is_unschedulable, serves, wanted
 from flota.manager.orchestrator.update import standby
 from flota.manager.orchestrator.update.plan import Plan
 from flota.specs.services.service_tasks import is_outdated
@@ -31,14 +31,14 @@ def withdraw(service: Service, slot: Slot, world: World) -> list[Group]:
     waiting = [
         task
         for task in slot.live
-        if not task.moves and (task.standby or (has_no_room(task) and not is_outdated(service, task, None)))
+        if not task.moves and (task.standby or (is_unschedulable(task) and not is_outdated(service, task, None)))
     ]
     if len(waiting) == len(slot.live):
         return []
     return drop(service, waiting, _SHUTDOWN, world, "its update has failed", UPDATE)
 
 
-def leaves_room(service: Service, world: World, decision: Decision) -> bool:
+def may_free_resources(service: Service, world: World, decision: Decision) -> bool:
     """Whether replaced tasks may still free resources: one is stopping, or has only just stopped."""
     old = [
         task
@@ -53,7 +53,7 @@ def leaves_room(service: Service, world: World, decision: Decision) -> bool:
     return heard > world.now
 
 
-def make_room(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:
+def fall_back_to_stop_first(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:
     """Fall back to stop-first, because the new task fits only on the old task's node once that task has stopped."""
     old = next((task for task in slot.live if task.id == clean.room_after), None)
     if old is None:

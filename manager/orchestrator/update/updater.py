@@ -30,7 +30,7 @@ from flota.manager.orchestrator.restart import stopped_at
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
 from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import has_no_room, is_gone, serves, wanted
+from flota.manager.orchestrator.tasks import is_gone, is_unschedulable, serves, wanted
 from flota.manager.orchestrator.update import replacement, standby, update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.prefetch import Prefetch
@@ -175,7 +175,7 @@ class _Step:
         if verdict is None or not verdict.is_bad:
             return False
         clean = _newest_clean(self.service, slot, self.world)
-        if verdict.outcome is Outcome.LATE or clean is None or has_no_room(clean):
+        if verdict.outcome is Outcome.LATE or clean is None or is_unschedulable(clean):
             return True
         rejected = verdict.task.status.state == TaskState.TASK_STATE_REJECTED
         return rejected and _serves(slot) and standby.awaits_images(clean, filter(serves, slot.live))
@@ -184,7 +184,7 @@ class _Step:
         service, plan, world, decision = self.service, self.plan, self.world, self.decision
         moving = {slot.key for slot in self.live if slot.key not in self.busy and self._is_moving(slot)}
         free -= len(moving)
-        under_way = any(not has_no_room(self.verdicts[key].task) for key in self.busy)
+        under_way = any(not is_unschedulable(self.verdicts[key].task) for key in self.busy)
         stuck: list[tuple[Slot, Task]] = []
         excluded = {slot.key: slot for slot in to_do if is_excluded(service, slot, world)}
         for slot in sorted(to_do, key=lambda slot: _turn(slot, world)):
@@ -209,10 +209,12 @@ class _Step:
                 under_way = True
             elif clean.room_after:
                 stuck.append((slot, clean))
-        if stuck and not under_way and not replacement.leaves_room(service, world, decision):
+        if stuck and not under_way and not replacement.may_free_resources(service, world, decision):
             # No replacement in progress will free resources for the stuck tasks.
             decision.groups += [
-                group for slot, clean in stuck for group in replacement.make_room(service, slot, clean, world)
+                group
+                for slot, clean in stuck
+                for group in replacement.fall_back_to_stop_first(service, slot, clean, world)
             ]
         only_these_are_left = bool(excluded) and len(excluded) == len(to_do) and not self.busy
         if only_these_are_left and any(_serves(slot) for slot in self.live if slot.key not in excluded):
@@ -241,7 +243,7 @@ class _Step:
         if clean.standby or not self.plan.start_first:
             return standby.has_place(clean) and not standby.tries_volumes(clean, slot.live)
         verdict = self.verdicts.get(slot.key)
-        if verdict is not None and verdict.outcome is Outcome.FAILED and not has_no_room(clean):
+        if verdict is not None and verdict.outcome is Outcome.FAILED and not is_unschedulable(clean):
             # The failure is tolerated, so the update continues once the trial time has passed.
             return self._has_passed(ran_since(verdict.task) + self.plan.trial)
         if serves(clean) and not clean.on_trial:

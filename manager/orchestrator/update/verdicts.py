@@ -16,7 +16,7 @@ from flota.manager.orchestrator.lost_nodes.replacing import lost_after
 from flota.manager.orchestrator.restart import STOP_TIMEOUT, ended_by_itself, ran_for, stopped_at, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import has_no_room, is_node_ready, must_leave
+from flota.manager.orchestrator.tasks import is_node_ready, is_unschedulable, must_leave
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_paused, is_under_way
 from flota.manager.volumes.homes import homes_of
@@ -132,7 +132,7 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
 def is_skippable(slot: Slot, verdict: Verdict, world: World) -> bool:
     """Whether the slot has no node for a reason unrelated to the update, so that other slots need not wait for it."""
     task = verdict.task
-    is_unplaced = verdict.outcome in (Outcome.STARTING, Outcome.LATE) and slot.live == [task] and has_no_room(task)
+    is_unplaced = verdict.outcome in (Outcome.STARTING, Outcome.LATE) and slot.live == [task] and is_unschedulable(task)
     return is_unplaced and not _has_lost_task(slot, task, world)
 
 

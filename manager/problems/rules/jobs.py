@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.tasks import has_no_room
+from flota.manager.orchestrator.tasks import is_unschedulable
 from flota.manager.problems.model import WARNING, Code, Findings, View, each_service
 from flota.manager.store import tasks_of
 from flota.specs.schedules import FAILURES, last_result, run_name, state_word
@@ -57,7 +57,7 @@ def _why_unplaced(service: Service, tasks: Sequence[Task], now: float) -> str:
     waiting = [
         task for task in current if task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task)
     ]
-    if not waiting or not all(map(has_no_room, waiting)):
+    if not waiting or not all(map(is_unschedulable, waiting)):
         return ""
     ends = (seconds(task.status.applied_at) for task in current if is_terminal(task))
     last_progress = max([*ends, *(seconds(task.meta.created_at) for task in waiting)])

@@ -176,8 +176,8 @@ def _was_given_up(name: str, backup: BackupSnapshot, tables: ReadTables) -> bool
     def counts(removed: RemovedVolume) -> bool:
         created, made = removed.lineage.created_at, backup.time.ToNanoseconds()
         # A later volume without a writer does not count, because a reader may have created it.
-        is_successor = created.ToNanoseconds() > made and removed.lineage.generation > 0
-        return removed.removed_at.ToNanoseconds() > made and (created == origin or is_successor)
+        is_later_generation = created.ToNanoseconds() > made and removed.lineage.generation > 0
+        return removed.removed_at.ToNanoseconds() > made and (created == origin or is_later_generation)
 
     return any(one.name == name and counts(one) for node in tables.nodes for one in node.description.removed_volumes)
 

@@ -7,7 +7,7 @@ from flota.manager.clock import timestamp
 from flota.manager.confirmations import asked, is_asked
 from flota.manager.orchestrator.decision_log import MOVE, note, short
 from flota.manager.orchestrator.restart import schedule
-from flota.manager.orchestrator.slots import World, successor_of
+from flota.manager.orchestrator.slots import World, new_replacement_task
 from flota.manager.orchestrator.task_version import awaits_gate
 from flota.manager.orchestrator.tasks import serves, wanted
 from flota.manager.store import Transaction
@@ -79,19 +79,19 @@ def replace_tasks(
     The `failed` tasks have ended already. Their slots start afresh, even if their restart policy has given up.
     """
     world, afresh = World(tx, now, rng), {(task.service_id, task.slot) for task in failed}
-    has_successor = {(task.service_id, task.slot) for task in group.tasks if is_wanted(task) and not task.node_id}
+    replaced_slots = {(task.service_id, task.slot) for task in group.tasks if is_wanted(task) and not task.node_id}
     for task in (*filter(is_wanted, group.placed), *failed):
         if task.desired_state < TaskState.TASK_STATE_SHUTDOWN:
             tx.update(wanted(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))
         service = tx.services.get(task.service_id)
         # The job orchestrator creates a job's replacement tasks itself.
-        if service is None or task.HasField("job_iteration") or (task.service_id, task.slot) in has_successor:
+        if service is None or task.HasField("job_iteration") or (task.service_id, task.slot) in replaced_slots:
             continue
         if is_one_off(task) or awaits_gate(service, task, tx):
             continue
-        has_successor.add((task.service_id, task.slot))
+        replaced_slots.add((task.service_id, task.slot))
         ready, told = TaskState.TASK_STATE_READY, f"replaces {short(task.id)}: {why}"
-        successor = successor_of(service, task.slot, task, world, ready, "", told, MOVE)
+        successor = new_replacement_task(service, task.slot, task, world, ready, "", told, MOVE)
         schedule(successor, task, None, now)
         if (task.service_id, task.slot) in afresh:
             successor.restarts.Clear()
