@@ -361,7 +361,7 @@ def test_rm_removes_everything_and_waits_for_the_tasks(working: Daemon, flota: F
 
 
 @pytest.mark.usefixtures("either_level")
-def test_rm_does_not_wait_for_down_nodes_and_reports_the_remaining_network(
+def test_rm_removes_the_network_of_a_task_on_a_down_node(
     swarm: Daemon, flota: Flota, tmp_path: Path
 ) -> None:
     file = write(tmp_path, "services: {web: {image: web}}")
@@ -375,8 +375,8 @@ def test_rm_does_not_wait_for_down_nodes_and_reports_the_remaining_network(
     task.networks.add(network_id=network)
     swarm.run(swarm.cluster.put(task))
     done = flota("stack", "rm", "shop")
-    assert done.status == 1
-    assert done.err.startswith("flota: failed to remove network shop_default: network shop_default is in use by 1 task")
+    assert done.status == 0
+    assert swarm.cluster.store.networks.get(network) is None
 
 
 def test_rm_detached_waits_only_until_the_tasks_have_stopped(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
