@@ -71,7 +71,7 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
         if _can_move(task) and (home := read_elsewhere(task, tables)) is not None:
             groups += _evict(service, task, f"volume {home.name}, which it reads, is on {home.hostname}", now)
         elif task.evicted:
-            stays = wanted(task, task.desired_state, now, "stays: its node suits it again", ENFORCER)
+            stays = wanted(task, task.desired_state, now, "stays: its node meets its requirements again", ENFORCER)
             stays.evicted = stays.status.error = ""
             groups.append(Group(node.id, update=[stays]))
         cpu -= reserved.nano_cpus

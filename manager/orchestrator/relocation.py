@@ -77,7 +77,7 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
         and not awaits_gate(service, task, world.tables)
     ]
     groups = {
-        slot.key: drop(service, [task], _SHUTDOWN, world, f"the move is off: {task.status.error}", MOVE)
+        slot.key: drop(service, [task], _SHUTDOWN, world, f"the move is cancelled: {task.status.error}", MOVE)
         for slot in live
         for task in slot.live
         # The move's chosen target node turned out not to fit the task.
@@ -172,7 +172,7 @@ def _continue(
     if new.spec != old.spec and is_outdated(service, new, world.node(new.node_id)):
         return drop(service, [new], _SHUTDOWN, world, "its spec is outdated", MOVE)
     if not needed and new.standby and not standby.has_place(new) and not new.node_id:
-        return drop(service, [new], _SHUTDOWN, world, f"the move is off: {short(old.id)} may stay", MOVE)
+        return drop(service, [new], _SHUTDOWN, world, f"the move is cancelled: {short(old.id)} may stay", MOVE)
     handed_over = [standby.hand_over(service, new, [old], world, f"moved: {short(new.id)} takes its place", MOVE)]
     if new.desired_state == _RUNNING:
         return handed_over if decision.has_started(new, monitor_of(service.spec.update), world) else []

@@ -156,7 +156,7 @@ def why_ended(task: Task, node: Node | None) -> str:
     status = task.status
     match status.state:
         case TaskState.TASK_STATE_COMPLETE:
-            return "ended well"
+            return "exited with status 0"
         case state if state > TaskState.TASK_STATE_RUNNING:
             reason = status.error or status.message
             if status.container.exit_code:

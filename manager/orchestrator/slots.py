@@ -251,7 +251,7 @@ def give_up(service: Service, tasks: Iterable[Task], world: World, decision: Dec
         if (at := _awaited_until(service, task, world)) > world.now:
             decision.wake(at)
             continue
-        stopped = wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, "its node is silent" if at else why)
+        stopped = wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, "its node is unreachable" if at else why)
         if at:
             replacing.set_aside(stopped, task)
         decision.groups.append(Group(service.id, update=[stopped]))

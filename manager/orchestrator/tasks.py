@@ -128,7 +128,7 @@ def wanted(task: Task, desired: Desired, now: float, why: str = "", by: str = OR
         copy.status.state = TaskState.TASK_STATE_SHUTDOWN
         copy.status.timestamp.CopyFrom(timestamp(now))
         copy.status.applied_at.CopyFrom(timestamp(now))
-        copy.status.message = "not wanted any longer before it had a node"
+        copy.status.message = "shut down before it was assigned to a node"
     return copy
 
 

@@ -72,7 +72,7 @@ class DeployLock:
                 say(f"Waiting: {_holder(other)} is deploying stack {self._stack}")
             unreachable = await self._watch(other)
             if unreachable is not None and await self._update(unreachable):
-                say(f"Nothing was heard of that deploy for {LEASE_SECONDS:g} seconds: going on without it")
+                say(f"That deploy has not renewed its lock for {LEASE_SECONDS:g} seconds: taking the lock over")
                 return
 
     async def _watch(self, other: Config) -> Config | None:
@@ -214,7 +214,7 @@ async def deploy_lock(session: Session, stack: str, say: Callable[[str], None]) 
             raise
         working.uncancel()
         raise LockLost(
-            f"{await lock.taken_by()} took over stack {stack} with another deploy, as this one was not heard of for "
+            f"{await lock.taken_by()} took over stack {stack} with another deploy, as this one renewed no lock for "
             f"{LEASE_SECONDS:g} seconds: this one changes nothing more (flota stack diff shows what it has left undone)"
         ) from None
     finally:

@@ -72,7 +72,7 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
                 "flota stack ls will show the outcome"
             ) from None
         if stack is None:
-            raise Missing(f"stack {asked.name} follows no repository any longer")
+            raise Missing(f"stack {asked.name} no longer follows a repository")
         status = stack.status
         state, problem = stored_state_of(status)
         preparing, activity = preparation_of(status.preparation)

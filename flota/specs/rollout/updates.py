@@ -77,7 +77,7 @@ def advice(service: Service) -> list[str]:
     again = f"To {'go on' if status.paused_by_user else 'try again'}: flota service resume {name}"
     match status.state:
         case UpdateStatus.STATE_PAUSED if service.gate.stage == Gate.STAGE_CANARY:
-            return [f"To update all the same: flota service promote {name}", again, *back]
+            return [f"To update anyway: flota service promote {name}", again, *back]
         case UpdateStatus.STATE_PAUSED:
             return [again, *back]
         case UpdateStatus.STATE_ROLLBACK_PAUSED:

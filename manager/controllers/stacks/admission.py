@@ -199,7 +199,7 @@ class Submission:
         self._check_unchanged(tx, state)
         followed = tx.followed_stacks.by_name(self.name)
         if self.followed_id and (followed is None or followed.id != self.followed_id):
-            raise FailedPrecondition(f"stack {self.name} follows no repository any longer")
+            raise FailedPrecondition(f"stack {self.name} no longer follows a repository")
         if followed is not None:
             # Removing a stack also stops following it, because the next commit would recreate the stack.
             (tx.remove if self.call == "RemoveStack" else tx.require)(followed)
@@ -223,7 +223,7 @@ class Submission:
             tx.update(previous)
         if lock.older_clients_lock(tx, self.name) is not None:
             lease = records.LEASE_SECONDS
-            run.events.add(text=f"Nothing was heard of that deploy for {lease:g} seconds: going on without it")
+            run.events.add(text=f"That deploy has not renewed its lock for {lease:g} seconds: taking the lock over")
         lock.hold(tx, run, self.op.now())
         stack.run_id = run.id
         stack.release.CopyFrom(run.release)

@@ -95,24 +95,23 @@ def waiting_in_words(task: Task, service: Service | None, node: Node | None, clu
     if is_presumed_lost(task):
         if node.status.state == NodeState.NODE_STATE_READY:
             return f"{name} is back: the task runs on or stops when its state is known"
-        return f"{name} is silent: the task may still run, and is not stopped unless another serves in its place"
+        return f"{name} is unreachable: the task may still run, and is not stopped unless another serves in its place"
     if not is_away(node):
         return ""
     if is_restarting(node):
         return f"flota on {name} is stopped or restarts: waiting for it until {_time(seconds(node.status.back_by))}"
     at = lost_at(service, node, cluster)
     if lease := lease_of(task.spec.container.mounts):
-        return f"{name} is silent: the task is replaced when its lease of {lease:g} s has run out"
+        return f"{name} is unreachable: the task is replaced when its lease of {lease:g} s has run out"
     if volume := _awaited_volume(service, cluster):
-        return (
-            f"{name} is silent: waiting for it, as the task is the only writer of volume {expand(volume, task, node)}"
-        )
+        source = expand(volume, task, node)
+        return f"{name} is unreachable: waiting for it, as the task is the only writer of volume {source}"
     if at == math.inf:
         how = "removed, or made active and drained again" if node.status.drained_before else "drained or removed"
-        return f"{name} is silent: no replacement task until the node is {how} (lost-after is never)"
+        return f"{name} is unreachable: no replacement task until the node is {how} (lost-after is never)"
     if task.desired_state > TaskState.TASK_STATE_COMPLETE:
-        return f"{name} is silent: the task counts as stopped from {_time(at)}"
-    return f"{name} is silent: the task counts as lost from {_time(at)}"
+        return f"{name} is unreachable: the task counts as stopped from {_time(at)}"
+    return f"{name} is unreachable: the task counts as lost from {_time(at)}"
 
 
 def _time(at: float) -> str:

@@ -68,7 +68,7 @@ def _settle(service: Service, task: Task, world: World, decision: Decision) -> l
         if other.desired_state <= TaskState.TASK_STATE_COMPLETE and other.job_iteration == task.job_iteration
     ]
     if has_done_its_work(service, task) and not is_outdated(service, task, node):
-        return _resume(task, others, world, "has succeeded while its node was silent")
+        return _resume(task, others, world, "has succeeded while its node was unreachable")
     if node is None or is_terminal(task):
         return [_release(task, world, "")]
     if not _is_reported(task, node, world, decision):
@@ -165,8 +165,8 @@ def _why_replacement_task_stays(service: Service, task: Task, node: Node, replac
     if is_job(service) or (not several and _writes_to_its_node(task)):
         return ""
     if is_flapping(node, world.now):
-        return "this one's node was lost again and again"
-    return "" if several else "it has the clients"
+        return "this task's node is flapping"
+    return "" if several else "it already serves the clients"
 
 
 def _writes_to_its_node(task: Task) -> bool:

@@ -46,10 +46,10 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     if update_status.is_paused(service):
         return service
     if any(may_run(one, world.node(one.node_id)) for one in world.in_slot(service.id, RELEASE_SLOT)):
-        service = gate_status.telling(service, "waits for the end of the release command before", world.now)
+        service = gate_status.telling(service, "waits for the previous release command to end", world.now)
         limit = Plan.of(service).deadline + _timeout(service)
         if is_overdue(service, seconds(service.gate.since), limit, world, decision):
-            return fail(service, f"the release command before has not ended within {duration(limit)}", "", world)
+            return fail(service, f"the previous release command has not ended within {duration(limit)}", "", world)
         return service
     decision.groups.append(Group(service.id, create=[_with_steps(_new_task(service, world), service.spec)]))
     return gate_status.telling(service, "the release command runs", world.now)

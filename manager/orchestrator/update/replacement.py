@@ -61,7 +61,7 @@ def fall_back_to_stop_first(service: Service, slot: Slot, clean: Task, world: Wo
     node = world.node(old.node_id)
     name = node.description.hostname if node is not None else old.node_id
     why = f"stops first, as only {name} can take {short(clean.id)}, and not beside it: {clean.status.error}"
-    first = f"has {short(old.id)} stop first: only {name} can take it, and not beside that one"
+    first = f"stops {short(old.id)} first: only {name} can run the new task, and not beside the old one"
     waiting = wanted(clean, clean.desired_state, world.now, first, UPDATE)
     waiting.on_trial = False
     waiting.released_at.CopyFrom(timestamp(world.now))

@@ -304,7 +304,7 @@ class _Step:
                 return None if Outcome.WATCHED in proofs else self._fail_by((bad or lost)[0])
         remarks = [
             f"{len(some)} of {len(self.verdicts)} new tasks {fate}"
-            for some, fate in ((bad, "failed"), (lost, "went with a node and may not restart"))
+            for some, fate in ((bad, "failed"), (lost, "were lost with their node and may not restart"))
             if some
         ]
         if self.skipped:
@@ -316,7 +316,7 @@ class _Step:
         if verdict.outcome is Outcome.LATE:
             return self._fail(failure, task_id, cause=RolloutCause.ROLLOUT_CAUSE_DEADLINE)
         if verdict.outcome is Outcome.LOST:
-            return self._fail(failure, task_id, f"because the new version proved itself nowhere: {failure}")
+            return self._fail(failure, task_id, f"because no task of the new version succeeded: {failure}")
         return self._fail(failure, task_id, f"due to failure or early termination of task {task_id}")
 
     def _fail(self, failure: str, task_id: str = "", because: str = "", cause: Cause = TASK_FAILED) -> Service:
@@ -370,5 +370,5 @@ def _drop_doubles(service: Service, slots: list[Slot], world: World, decision: D
         if clean is not None:
             others = [task for task in slot.live if task is not clean]
             decision.groups += drop(
-                service, others, _SHUTDOWN, world, f"one too many: {short(clean.id)} is in its slot"
+                service, others, _SHUTDOWN, world, f"surplus task: {short(clean.id)} runs in its slot"
             )

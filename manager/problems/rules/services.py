@@ -174,13 +174,13 @@ def crashing(view: View, service: Service) -> Findings:
     last, name = max((slot[-1] for slot in loops), key=stopped_at), service.spec.annotations.name
     limit = service.spec.task.resources.limits.memory_bytes
     if last.status.container.node_was_full:
-        text = f"tasks of service {name} run out of memory again and again, because their node is full"
+        text = f"tasks of service {name} keep running out of memory, because their node is full"
         yield CRASHING.problem(service, text, "flota stats")
     elif last.status.container.oom_killed:
         fix = f"flota service update --limit-memory {(2 * limit) >> 20}M {name}" if limit else "flota stats"
-        yield CRASHING.problem(service, f"tasks of service {name} run out of memory again and again", fix)
+        yield CRASHING.problem(service, f"tasks of service {name} keep running out of memory", fix)
     else:
-        text = f"tasks of service {name} crash again and again: {reason(last)}"
+        text = f"tasks of service {name} keep crashing: {reason(last)}"
         yield CRASHING.problem(service, text, f"flota logs {name}")
 
 

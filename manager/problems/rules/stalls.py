@@ -54,7 +54,7 @@ DRAIN_STALLED = Code(
     WARNING,
     meaning="A drained node still runs tasks, and none of them has left it. Time in which a volume is copied to "
     "another node, or a task has its stop grace period, does not count.",
-    remedy="`flota service explain SERVICE` shows why no other node takes the task. Do not switch the node off before.",
+    remedy="`flota service explain SERVICE` shows why no other node takes the task. Keep the node running.",
     grace=STALL_TIMEOUT,
 )
 

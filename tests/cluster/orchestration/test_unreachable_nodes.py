@@ -34,7 +34,7 @@ def test_tasks_survive_a_partition_and_a_daemon_restart(make_lab) -> None:
         lab.partition(["w1"], ["m1"])
         wait_until(lambda: swarm.nodes()["w1"].status.state == NODE_STATE_DOWN, "w1 is down", 60)
         wait_until(lambda: "the task may still run" in errors("agent"), "the global task is set aside", 60)
-        assert "w1 is silent: no replacement task until the node is drained or removed" in errors("db")
+        assert "w1 is unreachable: no replacement task until the node is drained or removed" in errors("db")
         assert m1.flota("service", "ls", "--filter", "name=db", "--format", "{{.Replicas}}").strip() == "0/1"
         lab.heal()
         wait_until(lambda: "w1" in swarm.ready() and running() == before, "the same tasks run", 60)

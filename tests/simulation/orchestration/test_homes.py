@@ -129,7 +129,7 @@ async def test_a_task_waits_for_its_volumes_home_node_and_reports_why(world: Wea
     [home] = machines(world, db)
     await home.lose_power()
     await asyncio.sleep(100)
-    assert "is silent: waiting for it, as the task is the only writer of volume data" in errors(world, db)
+    assert "is unreachable: waiting for it, as the task is the only writer of volume data" in errors(world, db)
     await world.set_availability(home.id, DRAIN)
     await asyncio.sleep(20)
     assert "waits for volume data on node" in errors(world, db)

@@ -290,5 +290,5 @@ async def test_the_other_slots_decide_an_update_that_loses_a_task_that_may_not_r
     await asyncio.sleep(90)
     status = world.store.services.get(service_id).update_status
     assert status.state == UpdateStatus.STATE_COMPLETED
-    assert "1 of 3 new tasks went with a node" in status.message
+    assert "1 of 3 new tasks were lost with their node" in status.message
     assert [one.task.spec.container.image for one in world.programs(service_id)] == ["app:2"] * 2

@@ -23,7 +23,9 @@ async def test_traffic_avoids_an_unreachable_node_before_anything_is_replaced(wo
     assert task_id not in other.balanced
     store = world.store
     assert status_of(store.services.get(service_id), world.tasks(service_id), store.nodes.get).running_tasks == 0
-    assert "is silent: the task counts as lost from" in shown_with_node(store.tasks.get(task_id), store).status.error
+    assert (
+        "is unreachable: the task counts as lost from" in shown_with_node(store.tasks.get(task_id), store).status.error
+    )
     await away(7, program.machine)
     assert task_id in other.balanced
     assert world.runs(service_id) == world.programs(service_id) == [program]

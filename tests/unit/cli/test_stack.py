@@ -361,9 +361,7 @@ def test_rm_removes_everything_and_waits_for_the_tasks(working: Daemon, flota: F
 
 
 @pytest.mark.usefixtures("either_level")
-def test_rm_removes_the_network_of_a_task_on_a_down_node(
-    swarm: Daemon, flota: Flota, tmp_path: Path
-) -> None:
+def test_rm_removes_the_network_of_a_task_on_a_down_node(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = write(tmp_path, "services: {web: {image: web}}")
     deploy(flota, file, "-d")
     swarm.run(swarm.cluster.add_node("w1", state=NodeState.NODE_STATE_DOWN))

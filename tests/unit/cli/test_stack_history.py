@@ -220,7 +220,7 @@ def test_the_lock_of_a_killed_deploy_expires(
     assert done.status == 0
     assert done.lines == [
         "Waiting: alice@far is deploying stack shop",
-        "Nothing was heard of that deploy for 2 seconds: going on without it",
+        "That deploy has not renewed its lock for 2 seconds: taking the lock over",
         "Creating network shop_default",
         "Creating service shop_web",
     ]
@@ -257,7 +257,7 @@ services:
     assert process.returncode == 1
     assert err.splitlines()[-2:] == [
         "Given up: shop_b is not deployed.",
-        "flota: alice@far took over stack shop with another deploy, as this one was not heard of for 20 seconds: "
+        "flota: alice@far took over stack shop with another deploy, as this one renewed no lock for 20 seconds: "
         "this one changes nothing more (flota stack diff shows what it has left undone)",
     ]
     assert names_of(working, "services") == {"shop_a"}

@@ -27,7 +27,7 @@ def unready_tasks(scene):
     healthy.touch()
 
 
-@row("service-crashing", "services", "crashes", "service crashes crash again and again", shows="oops")
+@row("service-crashing", "services", "crashes", "service crashes keep crashing", shows="oops")
 def crashes(scene):
     works, mount = switch(scene, "crashes")
     scene.service(

@@ -172,7 +172,7 @@ async def test_a_crash_loop_clears_when_a_task_outlives_its_predecessors(swarm, 
         task.status.timestamp.CopyFrom(timestamp(at))
         task.running_since_on_node.CopyFrom(timestamp(at := at - run))
         await swarm.put(task)
-    line = "warning: tasks of service web crash again and again: exit code 3 → flota logs web"
+    line = "warning: tasks of service web keep crashing: exit code 3 → flota logs web"
     assert await swarm.said("service-crashing") == [line] * is_listed
 
 
