@@ -22,6 +22,17 @@ async def go_through(steps: Iterable[None]) -> None:
             await asyncio.sleep(0)
 
 
+async def result_of(steps: Generator[None, None, T]) -> T:
+    """Like `go_through`, for steps that return a result."""
+    results: list[T] = []
+
+    def all_steps() -> Iterable[None]:
+        results.append((yield from steps))
+
+    await go_through(all_steps())
+    return results[0]
+
+
 def sorted_in_steps(things: Iterable[T], key: Callable[[T], int | tuple[int, ...]]) -> Generator[None, None, list[T]]:
     """Sort `things`, yielding after each key, since computing 100,000 keys is slow. `yield from` returns the list."""
     keyed = []

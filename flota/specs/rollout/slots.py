@@ -25,6 +25,7 @@ from flota.specs.services.service_tasks import (
 )
 from flota.specs.services.task_images import may_run_on
 from flota.specs.sort_keys import slot_order
+from flota.specs.steps import Steps, at_once
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, short_name
@@ -37,6 +38,9 @@ _LONG_RUN = 600
 
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
+# Looking up a value of a protobuf enum is slow, and these are needed for every task.
+_REMOVE, _DOWN = TaskState.TASK_STATE_REMOVE, NodeState.NODE_STATE_DOWN
+_UNAVAILABLE = (RolloutCause.ROLLOUT_CAUSE_NO_NODE, RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE)
 
 
 class Nodes(Protocol):
@@ -83,7 +87,7 @@ class Slot:
     @property
     def is_unavailable(self) -> bool:
         """Whether the slot is blocked only because it has no usable node. Waits skip such a slot where possible."""
-        return self.cause in (RolloutCause.ROLLOUT_CAUSE_NO_NODE, RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE)
+        return self.cause in _UNAVAILABLE
 
 
 @dataclass
@@ -98,7 +102,7 @@ class Survey:
 
 def is_down(node: Node | None) -> bool:
     """Whether the node is unreachable, in which case the stored states of its tasks may be stale."""
-    return node is not None and node.status.state == NodeState.NODE_STATE_DOWN
+    return node is not None and node.status.state == _DOWN
 
 
 def is_ready(task: Task, node: Node | None) -> bool:
@@ -119,24 +123,34 @@ def is_global(service: Service) -> bool:
 
 def survey(service: Service, tasks: Iterable[Task], nodes: Nodes) -> Survey:
     """Compute the state of each slot. `tasks` must be all tasks of the service."""
+    return at_once(survey_in_steps(service, tasks, nodes))
+
+
+def survey_in_steps(service: Service, tasks: Iterable[Task], nodes: Nodes) -> Steps[Survey]:
+    """`survey`, with a step for each task and each slot."""
     if is_idle(service):
         return Survey([], 0, [])
     job, places = is_job(service), dict[int | str, list[Task]]()
     for task in tasks:
         is_current = not job or task.job_iteration.index == service.job_status.iteration.index
-        if is_current and task.desired_state != TaskState.TASK_STATE_REMOVE and is_replica(task):
+        if is_current and task.desired_state != _REMOVE and is_replica(task):
             places.setdefault(place_of(task), []).append(task)
-    slots = {place: _judge(service, job, own, nodes) for place, own in places.items()}
+        yield
+    slots: dict[int | str, Slot] = {}
+    for place, own in places.items():
+        slots[place] = _judge(service, job, own, nodes)
+        yield
     if is_global(service):
-        return _on_nodes(service, slots, nodes)
+        return (yield from _on_nodes(service, slots, nodes))
     desired = service.spec.replicated_job.total_completions if job else replicas_of(service)
     return Survey(list(slots.values()), desired, [])
 
 
-def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> Survey:
+def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> Steps[Survey]:
     """Build the survey of a global service, excluding nodes that will not get an up-to-date task."""
     empty, paused = 0, []
     for node in nodes.values():
+        yield
         slot, state = slots.get(node.id), availability(node)
         if slot is not None and slot.phase == Rollout.PHASE_SUCCEEDED and is_job(service):
             continue

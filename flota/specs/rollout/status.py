@@ -5,25 +5,38 @@ The leader stores the result as the service's `Rollout` (manager/orchestrator/ro
 `UpdateStatus`. `evaluate` reads that status, and judges the tasks itself when no update is in progress.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
-from flota.specs.rollout.slots import Nodes, Slot, Survey, describe, host_of, is_down, is_global, may_run, survey
+from flota.specs.rollout.slots import (
+    Nodes,
+    Slot,
+    Survey,
+    describe,
+    host_of,
+    is_down,
+    is_global,
+    may_run,
+    survey_in_steps,
+)
 from flota.specs.services.service_tasks import is_idle, is_job, is_outdated, is_scheduled
 from flota.specs.services.task_images import may_run_on
+from flota.specs.steps import Steps, at_once, first, select
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.task_states import ORCHESTRATED, is_release, is_replica, is_terminal, of_kinds
+from flota.v1.task_states import ORCHESTRATED, is_release, is_replica, is_terminal, kind_of
 from flota.v1.types_pb2 import RolloutCause, TaskState
 from flota.v1.volume_moves import MOVES_TO
 
 _MAX_NAMES = 5
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
+_STARTING, _PREPARING = TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_PREPARING
+_REMOVE = TaskState.TASK_STATE_REMOVE
 # Slot causes in order of priority. The service reports the first cause that any slot has.
 _CAUSES = (
     RolloutCause.ROLLOUT_CAUSE_TASK_FAILED,
@@ -67,6 +80,24 @@ def evaluate(
     `update_counts` says whether a paused or rolled back update determines the result. By default an unsuccessful update
     does.
     """
+    return at_once(
+        evaluate_in_steps(
+            service, tasks, nodes, previous, now, update_counts=update_counts, awaits_volume=awaits_volume
+        )
+    )
+
+
+def evaluate_in_steps(
+    service: Service,
+    tasks: Iterable[Task],
+    nodes: Nodes,
+    previous: Rollout | None,
+    now: float,
+    *,
+    update_counts: bool | None = None,
+    awaits_volume: Callable[[Task], bool] = says_it_awaits_a_volume,
+) -> Steps[Evaluation]:
+    """`evaluate` for a manager's event loop. `tasks` must not change between the steps."""
     rollout = Rollout(id=service.id, spec_version=service.spec_version, attempt=attempt_of(service))
     if is_scheduled(service) and not is_idle(service):
         # Changing a scheduled job does not start a run.
@@ -74,18 +105,18 @@ def evaluate(
         return Evaluation(rollout, Survey([], 0, []))
     if previous is None or not is_about(previous, service):
         previous = Rollout()
-    own = of_kinds(tasks, ORCHESTRATED)
-    found = survey(service, own, nodes)
+    own = yield from select(tasks, lambda task: kind_of(task) in ORCHESTRATED)
+    found = yield from survey_in_steps(service, own, nodes)
     rollout.desired = found.desired
     rollout.updated = sum(slot.is_updated for slot in found.slots)
     rollout.ready = sum(slot.phase == Rollout.PHASE_SUCCEEDED for slot in found.slots)
     rollout.phase, rollout.step = Rollout.PHASE_PROGRESSING, _step_of(service)
-    _note_progress(rollout, service, own, nodes, awaits_volume)
+    yield from _note_progress(rollout, service, own, nodes, awaits_volume)
     if _is_decided_by_update(service, found, update_counts):
         _take_update_result(rollout, service)
-    elif not _note_wait(rollout, service, own, found, nodes):
-        rollout.skipped.extend(_skipped(service, own, found, nodes))
-        _monitor(rollout, service, found, previous, now)
+    elif not (yield from _note_wait(rollout, service, own, found, nodes)):
+        rollout.skipped.extend((yield from _skipped(service, own, found, nodes)))
+        yield from _monitor(rollout, service, found, previous, now)
     if previous.HasField("succeeded_at"):
         rollout.succeeded_at.CopyFrom(previous.succeeded_at)
     elif rollout.phase == Rollout.PHASE_SUCCEEDED:
@@ -141,28 +172,32 @@ def _note_progress(
     tasks: Collection[Task],
     nodes: Nodes,
     awaits_volume: Callable[[Task], bool],
-) -> None:
+) -> Steps[None]:
     """Record the last progress, the expected pause, and whether open-ended work such as a pull is running."""
     status, job, container = service.update_status, is_job(service), service.spec.task.container
-    stamps = [status.started_at, status.resumed_at, service.gate.since]
+    latest = max(status.started_at, status.resumed_at, service.gate.since, key=seconds_of)
+    latest_seconds = seconds_of(latest)
     rollout.working = bool(is_updating(service) and service.gate.stage and service.gate.HasField("counted_since"))
     pause = 0.0
     for task in tasks:
+        yield
         state = task.status.state
         # A flapping health check does not count as progress.
         has_run = state == _RUNNING and task.HasField("running_since")
-        stamps.append(task.running_since if has_run else task.status.applied_at)
+        stamp = task.running_since if has_run else task.status.applied_at
+        if (at := seconds_of(stamp)) > latest_seconds:
+            latest, latest_seconds = stamp, at
         if state > _RUNNING or (state == task.desired_state == _RUNNING) or is_down(nodes.get(task.node_id)):
             continue
         if task.desired_state > _COMPLETE:
             pause = max(pause, task.spec.container.stop_grace_period.seconds)
-        elif state == TaskState.TASK_STATE_STARTING:
+        elif state == _STARTING:
             pause = max(pause, container.healthcheck.start_period.seconds)
         elif state == _RUNNING:
             rollout.working |= job or is_release(task)
         else:
-            rollout.working |= state == TaskState.TASK_STATE_PREPARING or awaits_volume(task)
-    rollout.last_progress_at.CopyFrom(max(stamps, key=seconds_of))
+            rollout.working |= state == _PREPARING or awaits_volume(task)
+    rollout.last_progress_at.CopyFrom(latest)
     if is_updating(service) and not service.gate.stage:
         config = service.spec.rollback if updates.is_rolling_back(service) else service.spec.update
         pause += config.delay.ToNanoseconds() / 1e9 + updates.monitor_of(config)
@@ -189,16 +224,17 @@ def _take_update_result(rollout: Rollout, service: Service) -> None:
         rollout.cause, rollout.message = RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK, f"service rolled back: {why}"
 
 
-def _note_wait(rollout: Rollout, service: Service, tasks: Collection[Task], found: Survey, nodes: Nodes) -> bool:
+def _note_wait(rollout: Rollout, service: Service, tasks: Collection[Task], found: Survey, nodes: Nodes) -> Steps[bool]:
     """Record in `rollout` why the service has not converged. Returns False if there is nothing to wait for."""
     updating = is_updating(service)
     unready = [slot for slot in found.slots if slot.phase != Rollout.PHASE_SUCCEEDED]
-    awaited = [slot for slot in unready if not (rollout.ready and _is_skipped(service, slot))]
+    awaited = yield from select(unready, lambda slot: not (rollout.ready and _is_skipped(service, slot)))
     is_filled = rollout.ready + len(unready) - len(awaited) >= found.desired
-    stopping = next((task for task in tasks if _has_to_stop(service, task, nodes)), None)
+    idle = is_idle(service)
+    stopping = yield from first(tasks, lambda task: _has_to_stop(task, nodes, is_service_idle=idle))
     # The orchestrator has yet to choose the slots that a scale-down removes.
     has_surplus = len(found.slots) > found.desired and not is_job(service)
-    has_no_node = is_global(service) and not is_idle(service) and not _fits_a_slot(service, found)
+    has_no_node = is_global(service) and not idle and not _fits_a_slot(service, found)
     if is_filled and not (updating or stopping or has_surplus or (has_no_node and is_job(service))):
         if has_no_node:
             rollout.cause = RolloutCause.ROLLOUT_CAUSE_NO_NODE
@@ -206,7 +242,7 @@ def _note_wait(rollout: Rollout, service: Service, tasks: Collection[Task], foun
         return False
     # During an update, the updater handles failed tasks and reports the result itself.
     causes = _CAUSES[2:] if updating else () if has_surplus else _CAUSES
-    worst = next((slot for cause in causes for slot in _newest_failure_first(awaited) if slot.cause == cause), None)
+    worst = yield from _worst(awaited, causes)
     if service.waits_for:
         _block(rollout, RolloutCause.ROLLOUT_CAUSE_DEPENDENCY, f"waits for {service.waits_for}")
     elif updating and service.gate.stage:
@@ -218,7 +254,7 @@ def _note_wait(rollout: Rollout, service: Service, tasks: Collection[Task], foun
     elif worst is not None:
         rollout.phase, rollout.cause, rollout.message = worst.phase, worst.cause, describe(service, worst, nodes)
         rollout.failed_task_id = worst.failed.id if worst.failed is not None and worst.cause in _CAUSES[:2] else ""
-    elif stopping := stopping or next((task for task in tasks if _is_stopping(task, nodes)), None):
+    elif stopping := stopping or (yield from first(tasks, lambda task: _is_stopping(task, nodes))):
         host = host_of(stopping, nodes.get(stopping.node_id))
         rollout.message = f"waits for task {service.spec.annotations.name}.{stopping.slot or host} on {host} to stop"
     elif slot := next((slot for slot in awaited if slot.is_updated), None):
@@ -228,9 +264,12 @@ def _note_wait(rollout: Rollout, service: Service, tasks: Collection[Task], foun
     return True
 
 
-def _newest_failure_first(slots: list[Slot]) -> list[Slot]:
-    blocked = (slot for slot in slots if slot.cause)
-    return sorted(blocked, key=lambda slot: -slot.failed.meta.version.index if slot.failed is not None else 0)
+def _worst(slots: list[Slot], causes: "Sequence[RolloutCause.ValueType]") -> Steps[Slot | None]:
+    """Of the slots with the first of `causes` that any has, the one with the newest failure."""
+    present = {slot.cause for slot in slots}
+    cause = next((cause for cause in causes if cause in present), None)
+    blocked = yield from select(slots if cause else (), lambda slot: slot.cause == cause)
+    return max(blocked, key=lambda slot: slot.failed.meta.version.index if slot.failed is not None else 0, default=None)
 
 
 def _block(rollout: Rollout, cause: "RolloutCause.ValueType", message: str) -> None:
@@ -268,10 +307,10 @@ def _is_stopping(task: Task, nodes: Nodes) -> bool:
     return task.desired_state > _COMPLETE and _is_awaitable(task, nodes)
 
 
-def _has_to_stop(service: Service, task: Task, nodes: Nodes) -> bool:
+def _has_to_stop(task: Task, nodes: Nodes, *, is_service_idle: bool) -> bool:
     """Whether the change must wait for this task to stop, because its service was stopped or its slot was removed."""
-    is_removed = task.desired_state == TaskState.TASK_STATE_REMOVE and bool(task.slot)
-    return (is_removed or is_idle(service)) and is_replica(task) and _is_awaitable(task, nodes)
+    is_removed = task.desired_state == _REMOVE and bool(task.slot)
+    return (is_removed or is_service_idle) and is_replica(task) and _is_awaitable(task, nodes)
 
 
 def _is_awaitable(task: Task, nodes: Nodes) -> bool:
@@ -280,12 +319,16 @@ def _is_awaitable(task: Task, nodes: Nodes) -> bool:
     return may_run(task) and node is not None and not is_down(node)
 
 
-def _monitor(rollout: Rollout, service: Service, found: Survey, previous: Rollout, now: float) -> None:
+def _monitor(rollout: Rollout, service: Service, found: Survey, previous: Rollout, now: float) -> Steps[None]:
     """Apply the monitor time once all tasks are ready, unless an update has already monitored them."""
-    ready = (slot.task for slot in found.slots if slot.phase == Rollout.PHASE_SUCCEEDED)
-    stable_at = now + (0.0 if all(task.proven for task in ready) else monitor_time(service))
+    is_proven, newest, completed = True, 0.0, 0
+    for slot in found.slots:
+        is_proven &= slot.task.proven or slot.phase != Rollout.PHASE_SUCCEEDED
+        newest = max(newest, seconds_of(slot.task.running_since))
+        completed += is_terminal(slot.task)
+        yield
+    stable_at = now + (0.0 if is_proven else monitor_time(service))
     # A newly started task restarts the monitor time. An old task that stops does not.
-    newest = max((seconds_of(slot.task.running_since) for slot in found.slots), default=0.0)
     if is_converged(previous) and newest <= seconds_of(previous.last_progress_at):
         stable_at = min(stable_at, seconds_of(previous.stable_at))
         rollout.stable_at.CopyFrom(previous.stable_at)
@@ -294,34 +337,37 @@ def _monitor(rollout: Rollout, service: Service, found: Survey, previous: Rollou
     rollout.step = Rollout.STEP_MONITORING
     if stable_at <= now:
         rollout.phase = Rollout.PHASE_SUCCEEDED
-    completed = sum(is_terminal(slot.task) for slot in found.slots)
     if completed and not is_job(service):
         rollout.message = f"{completed} of {found.desired} tasks have exited with status 0, and are not restarted"
 
 
-def _skipped(service: Service, tasks: Collection[Task], found: Survey, nodes: Nodes) -> Iterator[str]:
+def _skipped(service: Service, tasks: Collection[Task], found: Survey, nodes: Nodes) -> Steps[list[str]]:
+    notes = []
     unavailable = [slot for slot in found.slots if slot.is_unavailable]
     if unavailable:
         more = f", and {len(unavailable) - 1} more" if len(unavailable) > 1 else ""
-        yield f"skipped {len(unavailable)} of {found.desired} slots: {describe(service, unavailable[0], nodes)}{more}"
+        why = describe(service, unavailable[0], nodes)
+        notes.append(f"skipped {len(unavailable)} of {found.desired} slots: {why}{more}")
     outdated, removed = set(), set()
     for task in tasks:
-        node = nodes.get(task.node_id) if task.status.state == _RUNNING and is_replica(task) else None
-        if node is not None and is_down(node):
+        yield
+        node = nodes.get(task.node_id)
+        if node is not None and is_down(node) and task.status.state == _RUNNING and is_replica(task):
             if is_outdated(service, task, node):
                 outdated.add(node_name(node))
-            elif task.desired_state == TaskState.TASK_STATE_REMOVE or is_idle(service):
+            elif task.desired_state == _REMOVE or is_idle(service):
                 removed.add(node_name(node))
     if outdated:
-        yield f"an earlier version may still run on unreachable {_listed(outdated)}"
+        notes.append(f"an earlier version may still run on unreachable {_listed(outdated)}")
     if removed:
-        yield f"tasks that should stop may still run on unreachable {_listed(removed)}"
+        notes.append(f"tasks that should stop may still run on unreachable {_listed(removed)}")
     if unfinished := _left_unfinished(service, tasks, nodes):
-        yield f"the job has not completed on unreachable {_listed(unfinished)}"
+        notes.append(f"the job has not completed on unreachable {_listed(unfinished)}")
     if found.paused:
-        yield f"skipped paused {_listed(map(node_name, found.paused))}"
-    if closed := next((slot for slot in found.slots if _started_without_listening(slot.task)), None):
-        yield describe(service, closed, nodes)
+        notes.append(f"skipped paused {_listed(map(node_name, found.paused))}")
+    if closed := (yield from first(found.slots, lambda slot: _started_without_listening(slot.task))):
+        notes.append(describe(service, closed, nodes))
+    return notes
 
 
 def _left_unfinished(service: Service, tasks: Collection[Task], nodes: Nodes) -> list[str]:
@@ -335,8 +381,11 @@ def _left_unfinished(service: Service, tasks: Collection[Task], nodes: Nodes) ->
 
 def _started_without_listening(task: Task) -> bool:
     """Whether the task's node gave up waiting for its ports, and left a warning (worker/tasks/listening.py)."""
-    status, container = task.status, task.status.container
-    has_warning = status.state == _RUNNING and bool(status.error) and not (container.healthy or container.unhealthy)
+    status = task.status
+    if not status.error:
+        return False
+    container = status.container
+    has_warning = status.state == _RUNNING and not (container.healthy or container.unhealthy)
     return has_warning and not set(task.predecessor_ports) <= set(container.listening_ports)
 
 

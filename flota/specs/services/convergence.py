@@ -9,6 +9,7 @@ from flota.specs.rollout import status, updates
 from flota.specs.rollout.slots import Goal as Goal
 from flota.specs.rollout.slots import Nodes, Slot, Survey, count_at, describe, host_of, is_met, is_ready, state_word
 from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled, reason
+from flota.specs.steps import Steps, at_once
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import is_terminal
@@ -92,11 +93,15 @@ class Convergence:
 
     def progress(self, now: float = 0.0, *, lines: bool = True) -> Progress:
         """Return the current progress. If `lines` is false, omit the per-task lines."""
-        self._read(now)
+        return at_once(self.progress_in_steps(now, lines=lines))
+
+    def progress_in_steps(self, now: float = 0.0, *, lines: bool = True) -> Steps[Progress]:
+        """`progress` for a manager's event loop."""
+        yield from self._read(now)
         service, rollout, found = self.service, self.rollout, self._own.survey
         is_replicated_job = service.spec.HasField("replicated_job") or is_scheduled(service)
         done, wanted = self._own.rollout.ready, found.desired
-        converged = status.is_converged(rollout) and not any(map(self._is_unconfirmed, found.slots))
+        converged = status.is_converged(rollout) and not (self.doubted and any(map(self._is_unconfirmed, found.slots)))
         if self.goal is not Goal.STABLE and not is_idle(service) and not is_scheduled(service):
             done, converged = count_at(service, found.slots, self.goal), is_met(service, found, self.goal)
             wanted = min(1, wanted) if is_job(service) and self.goal is not Goal.COMPLETED else wanted
@@ -113,12 +118,12 @@ class Convergence:
             rollout.failed_task_id,
         )
 
-    def _read(self, now: float) -> None:
+    def _read(self, now: float) -> Steps[None]:
         """Use the leader's stored rollout, or evaluate it locally if it is missing or out of date."""
         service, stored = self.service, self.stored
         is_unwanted = updates.is_paused(service) or (updates.is_rolled_back(service) and not self.rollback_wanted)
         counts = is_unwanted and self._update_is_news
-        self._own = status.evaluate(
+        self._own = yield from status.evaluate_in_steps(
             service,
             self.tasks.values(),
             self.nodes,

@@ -41,8 +41,7 @@ def is_outdated(service: Service, task: Task, node: Node | None) -> bool:
     if not task.node_id and task.spec.placement != placement:
         # The scheduler would place the task according to its old placement spec.
         return True
-    fits = node is None or service_fits(service.spec, node)
-    return not fits or is_another(task.spec, wanted)
+    return is_another(task.spec, wanted) or not (node is None or service_fits(service.spec, node))
 
 
 def takes_configs(service: Service, task: Task) -> bool:
@@ -55,6 +54,9 @@ def takes_configs(service: Service, task: Task) -> bool:
 
 def is_another(old: TaskSpec, new: TaskSpec) -> bool:
     """Whether changing the spec from `old` to `new` replaces running tasks, ignoring constraints and platforms."""
+    # The most common changes are recognized without copying the specs.
+    if old.container.image != new.container.image or old.force_update != new.force_update:
+        return True
     return comparable(old, new) != comparable(new, new)
 
 

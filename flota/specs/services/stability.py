@@ -9,6 +9,7 @@ from typing import Protocol
 
 from flota.specs.rollout import status
 from flota.specs.services.convergence import Convergence, Progress
+from flota.specs.steps import Steps, at_once
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.rollouts_pb2 import Rollout
 
@@ -89,15 +90,15 @@ class Stability:
 
     def check(self, now: float, observer: Observer | None = None) -> bool:
         """Whether all services are stable according to their last reports (see `to_confirm`). Raises Stuck."""
-        self.observe(now, observer)
+        at_once(self.observe(now, observer))
         return self.is_over()
 
-    def observe(self, now: float, observer: Observer | None = None) -> None:
+    def observe(self, now: float, observer: Observer | None = None) -> Steps[None]:
         """Refresh the progress of each service, and show it to `observer`."""
         self._now = now
         for id, convergence in self._services.items():
             was_working = convergence.rollout.working
-            self.progress[id] = convergence.progress(now, lines=observer is not None)
+            self.progress[id] = yield from convergence.progress_in_steps(now, lines=observer is not None)
             stamp = status.seconds_of(convergence.rollout.last_progress_at)
             if was_working or id not in self._moved or stamp != self._moved[id][0]:
                 self._moved[id] = stamp, now

@@ -23,8 +23,9 @@ from flota.manager.controllers.stacks.planning import state_of
 from flota.manager.controllers.stacks.verdict import Failure, Observation, Wait
 from flota.manager.operations import Operation, Operations
 from flota.manager.operations.routes import resolution_warnings
-from flota.manager.orchestrator.rollout.results import evaluated
+from flota.manager.orchestrator.rollout.results import evaluation_steps
 from flota.manager.store import Conflict, Transaction, TransactionTooLarge
+from flota.manager.time_slicing import result_of
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable
 from flota.specs.networks.policy import policy_warnings
@@ -332,7 +333,7 @@ class Runner:
             await self._begin_wait(run, event)
         await self._wait(run, Wait(dict.fromkeys(sorted(event.waits_for), Goal.STABLE)))
         for service in list(filter(None, map(self._store.services.get, sorted(event.waits_for)))):
-            skipped = evaluated(self._store, service, self._clock.now()).rollout.skipped
+            skipped = (await result_of(evaluation_steps(self._store, service, self._clock.now()))).rollout.skipped
             self._unreported += [f"service {service.spec.annotations.name}: {text}" for text in skipped]
             await asyncio.sleep(0)
 
@@ -356,7 +357,7 @@ class Runner:
                 continue
             if deployed.id in judged:
                 services.append(service)
-            elif not waits.convergence_of(self._store, service, deployed).progress(lines=False).converged:
+            elif not await waits.has_converged(self._store, service, deployed):
                 if checks_all:
                     services.append(service)
                 else:

@@ -13,6 +13,7 @@ from flota.specs.services.convergence import Convergence, Goal
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.services.stability import Stability, Stuck, failure_of
 from flota.specs.stack_releases import Event
+from flota.specs.steps import Steps
 from flota.v1.objects_pb2 import Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.rollouts_pb2 import Rollout
@@ -84,9 +85,9 @@ class Judge:
         pending = [self.stability.next_check(now), *(delay for delay in delays if 0 < delay < float("inf"))]
         return min((delay for delay in pending if delay is not None), default=None)
 
-    def check(self, now: float) -> Observation | None:
+    def check(self, now: float) -> Steps[Observation | None]:
         """Return the current observation, or None when the wait is over. Raises Failure."""
-        self.stability.observe(now)
+        yield from self.stability.observe(now)
         holds = {id: self._hold_by(id, now) for id in self._services}
         for id, member in self._wait.judged.items():
             self._check_member(member, is_held=holds[id] is not None)
@@ -94,7 +95,7 @@ class Judge:
         if self._is_held and hold is None:
             # Restart the timeouts, because time spent on hold does not count.
             self.stability = Stability(self._services, now, self._timeout, self._wait.goals)
-            self.stability.observe(now)
+            yield from self.stability.observe(now)
         self._is_held = hold is not None
         if hold is None and self._is_stable() and all(map(self._has_passed, self._wait.gates)):
             return None

@@ -11,6 +11,7 @@ from flota.manager.orchestrator.confirmation_requests import unconfirmed
 from flota.manager.orchestrator.rollout.results import awaits_volume
 from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.store import Event, Store, WatchClosed
+from flota.manager.time_slicing import result_of
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import Unavailable
 from flota.specs.rollout.updates import update_mark
@@ -37,6 +38,11 @@ def convergence_of(store: Store, service: Service, deployed: StackRun.DeployedSe
     return convergence
 
 
+async def has_converged(store: Store, service: Service, deployed: StackRun.DeployedService) -> bool:
+    """Whether all tasks of the service are ready."""
+    return (await result_of(convergence_of(store, service, deployed).progress_in_steps(lines=False))).converged
+
+
 def _refresh(store: Store, convergence: Convergence) -> None:
     """Read the service, its tasks and its rollout again. Raises Failure."""
     id = convergence.service.id
@@ -59,7 +65,7 @@ async def until_over(
                 changes.drain()
                 for convergence in services.values():
                     _refresh(store, convergence)
-                if (seen := judge.check(clock.now())) is not None:
+                if (seen := await result_of(judge.check(clock.now()))) is not None:
                     await report(seen)
                     await asyncio.sleep(_REST + _REST_PER_TASK * sum(len(each.tasks) for each in services.values()))
                     with suppress(TimeoutError):

@@ -8,11 +8,13 @@ from functools import partial
 from flota.manager.clock import Clock
 from flota.manager.orchestrator.tasks import is_news_for_tasks
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, ReadTables, Store, StoreError, Transaction
+from flota.manager.time_slicing import result_of
 from flota.manager.volumes.homes import homes_of
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.rollout.slots import is_global
-from flota.specs.rollout.status import Evaluation, evaluate, is_about
+from flota.specs.rollout.status import Evaluation, evaluate_in_steps, is_about
+from flota.specs.steps import Steps, at_once
 from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
@@ -39,8 +41,13 @@ def rollout_of(store: Store, service: Service, now: float) -> Rollout:
 
 def evaluated(store: Store, service: Service, now: float) -> Evaluation:
     """Evaluate the service's rollout from the current state of the store."""
+    return at_once(evaluation_steps(store, service, now))
+
+
+def evaluation_steps(store: Store, service: Service, now: float) -> Steps[Evaluation]:
+    """`evaluated` in steps, by the tasks that the service has at the time of this call."""
     tasks, previous = store.tasks.by("service", service.id), store.rollouts.get(service.id)
-    return evaluate(service, tasks, store.nodes, previous, now, awaits_volume=partial(awaits_volume, store))
+    return evaluate_in_steps(service, tasks, store.nodes, previous, now, awaits_volume=partial(awaits_volume, store))
 
 
 class RolloutRecorder(WatchLoop):
@@ -109,7 +116,7 @@ class RolloutRecorder(WatchLoop):
             if self._due.get(id) == at:
                 del self._due[id]
                 tasks += 5 + self._store.tasks.count("service", id)
-                self._decide(id, changes)
+                await self._decide(id, changes)
         try:
             if changes:
                 await self._store.update(partial(_write, changes=changes))
@@ -119,7 +126,7 @@ class RolloutRecorder(WatchLoop):
         # Pause briefly, so that changes which become due in the meantime share one transaction.
         return _GATHER if changes and not self._is_due() else 0.0
 
-    def _decide(self, id: str, changes: dict[str, Rollout | None]) -> None:
+    async def _decide(self, id: str, changes: dict[str, Rollout | None]) -> None:
         """Add the service's rollout to `changes` if it has to be written now; None removes it."""
         service, stored, now = self._store.services.get(id), self._store.rollouts.get(id), self._clock.now()
         if service is None:
@@ -127,7 +134,7 @@ class RolloutRecorder(WatchLoop):
             if stored is not None:
                 changes[id] = None
             return
-        evaluation = evaluated(self._store, service, now)
+        evaluation = await result_of(evaluation_steps(self._store, service, now))
         rollout = evaluation.rollout
         if evaluation.next_check is not None:
             self._touch(id, max(evaluation.next_check - now, _GATHER))

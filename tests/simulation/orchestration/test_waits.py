@@ -11,12 +11,13 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from flota.manager import time_slicing
 from flota.manager.access.owners import caller_of
 from flota.manager.clock import seconds
 from flota.manager.controllers.stacks import lock, release
 from flota.manager.controllers.stacks.admission import Submission
 from flota.manager.operations import networks, services
-from flota.specs.rollout import updates
+from flota.specs.rollout import slots, updates
 from flota.specs.rollout.drains import drain_of
 from flota.specs.services.convergence import Convergence
 from flota.specs.services.stability import Stability, Stuck
@@ -417,3 +418,26 @@ async def test_tasks_that_are_lost_repeatedly_are_replaced_with_a_backoff():
         await asyncio.sleep(60)
         newest = max(world.tasks(world.service("shop_web").id), key=lambda task: task.meta.created_index)
         assert 3 < newest.restarts.early_losses < 15
+
+
+@on_virtual_time
+async def test_the_leader_evaluates_a_large_service_over_many_iterations_of_the_event_loop(monkeypatch):
+    in_a_row, runs, judge = [], [], slots._judge
+
+    def end_run():
+        runs.append(len(in_a_row))
+        in_a_row.clear()
+
+    def counted(*args):
+        if not in_a_row:
+            asyncio.get_running_loop().call_soon(end_run)
+        in_a_row.append(args)
+        return judge(*args)
+
+    monkeypatch.setattr(slots, "_judge", counted)
+    monkeypatch.setattr(time_slicing, "_AT_ONCE", 5)
+    async with followed(kind=Swarm) as world:
+        assert (await deploy(world, stack(web={"deploy": {"replicas": 30}}))).end == "ok"
+        assert world.store.rollouts.get(world.service(_NAME).id).ready == 30
+        # The recorder and the stack's wait may each take a turn in one iteration.
+        assert 0 < max(runs) <= 10
