@@ -1,7 +1,7 @@
 """Chooses the command with which this node reboots when the leader tells it to.
 
-The default applies only to a daemon that runs as a systemd service. Any other daemon may share its kernel, as in a lab
-or a test, or may run on a workstation.
+Only a daemon that runs as a systemd service has a default command. Any other daemon may run in a lab, in a test or on a
+workstation, where a reboot would hit a machine that is more than this node.
 """
 
 import os

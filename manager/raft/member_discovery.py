@@ -1,11 +1,11 @@
 """Finds members whose addresses have changed, while there is no leader to commit the new addresses.
 
 When most managers get new addresses at once, they must reach each other before they can elect a leader. A member that
-cannot reach others therefore asks every address it knows which node answers there. The addresses come from `swarm
-join`, from members that connect to it, and from the managers that answer. One known address per machine is enough.
+cannot reach others therefore connects to each known address, and reads the node id of the responder. The addresses come
+from `swarm join`, from incoming connections, and from the responders. One known address per machine is enough.
 
-Certificates prove that the responder is a manager of this swarm. A member that answers at its configured address is
-never redirected, so a clone of it receives no messages.
+Certificates prove that the responder is a manager of this swarm. If a member still answers at its configured address,
+that address is kept, so a machine with a copy of the member's disk receives no messages.
 """
 
 import asyncio

@@ -48,7 +48,7 @@ def volume_at(recovery: Recovery, index: int) -> LostVolume:
 
 
 def choose_sources(tx: Transaction, recovery: Recovery, choices: Mapping[int, LostVolume]) -> None:
-    """Change `recovery` in place. Raises FailedPrecondition for a volume that a service has started on."""
+    """Set the sources of volumes in `recovery`. Raises FailedPrecondition if a volume's service has already started."""
     for index, choice in choices.items():
         volume = volume_at(recovery, index)
         volume.problem = choice.problem

@@ -57,7 +57,7 @@ class Log:
 class Container:
     """Everything that is needed to create a container."""
 
-    # The task with templates expanded. Its environment may contain secret values, so write it only below RUN.
+    # The task with templates expanded. Its environment may contain secrets, so write it only to the run directory.
     task: Task = field(repr=False)
     image: ImageConfig
     # Names of directories in the layer store, lowest first.

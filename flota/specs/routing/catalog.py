@@ -175,9 +175,10 @@ class Catalog:
         return min(self._proxies.values(), default="")
 
     def _may_use(self, user: Source, source: Source) -> bool:
-        """Whether `user` may use `source`: it is shared, or everyone who can change it can also change `user`.
+        """Whether the routes of `user` may use a definition from `source`.
 
-        This prevents a user from controlling access to a stack that they cannot change.
+        Either `source` is shared, or every operator of its stack also operates the stack of `user`. Otherwise an
+        operator could change the access rules of a foreign stack.
         """
         if source.shared_with & {"*", user.stack}:
             return True

@@ -74,7 +74,7 @@ def services_of(some: list[VolumeHome], tables: ReadTables) -> list[Service]:
     for home in some:
         writers = filter(None, map(tables.services.by_name, home.writers))
         found.update((service.id, service) for service in (*writers, *tables.services.by("volume", home.name)))
-    # Volume names with a slot template are not indexed, and a task may have an earlier spec.
+    # Also scan the node's tasks: the index lacks volume names with a slot template, and the mounts of earlier specs.
     for node_id in {home.node_id for home in some}:
         tasks = (task for task in tables.tasks.by("node", node_id) if task.spec.container.mounts)
         services = (tables.services.get(task.service_id) for task in tasks if not is_terminal(task))

@@ -144,7 +144,7 @@ async def test_a_secret_that_an_admin_added_is_usable_only_in_that_service(swarm
         *((name, False) for name in ('{{"ledger"}}', 'ban{{"k_x"}}', 'shop_{{"eu_data"}}')),
     ],
 )
-async def test_a_stacks_operator_can_mount_only_own_new_or_shared_volumes(swarm, source, allowed):
+async def test_an_operator_cannot_mount_a_foreign_volume_unless_it_is_shared(swarm, source, allowed):
     node = copy(swarm.cluster.node("m1"))
     for name, labels in (("ledger", {STACK: "bank"}), ("loose", {}), ("common", {SHARED: "*"}), ("shop_data", {})):
         node.description.volumes.add(name=name, labels=labels)

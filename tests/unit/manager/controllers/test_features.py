@@ -86,7 +86,7 @@ def test_fields_declare_their_features_at_any_depth():
     assert set(features.used_by(spec)) == {(4, "a mount with copies"), (4, "--follow-image")}
 
 
-def test_an_unchanged_setting_of_the_swarm_needs_no_feature():
+def test_an_unchanged_setting_of_the_swarm_needs_no_feature_level():
     stored = ClusterSpec(trusted_proxies=["10.0.0.0/8"])
     changed = ClusterSpec(trusted_proxies=["10.0.0.0/8"], volume_move_rate=1 << 20)
     assert [feature.what for feature in features.used_by(changed, stored)] == ["--volume-move-bwlimit"]

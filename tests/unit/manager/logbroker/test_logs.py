@@ -313,7 +313,7 @@ async def test_follow_ends_when_the_followed_task_ends(scene: Scene) -> None:
     assert subscriber.lines == ["a", "last words"]
 
 
-async def test_a_worker_that_closed_its_publication_is_asked_again_for_a_new_task(scene: Scene) -> None:
+async def test_a_worker_that_closed_its_log_stream_is_asked_for_the_logs_of_a_new_task(scene: Scene) -> None:
     one = await scene.worker("w1")
     subscriber = scene.subscribe(follow=True)
     first = Publication(one, (await one.question()).id)
