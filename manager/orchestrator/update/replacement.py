@@ -77,6 +77,7 @@ def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
     why = f"replaces {short(old.id)}: {versions}, {order}"
     new = fresh(service, slot.key, world, _RUNNING if plan.start_first else _READY, node_id, why, UPDATE)
     succeed(new, old)
+    new.replaces_running &= _is_still_expected_to_run(service, old, world)
     # Keep the old task during the replacement only if it is running or about to run.
     restarts = old.desired_state == _READY and not old.standby and not is_terminal(old)
     worth_keeping = (old.desired_state == _RUNNING or restarts) and old.status.state >= TaskState.TASK_STATE_ASSIGNED
@@ -90,3 +91,13 @@ def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
         if task.desired_state < _SHUTDOWN and task is not kept
     ]
     return group
+
+
+def _is_still_expected_to_run(service: Service, old: Task, world: World) -> bool:
+    """Whether a new version inherits from `old` that it has to keep running.
+
+    Otherwise one run that hung would fail all later versions of a program that runs once.
+    """
+    if serves(old) or not (is_terminal(old) or old.restarts.attempts):
+        return True
+    return any(map(serves, world.tables.tasks.by("service", service.id)))

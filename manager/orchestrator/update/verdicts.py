@@ -23,7 +23,8 @@ from flota.manager.volumes.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.rollout.slots import is_ready
-from flota.specs.services.service_tasks import ended_as_expected, is_outdated
+from flota.specs.rollout.updates import is_rolling_back
+from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Service, Task, VolumeMove
 from flota.v1.task_states import is_presumed_lost, is_terminal, short_name, slot_name
@@ -241,7 +242,12 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
         return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
     if verdict.outcome is Outcome.FAILED:
         if task.status.state == TaskState.TASK_STATE_COMPLETE:
-            return f"{name} exited with status 0 within the monitor time"
+            text = f"{name} exited with status 0 within the monitor time"
+            service = world.tables.services.get(task.service_id)
+            if service is None or not may_end(service):
+                return text
+            flag = "--rollback-monitor" if is_rolling_back(service) else "--update-monitor"
+            return f"{text}, in place of a task that kept running; if it is meant to run once, set {flag} 0"
         restarted = task.status.container.local_restarts and not is_terminal(task)
         return f"{name} {task.status.message if restarted else why_ended(task, node)}"
     if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):

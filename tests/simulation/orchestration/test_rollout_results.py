@@ -10,7 +10,7 @@ from flota.manager.orchestrator.rollout.results import evaluated
 from flota.manager.orchestrator.update import update_status
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, RolloutCause, TaskState
-from tests.simulation.orchestration.verdicts import PAUSED, images, new_image, running, step, verdict
+from tests.simulation.orchestration.verdicts import COMPLETED, PAUSED, images, new_image, running, status, step, verdict
 from tests.simulation.orchestration.web import web
 from tests.simulation.orchestration.world import Faults, World
 from tests.unit.worker.node import virtual
@@ -123,3 +123,47 @@ async def test_a_waiting_service_reads_a_large_dependency_only_at_intervals(monk
         spec.depends_on.add(service="db")
         await running(world, spec, 1)
         assert len(surveys) <= 5
+
+
+@pytest.mark.parametrize("condition", [RestartPolicy.CONDITION_NONE, RestartPolicy.CONDITION_ON_FAILURE])
+@pytest.mark.parametrize("change", ["force", "monitor"])
+@virtual
+async def test_a_run_that_hung_fails_only_the_update_that_replaces_it(condition, change):
+    def again(spec):
+        spec.task.force_update += 1
+
+    async with QuickWorld().alive() as world:
+        id = await running(world, with_restarts(condition, 1), 1)
+        await new_image(world, id, "exits")
+        assert await verdict(world, id) == PAUSED
+        failure = status(world, id).failure
+        await world.update(id, again if change == "force" else lambda spec: spec.update.monitor.SetInParent())
+        await asyncio.sleep(20)
+        assert world.rollout(id).phase == Rollout.PHASE_SUCCEEDED
+        assert "--update-monitor 0" in failure
+
+
+@pytest.mark.parametrize("condition", [RestartPolicy.CONDITION_NONE, RestartPolicy.CONDITION_ON_FAILURE])
+@virtual
+async def test_a_run_may_complete_after_the_successors_of_a_hung_run_have_failed(condition):
+    async with QuickWorld().alive() as world:
+        id = await running(world, with_restarts(condition, 1), 1)
+        world.exits, world.end_of = lambda task: task.replaces, lambda _: TaskState.TASK_STATE_FAILED
+        await new_image(world, id, "crashes")
+        assert await verdict(world, id) == PAUSED
+        await asyncio.sleep(600)
+        await world.until(lambda: not world.up(id))
+        del world.end_of
+        await new_image(world, id, "exits")
+        assert await verdict(world, id) == COMPLETED
+
+
+@virtual
+async def test_a_second_version_that_exits_with_0_costs_a_server_no_further_replica():
+    async with QuickWorld().alive() as world:
+        id = await running(world, with_restarts(RestartPolicy.CONDITION_ON_FAILURE, 10), 10)
+        world.exits = lambda task: task.spec.container.image != "app:1"
+        for image in ("app:2", "app:3"):
+            await new_image(world, id, image)
+            assert await verdict(world, id) == PAUSED
+        assert images(world, id) == ["app:1"] * 9
