@@ -35,9 +35,10 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument,
 from flota.specs.defaults import mode_of, with_defaults
 from flota.specs.ownership import HOOK_SERVICE
 from flota.specs.rollout.canaries import comparison
+from flota.specs.rollout.slots import is_failed_job
 from flota.specs.rollout.updates import is_unsuccessful
 from flota.specs.rules.routes import route_key
-from flota.specs.services.service_tasks import is_failed_job, is_job, is_outdated, is_scheduled
+from flota.specs.services.service_tasks import is_job, is_outdated, is_scheduled
 from flota.v1 import features
 from flota.v1.generated_names import made_up_name
 from flota.v1.objects_pb2 import Service
@@ -124,7 +125,9 @@ def update_service(
         changed.as_given = as_given
         changed.repeated_spec_version.CopyFrom(stored.spec_version)
     runs_again = (
-        is_job(changed) and not changed.spec.stopped and is_failed_job(stored, tasks_of(tx, stored.id, REPLICAS))
+        is_job(changed)
+        and not changed.spec.stopped
+        and is_failed_job(stored, tasks_of(tx, stored.id, REPLICAS), tx.nodes)
     )
     # Compare again, because pinning a signed image may have made the spec equal to the stored one.
     if changed.spec == stored.spec and not is_unsuccessful(stored):

@@ -19,6 +19,7 @@ from flota.specs.services.service_tasks import (
     is_idle,
     is_job,
     is_outdated,
+    is_scheduled,
     place_of,
     reason,
     was_stopped_with_its_service,
@@ -290,6 +291,14 @@ def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
             return f"{name} failed {times}{where}: {reason(last)}"
     note = task.status.error or task.status.message
     return f"{name}{where} is {state_word(task)}" + (f": {note}" if note else "")
+
+
+def is_failed_job(service: Service, tasks: Collection[Task], nodes: Nodes) -> bool:
+    """Whether the service is a job without a schedule whose last run has failed, and has no task left to finish."""
+    if not is_job(service) or is_scheduled(service):
+        return False
+    is_active = any(task.desired_state <= _COMPLETE and not is_terminal(task) for task in tasks)
+    return not is_active and any(slot.phase == Rollout.PHASE_FAILED for slot in survey(service, tasks, nodes).slots)
 
 
 def count_at(service: Service, slots: Collection[Slot], goal: Goal) -> int:

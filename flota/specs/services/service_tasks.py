@@ -9,7 +9,7 @@ from flota.specs.constraints import service_fits
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
-from flota.v1.task_states import is_replica, is_terminal
+from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import ConfigChange, ConfigReference, RestartPolicy, TaskState
 
 # The `by` value in `Task.decisions` for a task that was shut down by `service stop`.
@@ -131,14 +131,6 @@ def ended_as_expected(service: Service, task: Task) -> bool:
 def given_up(service: Service, tasks: Collection[Task]) -> list[Task]:
     """Return the failed tasks that their restart policy does not restart. `tasks` must be all tasks of the service."""
     return [task for task in at_rest(service, tasks).values() if _will_not_restart(service, task)]
-
-
-def is_failed_job(service: Service, tasks: Collection[Task]) -> bool:
-    """Whether the service is a job without a schedule whose last run has failed, and has no task left to finish."""
-    if not is_job(service) or is_scheduled(service) or service.spec.stopped:
-        return False
-    is_active = any(task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task) for task in tasks)
-    return not is_active and bool(given_up(service, tasks))
 
 
 def _will_not_restart(service: Service, task: Task) -> bool:

@@ -18,7 +18,7 @@ from flota.manager.store.references import INDEX, SECRET_NAME
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.errors import BadValue
-from flota.specs.services.service_tasks import is_failed_job
+from flota.specs.rollout.slots import is_failed_job
 from flota.stacks.changes import WRITES, with_hint
 from flota.stacks.difference import Baseline
 from flota.stacks.fingerprint import LABEL
@@ -126,6 +126,7 @@ async def make_plan(
         return stored.spec.annotations.name in unreadable or hmac.compare_digest(stored.spec.data, spec.data)
 
     tasks = {key: store.tasks.by("service", service.id) for key, service in state.services.items()}
+    nodes = {node.id: node for node in store.nodes}
     seen = replace(
         state, services=in_hand, secrets=secrets, all_networks={network.id: network for network in store.networks}
     )
@@ -136,7 +137,7 @@ async def make_plan(
 
     def work() -> Plan:
         seen.tasks = {key: sum(map(is_wanted, filter(is_replica, own))) for key, own in tasks.items()}
-        seen.failed_jobs = {key for key, own in tasks.items() if is_failed_job(state.services[key], own)}
+        seen.failed_jobs = {key for key, own in tasks.items() if is_failed_job(state.services[key], own, nodes)}
         prune = given.prune or rollback
         return plan(
             stack,

@@ -375,6 +375,20 @@ async def test_a_failed_job_runs_again_with_the_next_deploy():
 
 
 @on_virtual_time
+async def test_a_job_that_a_drain_has_stopped_for_good_runs_again_with_the_next_deploy():
+    text = stack(migrate={"deploy": {"mode": "replicated-job", "restart_policy": {"condition": "none"}}})
+    async with followed(kind=Swarm, nodes=2) as world:
+        world.job_seconds = 60
+        first = asyncio.ensure_future(deploy(world, text))
+        await asyncio.sleep(10)
+        [task] = world.tasks(world.service("shop_migrate").id)
+        await world.set_availability(task.node_id, NodeAvailability.NODE_AVAILABILITY_DRAIN)
+        assert (await first).end == "fails"
+        assert (await deploy(world, text)).end == "ok"
+        assert _COMPLETE in [one.status.state for one in world.tasks(task.service_id)]
+
+
+@on_virtual_time
 async def test_a_crash_loop_ends_the_wait_but_not_a_first_deploy():
     async with followed(kind=Swarm) as world:
         world.is_broken = lambda task: task.service_annotations.name == "shop_app" and task.restarts.attempts < 5
