@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -25,12 +26,12 @@ from flota.specs.rollout.drains import Drain, drain_of
 from flota.specs.services.convergence import Convergence
 from flota.specs.services.service_tasks import is_job, reason
 from flota.v1.control_pb2 import ListFilters, ListTasksRequest
+from flota.v1.objects_pb2 import Node, Task
 from flota.v1.reboots_pb2 import PlanMaintenanceRequest, PlannedTask
 from flota.v1.task_states import is_wanted
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
-    from flota.v1.objects_pb2 import Node
 
 # Seconds between checks of volume moves and of the time limits below.
 _POLL = 0.5
@@ -137,11 +138,14 @@ async def _shortfalls(session: Session, service_ids: Collection[str], seconds: f
     def is_known(view: View) -> bool:
         now, is_open = time.monotonic(), False
         warnings.clear()
+        tasks = defaultdict[str, dict[str, Task]](dict)
+        for task in view.tasks.values():
+            tasks[task.service_id][task.id] = task
         for service in (one for one in view.services.values() if not is_job(one)):
             convergence = followed.setdefault(service.id, Convergence(service))
             convergence.service, convergence.nodes = service, view.nodes
             convergence.stored = view.rollouts.get(service.id)
-            convergence.tasks = {id: task for id, task in view.tasks.items() if task.service_id == service.id}
+            convergence.tasks = tasks[service.id]
             progress = convergence.progress(now)
             if shortfall := convergence.shortfall(progress):
                 warnings.append(shortfall)

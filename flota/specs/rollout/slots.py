@@ -4,7 +4,7 @@ The slots of a global service are its nodes. status.py combines the slots into t
 """
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
 
@@ -99,6 +99,8 @@ class Survey:
     desired: int
     # Paused nodes that have no up-to-date task of a global service.
     paused: list[Node]
+    # Likewise, because they are down.
+    down: list[Node] = field(default_factory=list)
 
 
 def is_down(node: Node | None) -> bool:
@@ -149,7 +151,7 @@ def survey_in_steps(service: Service, tasks: Iterable[Task], nodes: Nodes) -> St
 
 def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> Steps[Survey]:
     """Build the survey of a global service, excluding nodes that will not get an up-to-date task."""
-    empty, paused = 0, []
+    empty, paused, down = 0, [], []
     for node in nodes.values():
         yield
         slot, state = slots.get(node.id), availability(node)
@@ -159,6 +161,9 @@ def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> S
         fits = may_run_on(service.spec.task, node)
         if is_down(node) or state == NodeAvailability.NODE_AVAILABILITY_DRAIN or not (fits or is_wanted):
             slots.pop(node.id, None)
+            lacks_task = slot is None or not slot.is_updated or is_terminal(slot.task)
+            if lacks_task and fits and state != NodeAvailability.NODE_AVAILABILITY_DRAIN:
+                down.append(node)
         elif state == NodeAvailability.NODE_AVAILABILITY_PAUSE:
             if slot is None or not slot.is_updated or is_terminal(slot.task) or not is_wanted:
                 slots.pop(node.id, None)
@@ -168,7 +173,7 @@ def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> S
         elif slot.is_updated and not is_wanted and _was_stopped_for_good(slot.task):
             # The task stopped while the node was ineligible, and the restart policy forbids a new task.
             del slots[node.id]
-    return Survey(list(slots.values()), len(slots) + empty, paused)
+    return Survey(list(slots.values()), len(slots) + empty, paused, down)
 
 
 def _was_stopped_for_good(task: Task) -> bool:

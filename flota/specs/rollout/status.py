@@ -363,6 +363,8 @@ def _skipped(service: Service, tasks: Collection[Task], found: Survey, nodes: No
         notes.append(f"tasks that should stop may still run on unreachable {_listed(removed)}")
     if unfinished := _left_unfinished(service, tasks, nodes):
         notes.append(f"the job has not completed on unreachable {_listed(unfinished)}")
+    if down := set(map(node_name, found.down)).difference(outdated, unfinished):
+        notes.append(f"skipped unreachable {_listed(down)}")
     if found.paused:
         notes.append(f"skipped paused {_listed(map(node_name, found.paused))}")
     if closed := (yield from first(found.slots, lambda slot: _started_without_listening(slot.task))):

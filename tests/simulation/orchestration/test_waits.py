@@ -34,8 +34,8 @@ TABLE = """
 command                down   paused drained no_place crash  exit_0 leader
 create                 ok     ok     ok      waits    fails  ok     ok
 create_job             ok     ok     ok      waits    fails  ok     ok
-create_global          ok     warns  ok      warns    fails  ok     ok
-create_global_job      ok     warns  ok      fails    fails  ok     ok
+create_global          warns  warns  ok      warns    fails  ok     ok
+create_global_job      warns  warns  ok      fails    fails  ok     ok
 update                 warns  ok     ok      warns    fails  fails  ok
 update_global          warns  warns  ok      waits    fails  fails  ok
 scale_up               ok     ok     ok      waits    fails  ok     ok

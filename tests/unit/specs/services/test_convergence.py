@@ -254,7 +254,10 @@ def test_success_names_the_unreachable_nodes_that_may_run_an_earlier_version() -
         node = convergence.nodes[name] = Node(id=name)
         node.status.state, node.description.hostname = NodeState.NODE_STATE_DOWN, name
     assert convergence.progress().converged
-    assert convergence.warnings() == ["service web: an earlier version may still run on unreachable node old"]
+    assert convergence.warnings() == [
+        "service web: an earlier version may still run on unreachable node old",
+        "service web: skipped unreachable node ended",
+    ]
 
 
 def test_a_job_counts_only_completions_of_its_current_run() -> None:
