@@ -363,7 +363,8 @@ class Orchestrator(WatchLoop):
             or old.room_after != task.room_after
             or old.confirmed_until != task.confirmed_until
         )
-        awaited = told and (task.moves or task.standby or task.on_trial or self._is_updating(task.service_id))
+        is_moved = task.moves or task.failed_move
+        awaited = told and (is_moved or task.standby or task.on_trial or self._is_updating(task.service_id))
         # Both tasks are needed to decide whether the original or its replacement keeps running.
         contested = old.HasField("set_aside") or (moved and bool(task.replaces) and self._is_contested(task))
         decided = (

@@ -3,7 +3,7 @@
 This module starts the moves for drains, reboots and evictions (see relocation_policy.py). rebalance/loop.py starts
 rebalancing moves. The new task (`Task.moves`) is on standby until it has a node and parallelism allows it to proceed.
 At most `parallelism` slots change at a time, counting both moves and updates. A slot counts until `delay` after its new
-task starts.
+task starts, and the first moves count until they have been ready for the monitor time (first_move.py).
 
 With stop-first, the old task is shut down, and the restart rules start the new task once it has stopped.
 
@@ -20,6 +20,8 @@ from flota.manager.availability import awaits_reboot
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import MOVE, short
+from flota.manager.orchestrator.first_move import unproven_moves
+from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.restart import (
     ended_by_itself,
@@ -85,17 +87,24 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
     }
     if pairs or leaving:
         plan = Plan.of(service)
-        free = (plan.parallelism or math.inf) - sum(is_changing(service, slot, plan, world, decision) for slot in live)
+        changing = {slot.key for slot in live if is_changing(service, slot, plan, world, decision)}
+        free = (plan.parallelism or math.inf) - len(changing)
+        # A task that has to move again does not wait for itself.
+        to_move = paired | {slot.key for slot, _ in leaving}
+        others = (task for slot in live if slot.key not in to_move for task in slot.live)
+        unproven = unproven_moves(service, others, world.now)
+        decision.wake(unproven.until)
+        held = len(unproven.slots - changing)
         for slot, (old, new) in pairs:
             if slot.key not in groups:
-                may_go = free > 0 or _cannot_wait(old, world)
+                may_go = _has_turn(old, free, held, world)
                 groups[slot.key] = _continue(service, slot, old, new, may_go, world, decision)
                 # A task that the scheduler has not processed yet also counts, because it will soon be ready.
                 free -= new.standby and (standby.has_place(new) or not is_unschedulable(new))
         for slot, old in leaving:
             if len(slot.live) > 1:
                 groups[slot.key] = _clear_the_way(service, slot, old, world)
-            elif free > 0 or _cannot_wait(old, world):
+            elif _has_turn(old, free, held, world):
                 free -= 1
                 groups[slot.key] = [begin(service, old, world, "", _why(service, old, world))]
     decision.groups += [group for some in groups.values() for group in some]
@@ -129,6 +138,11 @@ def is_changing(service: Service, slot: Slot, plan: Plan, world: World, decision
             decision.wake(calm)
             return True
     return False
+
+
+def _has_turn(old: Task, free: float, held: int, world: World) -> bool:
+    """`held` of the `free` places belong to unproven moves. A task on an unreachable node does not wait for those."""
+    return free > (0 if is_away(world.node(old.node_id)) else held) or _cannot_wait(old, world)
 
 
 def _cannot_wait(old: Task, world: World) -> bool:

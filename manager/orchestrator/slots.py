@@ -14,6 +14,7 @@ from flota.manager.changes import Group
 from flota.manager.clock import seconds, timestamp
 from flota.manager.confirmations import is_asked, is_confirmed
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
+from flota.manager.orchestrator.first_move import has_failed_move
 from flota.manager.orchestrator.lost_nodes import replacing
 from flota.manager.orchestrator.relocation_policy import is_moved, leaves_with_its_volume
 from flota.manager.orchestrator.restart import (
@@ -321,6 +322,7 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
     if not replaced_already and not restarts:
         told = f"{why}; {no_restart_in_words(service, task)}"
     stopped = wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, told, RESTART)
+    stopped.failed_move = has_failed_move(service, task) and not restarts and not replaced_already
     if replacing.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world):
         replacing.set_aside(stopped, task)
     if not replaced_already and not restarts and task is not slot.newest:
@@ -334,7 +336,7 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
         successor = new_replacement_task(
             service, slot.key, task, world, TaskState.TASK_STATE_READY, node_id, told, RESTART
         )
-        successor.on_trial = task.on_trial
+        successor.on_trial, successor.failed_move = task.on_trial, has_failed_move(service, task)
         schedule(successor, task, world.node(task.node_id), world.now, slot.tasks)
         group.create.append(successor)
     return group

@@ -99,8 +99,13 @@ class _Tasks:
         selectors += [Selector(kind="task", service_ids=sorted(self._service_ids))] if self._service_ids else []
         await watch_until(self._session, selectors, self._is_over, lambda: _POLL)
         for task, failed in self.drain.crash_loops:
-            text = f"task {display_name(task)} cannot move: its replacement tasks keep failing: {reason(failed)}"
+            is_own = failed.slot == task.slot
+            why = "its replacement tasks keep failing" if is_own else f"{display_name(failed)} failed after its move"
+            text = f"task {display_name(task)} cannot move: {why}: {reason(failed)}"
             advice = ["The drain continues, and the task keeps running until it is replaced."]
+            if not is_own:
+                name = task.service_annotations.name
+                advice.append(f"To move it all the same: flota service update --update-monitor 0 {name}")
             raise CommandFailed(await failure_report(self._session, text, failed.id, advice))
         return not self.drain.skipped
 

@@ -7,6 +7,7 @@ from flota.specs.rollout.slots import CRASH_LOOP_FAILURES, has_failed, is_down, 
 from flota.specs.services.service_tasks import reason
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Task
+from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import TaskState
 
 
@@ -30,15 +31,49 @@ def drain_of(node: Node, tasks: Collection[Task]) -> Drain:
     replacements: dict[str, list[Task]] = {task.id: [] for task in own}
     for task in tasks:
         replacements.get(task.replaces, []).append(task)
-    drain = Drain()
+    drain, failed_moves = Drain(), _failed_moves(tasks)
     for task in own:
         tried = sorted(replacements[task.id], key=slot_order)
+        if not tried and is_wanted(task) and task.slot and (holder := failed_moves.get(task.service_id)):
+            _note_hold(drain, task, *holder)
+            continue
         failed = next(filter(has_failed, reversed(tried)), None)
         drain.left.append((task, _awaited(task, tried[-1] if tried else None, failed)))
         is_looping = bool(tried) and tried[-1].restarts.short_runs >= CRASH_LOOP_FAILURES
         if failed is not None and is_looping and task.desired_state <= TaskState.TASK_STATE_COMPLETE:
             drain.crash_loops.append((task, failed))
     return drain
+
+
+def _failed_moves(tasks: Collection[Task]) -> dict[str, tuple[Task, Task]]:
+    """By service id: the task that holds up its moves (orchestrator/first_move.py), and the slot's last failed task."""
+    by_id, wanted = {task.id: task for task in tasks}, list(filter(is_wanted, tasks))
+    filled = {(task.service_id, task.slot) for task in wanted}
+    moving = {task.service_id for task in wanted if task.moves and not task.failed_move and _is_coming(task)}
+    holders = {}
+    for task in tasks:
+        if task.failed_move and task.service_id not in moving:
+            if is_wanted(task) and _is_coming(task):
+                holders[task.service_id] = task, by_id.get(task.replaces, task)
+            elif _is_given_up(task) and (task.service_id, task.slot) not in filled:
+                holders[task.service_id] = task, task
+    return holders
+
+
+def _is_coming(task: Task) -> bool:
+    return task.status.state < TaskState.TASK_STATE_RUNNING or task.on_trial
+
+
+def _is_given_up(task: Task) -> bool:
+    return task.desired_state == TaskState.TASK_STATE_SHUTDOWN and has_failed(task)
+
+
+def _note_hold(drain: Drain, task: Task, holder: Task, failed: Task) -> None:
+    name = f"{holder.service_annotations.name}.{holder.slot}"
+    why = f"it waits for task {name}, which has moved, to keep running (--update-monitor 0 turns this off)"
+    drain.left.append((task, why))
+    if _is_given_up(holder) or holder.restarts.short_runs >= CRASH_LOOP_FAILURES:
+        drain.crash_loops.append((task, failed))
 
 
 def _awaited(task: Task, replacement: Task | None, failed: Task | None) -> str:

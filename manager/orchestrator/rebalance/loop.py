@@ -15,6 +15,7 @@ from random import Random
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, timestamp
 from flota.manager.orchestrator import decision_log
+from flota.manager.orchestrator.first_move import unproven_moves
 from flota.manager.orchestrator.rebalance.new_nodes import Arrivals
 from flota.manager.orchestrator.rebalance.plan import MAX_MOVES, Move, plan, settled
 from flota.manager.orchestrator.relocation import begin
@@ -27,6 +28,7 @@ from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
+from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import RebalancePolicy, TaskState
 
 # Seconds between two polls.
@@ -154,7 +156,9 @@ class Rebalancer(WatchLoop):
                 # The service changed during planning, so plan again in the next iteration.
                 self._dirty = True
             elif mine:
-                groups += [self._start(service, move) for move in mine]
+                unproven = unproven_moves(service, filter(is_wanted, self._store.tasks.by("service", service.id)), now)
+                self._alarm = min(self._alarm, unproven.until)
+                groups += [] if unproven.slots else [self._start(service, move) for move in mine]
             elif not moves and service.HasField("rebalance_asked"):
                 # Keep the request while other services are moving, because overall balancing may still move this one.
                 groups.append(_done(service, now))
