@@ -66,16 +66,19 @@ def test_a_dead_nodes_tasks_run_elsewhere_without_delay() -> None:
     run(story())
 
 
-def test_a_drained_nodes_tasks_move_without_delay() -> None:
+@pytest.mark.parametrize("monitor", [0, 5])
+def test_a_drained_nodes_tasks_move_without_a_delay_beyond_the_monitor_time(monitor: int) -> None:
     async def story() -> None:
         async with World(5, Faults(stop=(0.1, 0.2))).alive(3) as world:
-            web_id = await world.create(web(6))
+            spec = web(6)
+            spec.update.monitor.FromSeconds(monitor)
+            web_id = await world.create(spec)
             await world.until(lambda: len(world.up(web_id)) == 6)
             drained = next(iter(world.agents))
             began = world.clock.now()
             await world.set_availability(drained, NodeAvailability.NODE_AVAILABILITY_DRAIN)
             await world.until(lambda: len([t for t in world.up(web_id) if t.node_id != drained]) == 6)
-            assert world.clock.now() - began < 3.0
+            assert world.clock.now() - began < monitor + 3.0
             assert not world.agents[drained].running
 
     run(story())
