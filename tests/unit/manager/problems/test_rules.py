@@ -229,7 +229,7 @@ async def test_a_published_port_of_a_service_that_is_scaled_to_zero_is_no_alarm(
 
 
 @pytest.mark.parametrize(("port", "count"), [(80, 1), (8080, 0)])
-async def test_a_published_port_that_shadows_routes_is_reported(swarm, port, count):
+async def test_a_published_port_that_hides_routes_is_reported(swarm, port, count):
     await swarm.add('routes { host: "shop.test" }', running=1)
     ports = f"endpoint {{ ports {{ target_port: 8000 published_port: {port} }} }}"
     await swarm.put(Merge(f'spec {{ annotations {{ name: "old" }} }} {ports}', Service(id="s2")))
