@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 
@@ -75,7 +76,15 @@ def user(swarm, tmp_path):
     made.flota("node update --availability active w2")
 
 
-def test_a_node_that_is_down_holds_up_no_command(user):
+@pytest.fixture
+def user_of_new_lab(make_lab, tmp_path):
+    """In the shared lab, a worker that an earlier test has killed may get no replica."""
+    with Swarm(make_lab(1, 2)) as swarm:
+        yield User(swarm, tmp_path)
+
+
+def test_a_node_that_is_down_holds_up_no_command(user_of_new_lab):
+    user = user_of_new_lab
     user.create("web", "-d --replicas 4")
     user.create("agent", "-d --mode global")
     for stack in ("shop", "other"):
