@@ -81,7 +81,7 @@ BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
     "OneMoreAtOnceThanAllowed": _one_more_at_once,
     "StopsFirstAlways": lambda: _plan_of(start_first=False),
     "MovesStopFirst": lambda: [(relocation, "starts_first", lambda service: False)],
-    "MovesAllAtOnce": lambda: [(relocation, "is_changing", lambda *_: False)],
+    "MovesAllAtOnce": lambda: [(relocation, "_has_turn", lambda *_: True)],
     "AnUpdateForgetsTheOneBefore": lambda: [(updater, "_serves", lambda slot: True)],
 }
 

@@ -15,9 +15,9 @@ _MAX_SEEDS = 60
 # The first seed to try for each bug, to keep the search short.
 FIRST = {
     "ForgetsReservedCpu": 3,
-    "ForgetsGenericResources": 4,
+    "ForgetsGenericResources": 7,
     "ForgetsConstraints": 4,
-    "NeverEvicts": 42,
+    "NeverEvicts": 59,
     "ForgetsWhatConsensusRefused": 15,
     "AnUpdateForgetsTheOneBefore": 11,
 }
