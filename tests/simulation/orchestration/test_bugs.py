@@ -18,6 +18,7 @@ FIRST = {
     "ForgetsGenericResources": 7,
     "ForgetsConstraints": 4,
     "NeverEvicts": 59,
+    "MovesAllAtOnce": 10,
     "ForgetsWhatConsensusRefused": 15,
     "AnUpdateForgetsTheOneBefore": 11,
 }

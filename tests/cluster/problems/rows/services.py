@@ -37,7 +37,7 @@ def crashes(scene):
     works.touch()
 
 
-@row("service-crashing", "services", "hungry", "service hungry run out of memory")
+@row("service-crashing", "services", "hungry", "service hungry keep running out of memory")
 def out_of_memory(scene):
     script = "sleep 2; mkfifo /f; exec 3<>/f; exec dd if=/dev/zero of=/f bs=40M count=1"
     scene.service("hungry", "--limit-memory", "32M", script=script, wait=False)
