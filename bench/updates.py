@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -122,13 +122,14 @@ def update(api: Any, address: str, version: Version, *, with_load: bool) -> Resu
     settings = {
         "name": name,
         "mode": docker.types.ServiceMode("replicated", REPLICAS),
-        "endpoint_spec": docker.types.EndpointSpec(ports={version.port: 80}),
+        "endpoint_spec": docker.types.EndpointSpec(ports={version.port: 80}),  # type: ignore[dict-item]
     }
     api.create_service(template(_SERVE), **settings)
     if until(serves) is None:
         raise TimeoutError(f"service {name} does not answer at {address}:{version.port}")
     old = running()
-    with load(address, version.port) if with_load else nullcontext([]) as requests:
+    with ExitStack() as stack:
+        requests = stack.enter_context(load(address, version.port)) if with_load else []
         time.sleep(1)
         index, start = api.inspect_service(name)["Version"]["Index"], time.monotonic()
         api.update_service(name, index, template(version.script), **settings)
