@@ -46,7 +46,7 @@ from flota.stacks.versions import (
     unwanted,
     with_versions,
 )
-from flota.v1.objects_pb2 import Config, Secret
+from flota.v1.objects_pb2 import Config, Secret, Service
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackPlan, StoredRevision
 from flota.v1.types_pb2 import Annotations, Mount
@@ -240,6 +240,12 @@ def plan(
             steps.append(_left(kind, name, prune, there))
     own |= {entry("secret", name) for name in secrets.values()} | {entry("config", name) for name in configs.values()}
     return Plan(stack.name, tuple(steps), tuple(sorted(own)))
+
+
+def plan_update(service: Service, spec: ServiceSpec, networks: Mapping[str, str], tasks: int) -> Step:
+    """The step that gives `spec` to one service, which has `tasks` tasks. `networks` maps ids to names."""
+    name = service.spec.annotations.name
+    return _service(by_names(spec, networks), StackState(services={name: service}, tasks={name: tasks}), "", networks)
 
 
 def differences(old: ServiceSpec, new: ServiceSpec, networks: Mapping[str, str]) -> tuple[Change, ...]:

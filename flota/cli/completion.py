@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     import click
 
     from flota.cli.session import Session
+    from flota.v1.objects_pb2 import Service
 
 Completer = Callable[["click.Context", "click.Parameter", str], list[str]]
 
@@ -66,6 +67,79 @@ async def _volumes(session: Session) -> Iterable[str]:
     from flota.cli.volumes.actions import of_all_nodes
 
     return [one.volume.name for one in await of_all_nodes(session)]
+
+
+async def _backup_targets(session: Session) -> Iterable[str]:
+    from google.protobuf.empty_pb2 import Empty
+
+    return [target.name for target in (await session.backups.ListBackupTargets(Empty())).targets]
+
+
+async def _notifiers(session: Session) -> Iterable[str]:
+    from flota.v1.notifications_pb2 import ListNotifiersRequest
+
+    return [one.name for one in (await session.control.ListNotifiers(ListNotifiersRequest())).notifiers]
+
+
+async def _problems(session: Session, code: str) -> Iterable[str]:
+    """The codes of the current problems, or the names of the objects that have the problem `code`."""
+    from flota.client.problems import list_problems
+
+    found = await list_problems(session)
+    return [one.name for one in found if one.code == code] if code else [one.code for one in found]
+
+
+async def _node_labels(session: Session, name: str) -> Iterable[str]:
+    from flota.client import lookup
+    from flota.v1.control_pb2 import ListNodesRequest
+
+    found = [await lookup.node(session, name)] if name else (await session.control.ListNodes(ListNodesRequest())).nodes
+    return [key for node in found for key in node.spec.annotations.labels]
+
+
+async def _service_revisions(session: Session, name: str) -> Iterable[str]:
+    from flota.client.services import revisions_of
+
+    return [str(one.number) for one in (await revisions_of(session, name))[1]] if name else []
+
+
+async def _stack_revisions(session: Session, name: str) -> Iterable[str]:
+    from flota.client.stacks.inventory import history
+
+    return [str(one.revision.revision) for one in await history(session, name)] if name else []
+
+
+def _runs(service: Service) -> Iterable[str]:
+    from flota.specs.schedules import all_runs, run_name
+
+    return ["last", *map(run_name, all_runs(service.schedule_status))]
+
+
+def of_service(parts: Callable[[Service], Iterable[str]]) -> Completer:
+    """Complete the `parts` of the service on the command line, or of all services while it names none."""
+
+    async def ask(session: Session, name: str) -> Iterable[str]:
+        from flota.client import lookup
+        from flota.v1.control_pb2 import ListServicesRequest
+
+        if name:
+            return parts(await lookup.service(session, name))
+        return [
+            part for one in (await session.control.ListServices(ListServicesRequest())).services for part in parts(one)
+        ]
+
+    return _depending_on("service", ask)
+
+
+def _depending_on(argument: str, ask: Callable[[Session, str], Awaitable[Iterable[str]]]) -> Completer:
+    """`ask` gets the value of the command's first argument, or "" if it is not typed yet."""
+
+    def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
+        # While an option lacks its value, click leaves the arguments unparsed.
+        typed = ctx.params.get(argument) or next(iter(ctx.args), "")
+        return _completer(lambda session: ask(session, typed))(ctx, param, incomplete)
+
+    return complete
 
 
 def _completer(ask: Callable[[Session], Awaitable[Iterable[str]]], ending: str = "") -> Completer:
@@ -125,3 +199,10 @@ stacks = _completer(_named("stack"))
 volumes = _completer(_volumes)
 users = _completer(_users)
 services_and_stacks = _completer(_named("service", "stack"))
+backup_targets = _completer(_backup_targets)
+notifiers = _completer(_notifiers)
+problems = _depending_on("code", _problems)
+node_labels = _depending_on("node", _node_labels)
+service_revisions = _depending_on("service", _service_revisions)
+stack_revisions = _depending_on("name", _stack_revisions)
+runs = of_service(_runs)

@@ -37,7 +37,10 @@ class Command(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Read the arguments; flags may be written --flag=true and --flag=false, as Docker's may."""
-        return super().parse_args(ctx, _plain_flags(self, ctx, args))
+        plain = _plain_flags(self, ctx, args)
+        rest = super().parse_args(ctx, list(plain))
+        _warn_of_repeats(self, ctx, plain)
+        return rest
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the examples below the options, without wrapping them."""
@@ -69,7 +72,23 @@ def _plain_flags(command: click.Command, ctx: click.Context, args: list[str]) ->
             plain.append(name)
         elif option.secondary_opts:
             plain.append(option.secondary_opts[0])
+        elif not ctx.resilient_parsing and any(word in option.opts for word in plain):
+            click.echo(f"Warning: {arg} does not undo the {name} before it", err=True)
     return plain + list(rest)
+
+
+def _warn_of_repeats(command: click.Command, ctx: click.Context, args: list[str]) -> None:
+    """Warn of each option that has one value and was given several. As in Docker, the last one applies."""
+    if ctx.resilient_parsing:
+        return
+    given = command.make_parser(ctx).parse_args(list(args))[2]
+    for option in dict.fromkeys(given):
+        if not isinstance(option, click.Option) or option.multiple or given.count(option) < 2:
+            continue
+        if not option.is_flag or any(name in args for name in option.secondary_opts):
+            # Do not quote the values: one may be a password.
+            name = "/".join(name for name in (*option.opts, *option.secondary_opts) if name.startswith("--"))
+            click.echo(f"Warning: {name} is given {given.count(option)} times; only the last one applies", err=True)
 
 
 class Group(click.Group):
@@ -89,6 +108,12 @@ class Group(click.Group):
         self.lazy = dict(lazy or {})
         self._hidden_lazy = dict(hidden_lazy or {})
         self.aliases = ALIASES | dict(aliases or {})
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Read the options before the name of the command."""
+        rest = super().parse_args(ctx, list(args))
+        _warn_of_repeats(self, ctx, args)
+        return rest
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """All names, in the order they were given."""

@@ -1,8 +1,12 @@
-"""Ctrl-C during a wait: it ends the wait, while the managers continue the operation."""
+"""Ctrl-C and --timeout: they end the wait, while the managers continue the operation."""
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import click
+
+from flota.cli.failures import CommandFailed
 
 
 def continue_in_background(command: str, *, succeed: bool = True) -> None:
@@ -13,3 +17,16 @@ def continue_in_background(command: str, *, succeed: bool = True) -> None:
     click.echo(f"Operation continuing in background.\nUse `{command}` to check progress.")
     if succeed and (task := asyncio.current_task()) is not None:
         task.uncancel()
+
+
+@asynccontextmanager
+async def wait_limit(seconds: float | None, what: str, command: str) -> AsyncIterator[None]:
+    """Raise CommandFailed if the block waits for `what` longer than `seconds`. `command` shows further progress."""
+    limit = asyncio.timeout(seconds)
+    try:
+        async with limit:
+            yield
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise CommandFailed(f"{what} has not finished within {seconds:g} s; to check its progress: {command}") from None

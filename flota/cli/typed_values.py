@@ -35,7 +35,7 @@ def _quoted_forms(word: str) -> Iterator[str]:
     from flota.specs.syntax.units import NANO, format_duration, parse_cpus, parse_duration, parse_size
 
     with suppress(BadValue):
-        length = parse_duration(word, days=True)
+        length = parse_duration(word)
         yield from map(repr, (f"{length // NANO}s", f"{length / NANO:g}s", format_duration(length)))
     with suppress(BadValue):
         yield str(parse_size(word))

@@ -152,7 +152,7 @@ def _zone_names() -> frozenset[str]:
 
 def _interval(expression: str, text: str) -> int:
     try:
-        seconds, rest = divmod(parse_duration(text, days=True), NANO)
+        seconds, rest = divmod(parse_duration(text), NANO)
     except BadValue as error:
         raise BadValue(expression, f"after @every: {error.allowed}") from None
     if rest or not 1 <= seconds <= MAX_INTERVAL:

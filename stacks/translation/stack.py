@@ -11,6 +11,7 @@ from flota.specs.rules.service import check_service
 from flota.specs.schedules import asks_for_runs
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.settings.service import SERVICE_SETTINGS
+from flota.specs.syntax.log_options import normalize_sizes
 from flota.specs.syntax.routes import parse_place
 from flota.specs.syntax.traefik import left_to, routes_of_labels, traefik_labels, web_port
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
@@ -91,6 +92,7 @@ def _service(name: str, key: str, service: Map, spot: Spot, tree: Map, container
         spec.task.placement.platforms.append(platform_of(service["platform"]))
     if options := service.get("logging", {}).get("options"):
         spec.task.log_driver.options.update(options)
+        normalize_sizes(spec.task.log_driver.options)
     if not spec.task.log_driver.ByteSize():
         spec.task.ClearField("log_driver")
     spec.task.networks.extend(_attachments(name, key, service, spot, tree))

@@ -11,6 +11,8 @@ from copy import deepcopy
 from typing import Any
 
 from flota.rpc.errors import InvalidArgument
+from flota.specs.errors import BadValue
+from flota.specs.syntax.units import parse_duration
 from flota.worker.images.json_documents import from_json
 from flota.worker.runtime.container import signal_number
 
@@ -18,8 +20,6 @@ _SHELL = ["/bin/sh", "-c"]
 _VARIABLE = re.compile(r"\$(?:([A-Za-z_][A-Za-z0-9_]*)|\{([A-Za-z_][A-Za-z0-9_]*)(?:(:[-+])([^}]*))?\})")
 _FIRST_WORD = re.compile(r"""(?:"[^"]*"|'[^']*'|[^\s"'])+""")
 _PORT = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?", re.IGNORECASE)
-_UNITS = {"ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
-_TIME = re.compile(r"(\d+(?:\.\d+)?)(ns|us|µs|ms|s|m|h)")
 _TIMES = {
     "interval": "Interval",
     "timeout": "Timeout",
@@ -236,7 +236,7 @@ def _value(found: re.Match[str], variables: Mapping[str, str]) -> str:
 
 
 def _nanoseconds(name: str, text: str) -> int:
-    parts = list(_TIME.finditer(text))
-    if not parts or "".join(part[0] for part in parts) != text:
-        raise ValueError(f"--{name} is a time such as 30s or 1m30s, not {text!r}")
-    return sum(round(float(part[1]) * _UNITS[part[2]]) for part in parts)
+    try:
+        return parse_duration(text)
+    except BadValue:
+        raise ValueError(f"--{name} is a time such as 30s or 1m30s, not {text!r}") from None

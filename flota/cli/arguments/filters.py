@@ -7,9 +7,14 @@ match by prefix.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import click
 
 from flota.cli.failures import BadFlag
 from flota.specs.errors import did_you_mean
+
+_BY_PREFIX = ("id", "name", "route", "run", "image", "url")
 
 
 class Filters:
@@ -28,6 +33,9 @@ class Filters:
                     f"invalid --filter {text!r}: {key!r} is not one of {', '.join(known)}{did_you_mean(key, known)}"
                 )
             self._values.setdefault(key, []).append(value.strip())
+
+    def __bool__(self) -> bool:
+        return bool(self._values)
 
     def get(self, key: str) -> list[str]:
         """All values given for `key`."""
@@ -50,9 +58,25 @@ class Filters:
                 return False
         return True
 
+    def rows(self, rows: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+        """Return the rows of a table that match. A key is the name of a field in lower case, or its singular."""
+        return [row for row in rows if all(self._matches(key, row) for key in self._values)]
+
+    def _matches(self, key: str, row: Mapping[str, Any]) -> bool:
+        cell = next((str(value) for field, value in row.items() if field.lower() in (key, f"{key}s")), "")
+        # A cell may be a list, such as "shop, blog", or end with a remark, such as "open (HTTP)" or "3 *".
+        items = [cell, *(item.strip() for item in cell.split(",")), cell.partition(" ")[0].rstrip(":")]
+        return self.starts(key, *items) if key in _BY_PREFIX else self.equals(key, *items)
+
     def label_map(self, key: str) -> dict[str, str]:
         """Return the label filters as API requests take them: an empty value matches any value."""
-        return {name: value for name, _, value in (wanted.partition("=") for wanted in self.get(key))}
+        labels: dict[str, str] = {}
+        for name, _, value in (wanted.partition("=") for wanted in self.get(key)):
+            earlier = labels.get(name, "")
+            if value and earlier not in ("", value):
+                click.echo(f"Warning: --filter {key}={name} has several values; only the last one applies", err=True)
+            labels[name] = value or earlier
+        return labels
 
     def one_of(self, key: str, allowed: Sequence[str]) -> None:
         """Raise BadFlag when a value for `key` is not allowed."""

@@ -52,7 +52,7 @@ def pretty_option(function: F) -> F:
     return click.option("--pretty", is_flag=True, help="Print a readable summary instead of JSON.")(function)
 
 
-def filter_option(*keys: str, short: bool = True) -> Callable[[F], F]:
+def filter_option(*keys: str, short: bool = True, **attributes: Any) -> Callable[[F], F]:
     """--filter with the supported keys. `short` adds -f, which prune commands use for --force instead."""
     return click.option(
         *(["-f"] if short else []),
@@ -62,7 +62,19 @@ def filter_option(*keys: str, short: bool = True) -> Callable[[F], F]:
         metavar="KEY=VALUE",
         help=f"Filter by {', '.join(keys)}.",
         shell_complete=one_of([f"{key}=" for key in keys]),
+        **attributes,
     )
+
+
+def row_filter_option(*keys: str) -> Callable[[F], F]:
+    """--filter for a list that is filtered by its own fields. The command gets a Filters, and calls its `rows`."""
+
+    def parse(ctx: click.Context, param: click.Parameter, texts: tuple[str, ...]) -> object:
+        from flota.cli.arguments.filters import Filters
+
+        return Filters(texts, keys)
+
+    return filter_option(*keys, callback=parse)
 
 
 def quiet_option(text: str = "Print only IDs.") -> Callable[[F], F]:
@@ -95,13 +107,24 @@ def timeout_option(function: F) -> F:
         default="10m",
         show_default=True,
         metavar="DURATION",
-        callback=_stall_timeout,
+        callback=_seconds,
         help="Stop waiting after this time without progress (0s = never).",
     )(function)
 
 
-def _stall_timeout(ctx: click.Context, param: click.Parameter, text: str) -> float | None:
-    from flota.cli.failures import BadFlag
+def wait_limit_option(function: F) -> F:
+    """--timeout for waits that cannot measure progress. The value is for `interrupts.wait_limit`."""
+    return click.option(
+        "--timeout",
+        "limit",
+        default="0s",
+        metavar="DURATION",
+        callback=_seconds,
+        help="Stop waiting after this time (default: never).",
+    )(function)
+
+
+def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float | None:
     from flota.specs.errors import BadValue
     from flota.specs.syntax.units import NANO, parse_duration
 

@@ -14,7 +14,7 @@ def moment(text: str) -> float:
     from flota.specs.syntax.units import NANO, parse_duration
 
     try:
-        return date_before(parse_duration(text, days=True) / NANO)
+        return date_before(parse_duration(text) / NANO)
     except BadValue:
         pass
     try:

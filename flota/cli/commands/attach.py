@@ -23,7 +23,7 @@ from flota.cli.session import Session, talks
 async def attach(session: Session, task: str, no_stdin: bool, detach_keys: str | None, sig_proxy: bool) -> None:
     """Connect to the input and output of a task's main process. The exit status is the program's.
 
-    Input needs a service created with --interactive; without it you only see the output.
+    Input needs a service created with --stdin; without it you only see the output.
     """
     from flota.cli.streams import terminal
     from flota.cli.streams.exec_session import Conversation

@@ -5,7 +5,9 @@ from __future__ import annotations
 import click
 
 from flota.base.wall_time import wall_time
-from flota.cli.arguments.options import format_option
+from flota.cli import completion
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
@@ -30,10 +32,14 @@ _COLUMNS = (
     ],
 )
 @click.option("--since", metavar="TIME", help="Start at this time: 10m, 2026-01-31T13:45:00Z, or seconds since 1970.")
-@click.option("--user", metavar="NAME", help="Show only this user's calls.")
+@click.option("--user", metavar="NAME", help="Show only this user's calls.", shell_complete=completion.users)
+@row_filter_option("who", "address", "call", "subject", "result")
 @format_option
+@quiet_option("Print only the subjects.")
 @talks
-async def audit(session: Session, since: str | None, user: str | None, form: str | None) -> None:
+async def audit(
+    session: Session, since: str | None, user: str | None, form: str | None, filters: Filters, quiet: bool
+) -> None:
     """Show which user changed what, and which calls were refused: the latest 10,000 calls, oldest first.
 
     "root" is a client of a machine's local socket. The machine's address is shown unless it is the leader.
@@ -59,4 +65,4 @@ async def audit(session: Session, since: str | None, user: str | None, form: str
         }
         for record in (await session.audit.ListAudit(request)).records
     ]
-    print_rows(_COLUMNS, rows, form)
+    print_rows(_COLUMNS, filters.rows(rows), form, quiet, key="Subject")

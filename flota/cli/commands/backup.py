@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TextIO, TypeVar
 import click
 
 from flota.base.durable_files import sync_directory
+from flota.cli import completion
 from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
@@ -44,7 +45,13 @@ def backup() -> None:
     cls=Command,
     examples=["flota backup create /mnt/backups/swarm-$(date +%F)", "flota backup create --to offsite"],
 )
-@click.option("--to", "target", metavar="TARGET", help="Write to this backup target instead of a file.")
+@click.option(
+    "--to",
+    "target",
+    metavar="TARGET",
+    help="Write to this backup target instead of a file.",
+    shell_complete=completion.backup_targets,
+)
 @backups.new_repository_option
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
 @talks

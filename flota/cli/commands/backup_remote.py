@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TextIO, TypeVar
 
 import click
 
-from flota.cli.arguments.options import confirmed, force_option, format_option, quiet_option
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import confirmed, force_option, format_option, quiet_option, row_filter_option
 from flota.cli.commands.backup import replacing
 from flota.cli.commands.backup_target import server_keys_option
 from flota.cli.failures import BadFlag, CommandFailed, require_linux
@@ -58,14 +59,17 @@ def access_of(
 
 @click.command(cls=Command, examples=["flota backup ls --from offsite"])
 @backups.from_option
+@row_filter_option(*backups.SNAPSHOT_FILTERS)
 @format_option
 @quiet_option()
 @talks
-async def ls(session: Session, target: str, form: str | None, quiet: bool) -> None:
+async def ls(session: Session, target: str, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the backups of the swarm's state at a target."""
     from flota.v1.backups_pb2 import BackupLocation
 
-    backups.print_snapshots((await session.backups.ListBackups(BackupLocation(target=target))).snapshots, form, quiet)
+    backups.print_snapshots(
+        (await session.backups.ListBackups(BackupLocation(target=target))).snapshots, form, quiet, filters
+    )
 
 
 @click.command(cls=Command, examples=["flota backup rm --from offsite 4f1c09aa"])
@@ -90,9 +94,12 @@ async def rm(session: Session, ids: tuple[str, ...], target: str, force: bool) -
 )
 @access_options
 @click.option("--backup", "id", default="", metavar="ID", help="Backup to fetch (default: the newest).")
+@row_filter_option(*backups.SNAPSHOT_FILTERS)
+@format_option
+@quiet_option()
 @click.argument("url")
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
-def fetch(url: str, file: Path | None, id: str, **files: Any) -> None:
+def fetch(url: str, file: Path | None, id: str, form: str | None, quiet: bool, filters: Filters, **files: Any) -> None:
     """Get a backup of a swarm from the target at URL, for `flota backup restore FILE`. Needs no daemon.
 
     Without FILE it lists the backups.
@@ -101,21 +108,25 @@ def fetch(url: str, file: Path | None, id: str, **files: Any) -> None:
 
     from flota.base.restic.access import ResticError
 
+    if file is not None and (form or quiet or filters):
+        raise BadFlag("--filter, --format and --quiet are for the list of backups: leave out FILE")
     if id and file is None:
         raise BadFlag("--backup needs the FILE to write")
     try:
-        asyncio.run(_fetch(access_of(url, **files), id, file))
+        asyncio.run(_fetch(access_of(url, **files), id, file, form, quiet, filters))
     except ResticError as error:
         raise CommandFailed(str(error)) from None
 
 
-async def _fetch(access: BackupRepository, id: str, file: Path | None) -> None:
+async def _fetch(
+    access: BackupRepository, id: str, file: Path | None, form: str | None, quiet: bool, filters: Filters
+) -> None:
     from flota.base.restic.repository import Repository, choose
 
     repository = Repository(access)
     snapshots = await repository.snapshots()
     if file is None:
-        backups.print_snapshots(snapshots, None, False)
+        backups.print_snapshots(snapshots, form, quiet, filters)
         return
     with replacing(file) as output:
         await repository.fetch(choose(snapshots, id).id, output.fileno())
@@ -123,9 +134,11 @@ async def _fetch(access: BackupRepository, id: str, file: Path | None) -> None:
 
 @click.command(cls=Command, examples=["flota backup contents --password-file password /mnt/nas/backups"])
 @access_options
+@row_filter_option("kind", "name", "swarm")
 @format_option
+@quiet_option("Print only names.")
 @click.argument("url")
-def contents(url: str, form: str | None, **files: Any) -> None:
+def contents(url: str, form: str | None, filters: Filters, quiet: bool, **files: Any) -> None:
     """List the backups of swarms, volumes and images at the target at URL. Needs no daemon, and writes nothing."""
     import asyncio
 
@@ -136,6 +149,8 @@ def contents(url: str, form: str | None, **files: Any) -> None:
         found = asyncio.run(read_contents(access_of(url, **files)))
     except ResticError as error:
         raise CommandFailed(str(error)) from None
-    print_rows([Column(field, field.upper()) for field in _CONTENTS], found.rows(), form)
+    print_rows(
+        [Column(field, field.upper()) for field in _CONTENTS], filters.rows(found.rows()), form, quiet, key="Name"
+    )
     if found.errors:
         raise CommandFailed("\n".join(f"cannot read volume {name}: {why}" for name, why in found.errors.items()))

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import click
 
-from flota.cli.arguments.options import format_option, quiet_option
+from flota.cli import completion
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Group
 from flota.cli.output.tables import Column, print_rows
@@ -43,8 +45,14 @@ def _settings(function: F) -> F:
             "--credentials-secret",
             metavar="SECRET",
             help="Secret with a private key (SFTP), or with AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=… (S3).",
+            shell_complete=completion.secrets,
         ),
-        click.option("--password-secret", metavar="SECRET", help="Secret with the password that encrypts the backups."),
+        click.option(
+            "--password-secret",
+            metavar="SECRET",
+            help="Secret with the password that encrypts the backups.",
+            shell_complete=completion.secrets,
+        ),
     ):
         function = option(function)
     return function
@@ -75,7 +83,7 @@ async def create(session: Session, /, name: str, **flags: Any) -> None:
 @target.command("update", examples=["flota backup target update --credentials-secret s3-keys-2 offsite"])
 @_settings
 @click.option("--url", metavar="URL", help="New location; existing backups are not moved.")
-@click.argument("name")
+@click.argument("name", shell_complete=completion.backup_targets)
 @talks
 async def update(session: Session, /, name: str, **flags: Any) -> None:
     """Change a target. Existing backups keep the password that they were made with."""
@@ -114,10 +122,11 @@ async def _targets(session: Session) -> list[BackupTarget]:
 
 
 @target.command("ls", examples=["flota backup target ls"])
+@row_filter_option("name", "url")
 @format_option
 @quiet_option("Print only names.")
 @talks
-async def ls(session: Session, form: str | None, quiet: bool) -> None:
+async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the targets."""
     from flota.specs.volumes.backup_syntax import plan_text
 
@@ -130,11 +139,11 @@ async def ls(session: Session, form: str | None, quiet: bool) -> None:
         }
         for one in await _targets(session)
     ]
-    print_rows(_COLUMNS, rows, form, quiet, key="Name")
+    print_rows(_COLUMNS, filters.rows(rows), form, quiet, key="Name")
 
 
 @target.command("rm", examples=["flota backup target rm nas"])
-@click.argument("name")
+@click.argument("name", shell_complete=completion.backup_targets)
 @talks
 async def rm(session: Session, name: str) -> None:
     """Remove a target that no service uses. Its backups stay where they are."""

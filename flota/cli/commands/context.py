@@ -9,7 +9,8 @@ from pathlib import Path
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.options import format_option, quiet_option
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.failures import BadFlag, CommandFailed, fail_with
 from flota.cli.groups import Command, Group
 from flota.cli.output.tables import Column, print_rows
@@ -195,10 +196,11 @@ def _use(name: str) -> None:
 
 
 @context.command(cls=Command, examples=["flota context ls"])
+@row_filter_option("name", "current")
 @format_option
 @quiet_option("Print only names.")
 @click.pass_context
-def ls(ctx: click.Context, form: str | None, quiet: bool) -> None:
+def ls(ctx: click.Context, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the contexts; * marks the current one."""
     settings = ctx.find_root().obj
     try:
@@ -220,7 +222,7 @@ def ls(ctx: click.Context, form: str | None, quiet: bool) -> None:
         {"Name": f"{name} *" if marked and name == current else name, "Managers": address, "Current": name == current}
         for name, address in addresses.items()
     ]
-    print_rows(_COLUMNS, rows, form, quiet, {"Current": "CURRENT"}, key="Name")
+    print_rows(_COLUMNS, filters.rows(rows), form, quiet, {"Current": "CURRENT"}, key="Name")
 
 
 @context.command(cls=Command, examples=["flota context rm prod"])

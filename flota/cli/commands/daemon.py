@@ -118,6 +118,6 @@ def _seconds(text: str) -> str:
     from flota.specs.syntax.units import NANO, parse_duration
 
     try:
-        return str(parse_duration(text, days=True) / NANO)
+        return str(parse_duration(text) / NANO)
     except BadValue as error:
         raise BadFlag(error.of("--image-max-age")) from None

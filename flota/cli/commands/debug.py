@@ -15,7 +15,9 @@ from flota.cli.session import Session, talks
     cls=Command,
     examples=["flota debug web.1 --image busybox", "flota debug web.1 --image busybox -- ls -l /proc/1/root/etc"],
 )
-@click.option("--image", required=True, metavar="IMAGE", help="The image with the tools.")
+@click.option(
+    "--image", required=True, metavar="IMAGE", help="The image with the tools.", shell_complete=completion.images
+)
 @click.argument("task", metavar="TASK|SERVICE[.SLOT]", shell_complete=completion.tasks)
 @click.argument("command", nargs=-1, metavar="[-- COMMAND [ARG]...]")
 @talks

@@ -48,8 +48,8 @@ async def prune(
 
     wanted = Filters(filters, _FILTERS)
     request = PruneImagesRequest(all=everything, labels=wanted.label_map("label"))
-    for text in wanted.get("until"):
-        request.until.FromMilliseconds(int(moment(text) * 1000))
+    if until := wanted.get("until"):
+        request.until.FromMilliseconds(int(min(map(moment, until)) * 1000))
     what = "all images that no task needs" if everything else "all images without a name that no task needs"
     if build_cache:
         what += ", and the cache of builds,"

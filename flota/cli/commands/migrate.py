@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from flota.cli.arguments.options import data_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
@@ -37,20 +38,27 @@ _TOO_LARGE = 500 << 10
     help="File with a secret's data, which Docker does not expose (can be repeated).",
 )
 @click.option("--apply", is_flag=True, help="Create what the plan shows. Without it nothing is changed.")
+@click.option("--dry-run", is_flag=True, help="Only show the plan, which is the default.")
+@data_format_option
 @talks
-async def migrate(session: Session, source: str, secret: tuple[str, ...], apply: bool) -> None:
+async def migrate(
+    session: Session, source: str, secret: tuple[str, ...], apply: bool, dry_run: bool, form: str | None
+) -> None:
     """Copy networks, configs, secrets, services and registry settings from a Docker swarm.
 
     Shows the plan for each object. The Docker swarm is not changed, and names that exist here already are skipped.
     Objects that cannot be copied are listed with the reason; --apply then creates nothing.
     """
     from flota.cli.arguments.content import read_content
+    from flota.cli.output.objects import print_data
     from flota.client.compat.routes import fit_to_managers
     from flota.docker_api.migration import plan
     from flota.docker_api.swarm_reader import read_swarm
     from flota.rpc.errors import FlotaError
     from flota.v1.specs_pb2 import ServiceSpec
 
+    if apply and (dry_run or form):
+        raise BadFlag("--apply cannot be combined with --dry-run or --format")
     data: dict[str, bytes] = {}
     for text in secret:
         name, equals, file = text.partition("=")
@@ -65,7 +73,10 @@ async def migrate(session: Session, source: str, secret: tuple[str, ...], apply:
     for step in made.steps:
         if isinstance(step.spec, ServiceSpec):
             await fit_to_managers(session.control, step.spec)
-    click.echo("\n".join(_lines(made)))
+    if form:
+        print_data({"steps": list(map(_step_data, made.steps)), "notes": list(made.notes)}, form)
+    else:
+        click.echo("\n".join(_lines(made)))
     if not apply:
         return
     if made.blocked:
@@ -91,6 +102,11 @@ async def _names(session: Session) -> dict[str, set[str]]:
         "secret": {each.spec.annotations.name for each in secrets},
         "service": {each.spec.annotations.name for each in services},
     }
+
+
+def _step_data(step: Step) -> dict[str, object]:
+    action = "same" if step.there else "refuse" if step.spec is None else "create"
+    return {"kind": step.kind, "name": step.name, "action": action, "reason": step.why, "notes": list(step.notes)}
 
 
 def _lines(plan: Plan) -> list[str]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import data_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
@@ -20,20 +21,28 @@ if TYPE_CHECKING:
     cls=Command,
     examples=[
         "flota node reboot --needed",
-        "flota node reboot --plan w1",
+        "flota node reboot --dry-run w1",
         "flota node reboot w1 w2 m1",
         "flota node reboot --cancel",
     ],
 )
 @click.option("--needed", is_flag=True, help="Reboot the nodes that require it (/run/reboot-required).")
-@click.option("--plan", is_flag=True, help="Show what would happen, without changing anything.")
+@click.option("--dry-run", "--plan", "plan", is_flag=True, help="Show what would happen, without changing anything.")
 @click.option("--cancel", is_flag=True, help="Take nodes (default: all) out of the queue, or dismiss a failed reboot.")
 @click.option("-d", "--detach", is_flag=True, help="Return when the nodes are queued.")
 @click.option("--timeout", "within", metavar="DURATION", help="Time limit for each step of each node (15m).")
+@data_format_option
 @click.argument("nodes", nargs=-1, metavar="[NODE...]", shell_complete=completion.nodes)
 @talks
 async def reboot(
-    session: Session, nodes: tuple[str, ...], needed: bool, plan: bool, cancel: bool, detach: bool, within: str | None
+    session: Session,
+    nodes: tuple[str, ...],
+    needed: bool,
+    plan: bool,
+    cancel: bool,
+    detach: bool,
+    within: str | None,
+    form: str | None,
 ) -> None:
     """Reboot nodes one at a time, workers first.
 
@@ -52,6 +61,8 @@ async def reboot(
         raise BadFlag("--cancel takes only names of nodes")
     if not cancel and needed == bool(nodes):
         raise BadFlag("give either names of nodes or --needed")
+    if form and not plan:
+        raise BadFlag("--format goes with --dry-run")
     limit = DEFAULT_TIMEOUT * NANO if within is None else read_flag("timeout", parse_duration, within)
     await _check_supported(session)
     chosen, left_out = await _requiring(session) if needed else (await lookup.every(session, lookup.node, nodes), [])
@@ -62,7 +73,7 @@ async def reboot(
     own_id = (await session.info()).node_id
     chosen = in_order({node.id: node for node in chosen}.values(), own_id)
     if plan:
-        await print_plans(session, chosen, drain=False)
+        await print_plans(session, chosen, drain=False, form=form)
     elif chosen:
         ids = [node.id for node in chosen]
         request = RebootNodesRequest(node_ids=ids, timeout=duration_message(limit), skip_refused=needed)
@@ -76,7 +87,7 @@ async def reboot(
             f"{', '.join(map(node_name, left_out))} still required a reboot after the last one, and was left out: see "
             "/run/reboot-required.pkgs there"
         )
-    if not chosen:
+    if not chosen and not form:
         click.echo("No node reports that it requires a reboot.")
 
 

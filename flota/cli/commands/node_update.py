@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import data_format_option
 from flota.cli.batch import for_each
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
@@ -24,8 +25,8 @@ if TYPE_CHECKING:
     cls=Command,
     examples=[
         "flota node update --availability drain w1",
-        "flota node update --availability drain --plan w1",
-        "flota node update --availability drain --wait --wait-timeout 5m w1",
+        "flota node update --availability drain --dry-run w1",
+        "flota node update --availability drain --wait --timeout 5m w1",
         "flota node update --label-add disk=ssd --label-rm old w1",
         "flota node update --role manager w1",
         "flota node update --reserved-for db w1",
@@ -34,15 +35,22 @@ if TYPE_CHECKING:
 @click.option("--availability", type=click.Choice(["active", "pause", "drain"]), help="Whether the node accepts tasks.")
 @click.option("--role", type=click.Choice(["worker", "manager"]), help="New role of the node.")
 @click.option("--label-add", multiple=True, metavar="KEY=VALUE", help="Add or change a label.")
-@click.option("--label-rm", multiple=True, metavar="KEY", help="Remove a label.")
+@click.option("--label-rm", multiple=True, metavar="KEY", help="Remove a label.", shell_complete=completion.node_labels)
 @click.option(
     "--reserved-for",
     metavar="NAME",
     help='Run only global services and those with the constraint node.reserved-for==NAME ("" = all).',
 )
-@click.option("--plan", is_flag=True, help="With --availability drain: show what would happen, and change nothing.")
+@click.option(
+    "--dry-run",
+    "--plan",
+    "plan",
+    is_flag=True,
+    help="With --availability drain: show what would happen, and change nothing.",
+)
 @click.option("--wait", is_flag=True, help="With --availability drain: wait until tasks and volumes have left.")
-@click.option("--wait-timeout", metavar="DURATION", help="Time limit for --wait (none).")
+@click.option("--timeout", "--wait-timeout", "wait_timeout", metavar="DURATION", help="Time limit for --wait (none).")
+@data_format_option
 @click.argument("node", shell_complete=completion.nodes)
 @talks
 async def update(
@@ -56,6 +64,7 @@ async def update(
     label_add: tuple[str, ...],
     label_rm: tuple[str, ...],
     reserved_for: str | None,
+    form: str | None,
 ) -> None:
     """Change the availability, role, labels or reservation of NODE.
 
@@ -73,7 +82,9 @@ async def update(
         raise BadFlag("--wait goes with --availability drain only")
     if plan and (availability != "drain" or any((wait, wait_timeout, role, label_add, label_rm, reserved_for))):
         raise BadFlag("--plan goes with --availability drain alone")
-    limit = None if wait_timeout is None else read_flag("wait-timeout", parse_duration, wait_timeout) / 1e9
+    if form and not plan:
+        raise BadFlag("--format goes with --dry-run")
+    limit = None if wait_timeout is None else read_flag("timeout", parse_duration, wait_timeout) / 1e9
     added = [read_flag("label-add", key_value, text) for text in label_add]
 
     def apply(spec: NodeSpec) -> None:
@@ -108,13 +119,13 @@ async def update(
     if plan:
         from flota.cli.swarm.maintenance import print_plans
 
-        await print_plans(session, [await lookup.node(session, node)], drain=True)
+        await print_plans(session, [await lookup.node(session, node)], drain=True, form=form)
         return
     click.echo(node)
     if wait or limit is not None:
         from flota.cli.swarm.draining import wait_until_empty
 
-        await wait_until_empty(session, await lookup.node(session, node), service_ids, limit)
+        await wait_until_empty(session, await lookup.node(session, node), service_ids, limit or None)
 
 
 async def _paths_in_use(session: Session, wanted: str) -> dict[str, str]:

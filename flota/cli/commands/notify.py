@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli.arguments.options import format_option, quiet_option
+from flota.cli import completion
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.completion import one_of
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.output.tables import Column, print_rows
@@ -89,10 +91,11 @@ async def _listed(session: Session) -> list[Notifier]:
 
 
 @click.command(cls=Command, examples=["flota notify ls"])
+@row_filter_option("name", "on", "status")
 @format_option
 @quiet_option("Print only the names.")
 @talks
-async def ls(session: Session, form: str | None, quiet: bool) -> None:
+async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the notifiers, and whether their messages are delivered."""
     from flota.client.formatting import since
 
@@ -107,26 +110,34 @@ async def ls(session: Session, form: str | None, quiet: bool) -> None:
         }
         for one in await _listed(session)
     ]
-    print_rows(columns, rows, form, quiet, key="Name")
+    print_rows(columns, filters.rows(rows), form, quiet, key="Name")
 
 
 @click.command(cls=Command, examples=["flota notify alerts"])
+@row_filter_option("id", "topic")
 @format_option
+@quiet_option()
 @talks
-async def alerts(session: Session, form: str | None) -> None:
+async def alerts(session: Session, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the unresolved alerts that were sent to any notifier, oldest first."""
     from flota.client.formatting import since
 
     reported = {key: alert for one in await _listed(session) for key, alert in one.alerts.items() if alert.reported}
     rows = [
-        {"Topic": key.partition("/")[0], "Since": since(alert.since), "Text": alert.text}
+        {"ID": key, "Topic": key.partition("/")[0], "Since": since(alert.since), "Text": alert.text}
         for key, alert in sorted(reported.items(), key=lambda item: (item[1].since.seconds, item[0]))
     ]
-    print_rows([Column(field, field.upper()) for field in ("Topic", "Since", "Text")], rows, form)
+    print_rows(
+        [Column(field, field.upper()) for field in ("Topic", "Since", "Text")],
+        filters.rows(rows),
+        form,
+        quiet,
+        {"ID": "ID"},
+    )
 
 
 @click.command(cls=Command, examples=["flota notify test slack"])
-@click.argument("name")
+@click.argument("name", shell_complete=completion.notifiers)
 @talks
 async def test(session: Session, name: str) -> None:
     """Have the leader send a message to the notifier NAME now. Fails if it is not delivered."""
@@ -137,7 +148,7 @@ async def test(session: Session, name: str) -> None:
 
 
 @click.command(cls=Command, examples=["flota notify rm slack"])
-@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@click.argument("names", nargs=-1, required=True, metavar="NAME...", shell_complete=completion.notifiers)
 @talks
 async def rm(session: Session, names: tuple[str, ...]) -> None:
     """Remove notifiers, and the secrets with their URLs."""

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from flota.cli import completion
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.session import Session, talks
 
@@ -32,8 +33,8 @@ def problem() -> None:
 )
 @click.option("--for", "duration", required=True, metavar="DURATION", help="Duration, such as 30m, 12h or 7d.")
 @click.option("--reason", required=True, metavar="TEXT", help="Reason, shown with the problem and in the audit log.")
-@click.argument("code")
-@click.argument("name", default="")
+@click.argument("code", shell_complete=completion.problems)
+@click.argument("name", default="", shell_complete=completion.problems)
 @talks
 async def ack(session: Session, code: str, name: str, duration: str, reason: str) -> None:
     """Acknowledge the problems with this CODE, or only those of the object NAME.
@@ -47,15 +48,15 @@ async def ack(session: Session, code: str, name: str, duration: str, reason: str
     from flota.v1.problems_pb2 import AcknowledgeProblemsRequest
 
     try:
-        lasts = duration_message(parse_duration(duration, days=True))
+        lasts = duration_message(parse_duration(duration))
     except BadValue as error:
         raise BadFlag(error.of("--for")) from None
     await _send(session, AcknowledgeProblemsRequest(code=code, name=name, duration=lasts, reason=reason))
 
 
 @click.command(cls=Command, examples=["flota problem unack node-down w3"])
-@click.argument("code")
-@click.argument("name", default="")
+@click.argument("code", shell_complete=completion.problems)
+@click.argument("name", default="", shell_complete=completion.problems)
 @talks
 async def unack(session: Session, code: str, name: str) -> None:
     """Withdraw the acknowledgement of the problems with this CODE, or only of those of the object NAME."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from flota.cli.arguments.options import format_option, quiet_option
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import data_format_option, format_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
@@ -13,15 +14,16 @@ _COLUMNS = tuple(Column(name, name.upper()) for name in ("Route", "Service", "Po
 
 
 @click.command(cls=Command, examples=["flota route ls", "flota route ls --format '{{.Route}} {{.Router}} {{.Rule}}'"])
+@row_filter_option("route", "service", "port", "state")
 @format_option
 @quiet_option("Print only hosts and paths.")
 @talks
-async def ls(session: Session, form: str | None, quiet: bool) -> None:
+async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the routes of all services. The reason why a route is closed goes to standard error."""
     from flota.cli.output import routes
 
     listing = await routes.listing(session)
-    rows = sorted(routes.rows(listing), key=lambda row: (row["Route"], row["Service"], row["Router"]))
+    rows = sorted(filters.rows(routes.rows(listing)), key=lambda row: (row["Route"], row["Service"], row["Router"]))
     if quiet and form is None:
         for place in dict.fromkeys(row["Route"] for row in rows):
             click.echo(place)
@@ -41,15 +43,24 @@ async def ls(session: Session, form: str | None, quiet: bool) -> None:
 @click.option("-X", "--method", default="GET", metavar="METHOD", help="The request's method.")
 @click.option("-H", "--header", "headers", multiple=True, metavar="NAME:VALUE", help="A header; can be repeated.")
 @click.option("--client", default="", metavar="ADDRESS", help="The client's address.")
+@data_format_option
 @click.argument("url")
 @talks
-async def explain(session: Session, url: str, method: str, headers: tuple[str, ...], client: str) -> None:
+async def explain(
+    session: Session, url: str, method: str, headers: tuple[str, ...], client: str, form: str | None
+) -> None:
     """Show which service a request for URL would reach, through which guards, and with which certificate.
 
     Without a scheme the URL is taken as https. The command fails if no route matches.
     """
     from flota.cli.output import routes
+    from flota.cli.output.objects import print_data
 
     request = routes.request_of(url, method, headers, client)
-    for name, text in routes.explanation(request, await routes.listing(session)):
+    facts = list(routes.explanation(request, await routes.listing(session)))
+    if form:
+        guards = [text for name, text in facts if name == "Guard"]
+        print_data({name: text for name, text in facts if name != "Guard"} | {"Guards": guards}, form)
+        return
+    for name, text in facts:
         click.echo(f"{name + ':' if name else '':13}{text}")

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.service.options import create_options
 from flota.cli.session import Session, talks
@@ -23,7 +24,7 @@ from flota.cli.session import Session, talks
     ],
 )
 @create_options
-@click.argument("image")
+@click.argument("image", shell_complete=completion.images)
 @click.argument("arguments", nargs=-1, metavar="[COMMAND] [ARG]...")
 @talks
 async def create(session: Session, /, image: str, arguments: tuple[str, ...], **flags: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 
@@ -19,11 +20,12 @@ from flota.cli.session import Session, talks
 )
 @click.option("--history", is_flag=True, help="Include tasks that have ended or are shutting down.")
 @click.option("--nodes", is_flag=True, help="Show for each node whether it could take another task.")
+@data_format_option
 @click.argument("service", shell_complete=completion.services)
 @talks
-async def explain(session: Session, service: str, history: bool, nodes: bool) -> None:
+async def explain(session: Session, service: str, history: bool, nodes: bool, form: str | None) -> None:
     """Explain why each task of SERVICE runs on its node, or why it is pending: by node and scheduling filter."""
-    from flota.cli.output.explanation import explanation
+    from flota.cli.output.explanation import explanation, explanation_data
     from flota.cli.output.tasks import hostnames
     from flota.client import lookup
     from flota.client.stacks.git_sync import followed, in_one_line
@@ -40,4 +42,9 @@ async def explain(session: Session, service: str, history: bool, nodes: bool) ->
     if spec.allow_from or any(port.allow for port in spec.endpoint.ports):
         refusals = await session.checks.ListRefusals(ListRefusalsRequest(service_id=found.id))
     git = in_one_line(from_git) if from_git else ""
-    click.echo(explanation(answer, names, history, nodes, git, refusals), nl=False)
+    if form:
+        from flota.cli.output.objects import print_data
+
+        print_data(explanation_data(answer, names, history, nodes, git, refusals), form)
+    else:
+        click.echo(explanation(answer, names, history, nodes, git, refusals), nl=False)

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.options import format_option
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import data_format_option, format_option, quiet_option, row_filter_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
@@ -20,10 +21,12 @@ _MAX_KEYS = 3
 
 
 @click.command(cls=Command, examples=["flota service history web", "flota service history --format json web"])
+@row_filter_option("revision", "why", "image")
 @format_option
+@quiet_option("Print only revision numbers.")
 @click.argument("service", shell_complete=completion.services)
 @talks
-async def history(session: Session, service: str, form: str | None) -> None:
+async def history(session: Session, service: str, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the revisions of the spec of SERVICE, newest first. * marks the current one."""
     from flota.cli.output.tables import Column, print_rows
     from flota.client.formatting import since
@@ -51,7 +54,7 @@ async def history(session: Session, service: str, form: str | None) -> None:
                 "Changes": _in_short(changes),
             }
         )
-    print_rows(columns, rows[::-1], form)
+    print_rows(columns, filters.rows(rows[::-1]), form, quiet)
 
 
 def _in_short(changes: tuple[Change, ...]) -> str:
@@ -61,11 +64,12 @@ def _in_short(changes: tuple[Change, ...]) -> str:
 
 
 @click.command(cls=Command, examples=["flota service diff web", "flota service diff web 3 5"])
+@data_format_option
 @click.argument("service", shell_complete=completion.services)
-@click.argument("old", required=False, metavar="[A]", type=int)
-@click.argument("new", required=False, metavar="[B]", type=int)
+@click.argument("old", required=False, metavar="[A]", type=int, shell_complete=completion.service_revisions)
+@click.argument("new", required=False, metavar="[B]", type=int, shell_complete=completion.service_revisions)
 @talks
-async def diff(session: Session, service: str, old: int | None, new: int | None) -> None:
+async def diff(session: Session, service: str, old: int | None, new: int | None, form: str | None) -> None:
     """Show the differences between revisions A and B of SERVICE; by default the previous and the current one."""
     from flota.stacks.plan import differences
 
@@ -84,6 +88,14 @@ async def diff(session: Session, service: str, old: int | None, new: int | None)
         if number not in by_number:
             raise BadFlag(f"service {service} has no revision {number}: kept are {numbers[0]} to {numbers[-1]}")
     changes = differences(by_number[old].spec, by_number[new].spec, networks)
+    if form:
+        from dataclasses import asdict
+
+        from flota.cli.output.objects import print_data
+
+        name = found.spec.annotations.name
+        print_data({"service": name, "old": old, "new": new, "changes": list(map(asdict, changes))}, form)
+        return
     if not changes:
         click.echo(f"revisions {old} and {new} are the same")
     for change in changes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 from flota.client import lookup
@@ -15,9 +16,10 @@ from flota.client import lookup
     examples=["flota service rebalance --dry-run", "flota service rebalance web", "flota service rebalance"],
 )
 @click.option("--dry-run", is_flag=True, help="Show what would be moved, without moving it.")
+@format_option
 @click.argument("services", nargs=-1, metavar="[SERVICE...]", shell_complete=completion.services)
 @talks
-async def rebalance(session: Session, services: tuple[str, ...], dry_run: bool) -> None:
+async def rebalance(session: Session, services: tuple[str, ...], dry_run: bool, form: str | None) -> None:
     """Move as few tasks of services (default: all) as needed to balance them across nodes.
 
     Each new task runs before the old one stops; the service's update parallelism limits how many move at a time.
@@ -29,7 +31,7 @@ async def rebalance(session: Session, services: tuple[str, ...], dry_run: bool) 
     found = await lookup.every(session, lookup.service, services)
     request = RebalanceServicesRequest(service_ids=[service.id for service in found], dry_run=dry_run)
     moves = (await session.control.RebalanceServices(request)).moves
-    if not moves:
+    if not moves and not form:
         click.echo("Nothing to move.")
         return
     names = hostnames((await session.control.ListNodes(ListNodesRequest())).nodes)
@@ -42,6 +44,6 @@ async def rebalance(session: Session, services: tuple[str, ...], dry_run: bool) 
         }
         for move in moves
     ]
-    print_rows((Column("Task", "TASK"), Column("From", "FROM"), Column("To", "TO"), Column("Why", "WHY")), rows)
-    if not dry_run:
+    print_rows((Column("Task", "TASK"), Column("From", "FROM"), Column("To", "TO"), Column("Why", "WHY")), rows, form)
+    if not dry_run and not form:
         click.echo(f"{len(rows)} tasks are being moved; `flota service explain SERVICE` shows the progress.")

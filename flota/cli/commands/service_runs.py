@@ -9,7 +9,8 @@ import click
 
 from flota.base.wall_time import wall_time
 from flota.cli import completion
-from flota.cli.arguments.options import format_option, quiet_option
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import format_option, quiet_option, row_filter_option, wait_limit_option
 from flota.cli.failures import FAILED, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
@@ -26,13 +27,15 @@ TIMED_OUT = 124
 @click.command(cls=Command, examples=["flota service run report", "flota service run --detach report"])
 @click.option("-d", "--detach", is_flag=True, help="Print the name of the run, and do not wait for it.")
 @quiet_option("Do not show the run's output.")
+@wait_limit_option
 @click.argument("service", shell_complete=completion.services)
 @talks
-async def run(session: Session, service: str, detach: bool, quiet: bool) -> None:
+async def run(session: Session, service: str, detach: bool, quiet: bool, limit: float | None) -> None:
     """Run the scheduled job SERVICE now, wait for it to finish, show its output and exit with its status.
 
     The status is 124 for a run that reached its time limit. The run continues if this command is interrupted.
     """
+    from flota.cli.interrupts import wait_limit
     from flota.client.runs import tasks_of_run, wait_for_run
     from flota.specs.schedules import run_name, state_word
     from flota.v1.control_pb2 import RunServiceRequest
@@ -46,7 +49,8 @@ async def run(session: Session, service: str, detach: bool, quiet: bool) -> None
         return
     if not quiet:
         click.echo(f"Run {name} of {service} has started", err=True)
-    result = await wait_for_run(session, started)
+    async with wait_limit(limit, f"run {name} of {service}", f"flota service runs {service}"):
+        result = await wait_for_run(session, started)
     if not quiet and (tasks := await tasks_of_run(session, found.id, result)):
         await _show_logs(session, tasks)
     if result.state != JobRun.STATE_SUCCEEDED:
@@ -63,12 +67,21 @@ async def run(session: Session, service: str, detach: bool, quiet: bool) -> None
         "flota service runs --logs 2027-03-28T01:00:00Z report",
     ],
 )
-@click.option("--logs", "logs_of", metavar="RUN", help="Show the output of this run; last = the newest that started.")
+@click.option(
+    "--logs",
+    "logs_of",
+    metavar="RUN",
+    help="Show the output of this run; last = the newest that started.",
+    shell_complete=completion.runs,
+)
+@row_filter_option("run", "state")
 @format_option
 @quiet_option("Print only the names of the runs.")
 @click.argument("service", shell_complete=completion.services)
 @talks
-async def runs(session: Session, service: str, logs_of: str | None, form: str | None, quiet: bool) -> None:
+async def runs(
+    session: Session, service: str, logs_of: str | None, form: str | None, quiet: bool, filters: Filters
+) -> None:
     """List the runs of the scheduled job SERVICE, newest first, and the scheduled times that had no run."""
     from flota.cli.output.tables import Column, print_rows
     from flota.specs.schedules import all_runs
@@ -81,7 +94,9 @@ async def runs(session: Session, service: str, logs_of: str | None, form: str | 
         await _show_logs(session, await _tasks_named(session, found, known, logs_of))
         return
     columns = [Column(field, field.upper()) for field in ("Run", "Started", "Duration", "Result", "Reason")]
-    print_rows(columns, map(_row, known), form, quiet, {"State": "STATE", "ExitCode": "EXIT CODE"}, key="Run")
+    print_rows(
+        columns, filters.rows(map(_row, known)), form, quiet, {"State": "STATE", "ExitCode": "EXIT CODE"}, key="Run"
+    )
 
 
 def _row(run: JobRun) -> dict[str, object]:

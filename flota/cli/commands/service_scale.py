@@ -40,6 +40,7 @@ async def go_back(session: Session, service: str, options: FollowOptions, to: in
     type=click.IntRange(min=1),
     metavar="REVISION",
     help="Revision to roll back to; `service history` lists them.",
+    shell_complete=completion.service_revisions,
 )
 @detach_option
 @timeout_option
@@ -64,10 +65,11 @@ async def rollback(
 @detach_option
 @timeout_option
 @result_format_option
+@quiet_option("Do not show progress.")
 @click.argument("scales", nargs=-1, required=True, metavar="SERVICE=REPLICAS...", shell_complete=completion.scales)
 @talks
 async def scale(
-    session: Session, scales: tuple[str, ...], detach: bool, stall_timeout: float | None, form: str | None
+    session: Session, scales: tuple[str, ...], detach: bool, stall_timeout: float | None, form: str | None, quiet: bool
 ) -> None:
     """Set the number of replicas of one or more services. All are checked before any is changed."""
     from flota.client.services import set_replicas
@@ -85,7 +87,7 @@ async def scale(
         except InvalidInput as error:
             raise CommandFailed(f"{name}: {error}") from None
         services.append((service, f"{name} scaled to {replicas}"))
-    options = FollowOptions(detach, form=form, stall_timeout=stall_timeout)
+    options = FollowOptions(detach, quiet, form, stall_timeout)
     await change_each(session, services, options, lambda service: True)
 
 

@@ -17,6 +17,7 @@ from flota.client import lookup
 # Flags that control the command, not the service's spec.
 _CONTROL = {
     "detach",
+    "dry_run",
     "stall_timeout",
     "quiet",
     "rollback",
@@ -32,6 +33,7 @@ _CONTROL = {
     examples=[
         "flota service update --image nginx:1.28 --update-parallelism 2 web",
         "flota service update --env-add LEVEL=debug --publish-rm 80 --network-add backend web",
+        "flota service update --dry-run --limit-memory 1g web",
         "flota service update --force web",
     ],
 )
@@ -49,7 +51,7 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     from flota.specs.services.replicas import replicas_of
     from flota.v1.control_pb2 import UpdateServiceRequest
 
-    options = FollowOptions(flags["detach"], flags["quiet"], flags["form"], flags["stall_timeout"])
+    options = FollowOptions(flags["detach"], flags["quiet"], flags["form"], flags["stall_timeout"], flags["dry_run"])
     if flags["rollback"]:
         others = [name for name, value in flags.items() if name not in _CONTROL and value not in (None, (), False)]
         if others:

@@ -15,7 +15,7 @@ from flota.cli.groups import Command
     examples=[
         "flota simulate --nodes 1000 --services plan.yml --fail 10%",
         "flota simulate --nodes 50 --cpus 16 --memory 64g --label zone=a,b,c --services compose.yml --fail 1 --back",
-        "flota simulate --nodes 1000 --tasks 30000 --json",
+        "flota simulate --nodes 1000 --tasks 30000 --format json",
     ],
 )
 @click.option("--nodes", type=int, metavar="N", help="Number of nodes (10).")
@@ -33,13 +33,14 @@ from flota.cli.groups import Command
 @click.option("--back", is_flag=True, help="Bring the failed nodes back at the end.")
 @click.option("--start-time", metavar="DURATION", help="Time that a task takes to start (1.5s).")
 @click.option("--seed", type=int, metavar="N", help="Random seed (1); the same seed gives the same result.")
-@click.option("--json", is_flag=True, help="Print JSON.")
-def simulate(**flags: object) -> None:
+@click.option("--format", "form", type=click.Choice(["json"]), help="Print JSON.")
+@click.option("--json", is_flag=True, help="The same as --format json.")
+def simulate(form: str | None, **flags: object) -> None:
     """Simulate a cluster: the real scheduling decisions, with simulated nodes and virtual time.
 
     The exit status is 1 when tasks remain without a node.
     """
-    arguments: list[str] = []
+    arguments = ["--json"] if form else []
     for name, value in flags.items():
         flag = f"--{name.replace('_', '-')}"
         if value is True:

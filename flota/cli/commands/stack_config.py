@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from flota.cli.arguments.options import data_format_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.stack.project import file_options, load_project
@@ -18,10 +19,16 @@ from flota.cli.stack.project import file_options, load_project
 )
 @file_options
 @click.option("--skip-interpolation", is_flag=True, help="Do not replace variables.")
+@data_format_option
 def config(
-    files: tuple[str, ...], env_files: tuple[str, ...], profiles: tuple[str, ...], skip_interpolation: bool
+    files: tuple[str, ...],
+    env_files: tuple[str, ...],
+    profiles: tuple[str, ...],
+    skip_interpolation: bool,
+    form: str | None,
 ) -> None:
     """Print the resulting Compose file: merged, checked, with variables substituted and short forms expanded."""
+    from flota.cli.output.objects import print_compose
     from flota.stacks.compose.writing import to_yaml
     from flota.stacks.errors import ComposeError
     from flota.stacks.translation.stack import translate
@@ -34,6 +41,6 @@ def config(
             warnings = translate(project, project.name or "stack", preview=True).warnings
         except ComposeError as error:
             raise CommandFailed(str(error)) from None
-    click.echo(to_yaml(project.tree, escape=not skip_interpolation), nl=False)
+    print_compose(to_yaml(project.tree, escape=not skip_interpolation), form)
     for warning in warnings:
         click.echo(f"Warning: {warning}", err=True)

@@ -18,7 +18,7 @@ from flota.cli.stack.project import file_options, load_stack
         "flota stack deploy -c compose.yml shop",
         "flota stack deploy -c compose.yml -c production.yml --prune --with-registry-auth shop",
         "generate | flota stack deploy -c - shop",
-        "flota stack deploy -c compose.yml --plan shop",
+        "flota stack deploy -c compose.yml --dry-run shop",
     ],
 )
 @file_options
@@ -30,7 +30,13 @@ from flota.cli.stack.project import file_options, load_stack
     show_default=True,
     help="When to ask registries for images' current digests: always, for images that changed in the file, or never.",
 )
-@click.option("--plan", is_flag=True, help="Show the changes without making them; exit status 2 if there are any.")
+@click.option(
+    "--dry-run",
+    "--plan",
+    "plan",
+    is_flag=True,
+    help="Show the changes without making them; exit status 2 if there are any.",
+)
 @click.option("--format", "form", type=click.Choice(["json", "yaml"]), help="Print the plan as JSON or YAML.")
 @click.option("--with-registry-auth", is_flag=True, help="Send your registry credentials to the workers.")
 @click.option("--build", "building", is_flag=True, help="First build the images of services with build:.")

@@ -5,19 +5,22 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 from flota.client.names import no_such_stack
 
 
 @click.command(cls=Command, examples=["flota stack export shop > compose.yml"])
+@data_format_option
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
 @talks
-async def export(session: Session, name: str) -> None:
+async def export(session: Session, name: str, form: str | None) -> None:
     """Print the running STACK as a Compose file.
 
     The file has the names of secrets, not their contents. Deploying it under the same stack name changes nothing.
     """
+    from flota.cli.output.objects import print_compose
     from flota.client.stacks.inventory import inventory
     from flota.stacks.compose.writing import to_yaml
     from flota.stacks.translation import exporting
@@ -29,6 +32,6 @@ async def export(session: Session, name: str) -> None:
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
     specs = [service.spec for service in there.services.values()]
     made = exporting.export(name, specs, {network.id: network for network in networks}, there.configs)
-    click.echo(to_yaml(made.tree), nl=False)
+    print_compose(to_yaml(made.tree), form)
     for warning in made.warnings:
         click.echo(f"Warning: {warning}", err=True)

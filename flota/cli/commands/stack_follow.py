@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.options import detach_option
+from flota.cli.arguments.options import detach_option, wait_limit_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.service.options import Decorator
 from flota.cli.session import Session, talks
+
+if TYPE_CHECKING:
+    from flota.v1.following_pb2 import FollowedStack
 
 _stack = click.argument("name", metavar="STACK", shell_complete=completion.stacks)
 
@@ -58,17 +61,24 @@ def _secret(flag: str, text: str) -> Decorator:
     help="What to do when a commit fails.",
 )
 @detach_option
+@wait_limit_option
 @_stack
 @talks
 async def follow(
-    session: Session, /, name: str, every: str | None, known_hosts: IO[str] | None, detach: bool, **fields: Any
+    session: Session,
+    /,
+    name: str,
+    every: str | None,
+    known_hosts: IO[str] | None,
+    detach: bool,
+    limit: float | None,
+    **fields: Any,
 ) -> None:
     """Have the managers deploy each new commit of a branch as STACK, with your rights.
 
     Run it again to change the settings; omitted flags are reset to their defaults.
     """
     from flota.cli.service.scalars import read_flag
-    from flota.client.stacks.git_sync import until_polled
     from flota.client.stacks.releases import check_supported
     from flota.specs.dashboard import host_of
     from flota.specs.syntax.units import duration_message, parse_duration
@@ -96,21 +106,21 @@ async def follow(
     if spec.webhook_secret and (host := host_of(cluster)):
         click.echo(f"Its webhook is https://{host}/hooks/stacks/{name}")
     if not detach:
-        await until_polled(session, answer.stack, click.echo)
+        await _wait(session, answer.stack, limit)
 
 
 @click.command(cls=Command, examples=["flota stack sync shop"])
 @detach_option
+@wait_limit_option
 @_stack
 @talks
-async def sync(session: Session, name: str, detach: bool) -> None:
+async def sync(session: Session, name: str, detach: bool, limit: float | None) -> None:
     """Deploy the newest commit of STACK's branch now, even if that commit failed or the stack was changed manually."""
-    from flota.client.stacks.git_sync import until_polled
     from flota.v1.following_pb2 import SyncStackRequest
 
     answer = await session.control.SyncStack(SyncStackRequest(name=name))
     if not detach:
-        await until_polled(session, answer.stack, click.echo)
+        await _wait(session, answer.stack, limit)
 
 
 @click.command(cls=Command, examples=["flota stack suspend shop"])
@@ -130,16 +140,16 @@ async def suspend(session: Session, name: str) -> None:
 
 @click.command(cls=Command, examples=["flota stack resume shop"])
 @detach_option
+@wait_limit_option
 @_stack
 @talks
-async def resume(session: Session, name: str, detach: bool) -> None:
+async def resume(session: Session, name: str, detach: bool, limit: float | None) -> None:
     """Follow the branch of a suspended STACK again, and deploy the changes committed in the meantime."""
-    from flota.client.stacks.git_sync import until_polled
     from flota.v1.following_pb2 import SuspendStackRequest
 
     answer = await session.control.SuspendStack(SuspendStackRequest(name=name, suspended=False))
     if not detach:
-        await until_polled(session, answer.stack, click.echo)
+        await _wait(session, answer.stack, limit)
 
 
 @click.command(cls=Command, examples=["flota stack unfollow shop"])
@@ -151,3 +161,11 @@ async def unfollow(session: Session, name: str) -> None:
 
     await session.control.UnfollowStack(UnfollowStackRequest(name=name))
     click.echo(name)
+
+
+async def _wait(session: Session, stack: FollowedStack, limit: float | None) -> None:
+    from flota.cli.interrupts import wait_limit
+    from flota.client.stacks.git_sync import until_polled
+
+    async with wait_limit(limit, f"the sync of stack {stack.name}", "flota stack ls"):
+        await until_polled(session, stack, click.echo)

@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.options import detach_option, format_option, no_trunc_option, quiet_option, timeout_option
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import (
+    detach_option,
+    format_option,
+    no_trunc_option,
+    quiet_option,
+    row_filter_option,
+    timeout_option,
+)
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
@@ -27,12 +35,13 @@ _LONGEST = 60
         "flota stack history --no-trunc --format json shop",
     ],
 )
+@row_filter_option("revision", "by", "outcome")
 @format_option
 @no_trunc_option
 @quiet_option("Print only revision numbers.")
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
 @talks
-async def history(session: Session, name: str, form: str | None, no_trunc: bool, quiet: bool) -> None:
+async def history(session: Session, name: str, form: str | None, no_trunc: bool, quiet: bool, filters: Filters) -> None:
     """List the revisions of STACK, the newest first.
 
     Every deploy that changed something adds a revision; the newest 10 are kept.
@@ -56,7 +65,9 @@ async def history(session: Session, name: str, form: str | None, no_trunc: bool,
         Column("Outcome", "OUTCOME"),
     )
     rows = [_row(kept, no_trunc) for kept in revisions]
-    print_rows(columns, rows, form, quiet, {"Services": "SERVICES", "Warnings": "WARNINGS"}, key="Revision")
+    print_rows(
+        columns, filters.rows(rows), form, quiet, {"Services": "SERVICES", "Warnings": "WARNINGS"}, key="Revision"
+    )
     if form is None and not quiet:
         for warning in revisions[0].revision.warnings:
             session.warn(f"revision {revisions[0].revision.revision}: {warning}")
@@ -86,14 +97,24 @@ def _row(kept: Revision, no_trunc: bool) -> dict[str, Any]:
     cls=Command,
     examples=[
         "flota stack rollback shop",
-        "flota stack rollback --to 3 --plan shop",
+        "flota stack rollback --to 3 --dry-run shop",
         "flota stack rollback --to 3 shop",
     ],
 )
 @click.option(
-    "--to", type=click.IntRange(min=1), metavar="REVISION", help="Revision to roll back to (default: the previous one)."
+    "--to",
+    type=click.IntRange(min=1),
+    metavar="REVISION",
+    help="Revision to roll back to (default: the previous one).",
+    shell_complete=completion.stack_revisions,
 )
-@click.option("--plan", is_flag=True, help="Show the changes without making them; exit status 2 if there are any.")
+@click.option(
+    "--dry-run",
+    "--plan",
+    "plan",
+    is_flag=True,
+    help="Show the changes without making them; exit status 2 if there are any.",
+)
 @click.option("--format", "form", type=click.Choice(["json", "yaml"]), help="Print the plan as JSON or YAML.")
 @click.option("--with-registry-auth", is_flag=True, help="Send your registry credentials to the workers.")
 @detach_option

@@ -8,7 +8,7 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.filters import Filters
-from flota.cli.arguments.options import filter_option, format_option, no_trunc_option, quiet_option
+from flota.cli.arguments.options import filter_option, format_option, no_trunc_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
 from flota.cli.session import Session, reads, talks
 from flota.client.names import suggestion_from
@@ -18,9 +18,11 @@ _MODES = ("replicated", "global", "replicated-job", "global-job")
 
 
 @click.command(cls=Command, examples=["flota stack ls", "flota stack ls --format '{{.Name}}: {{.Services}}'"])
+@row_filter_option("name", "state")
 @format_option
+@quiet_option("Print only names.")
 @talks
-async def ls(session: Session, form: str | None) -> None:
+async def ls(session: Session, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the stacks that have services or follow a repository."""
     from flota.cli.output.tables import Column, print_rows
     from flota.client.formatting import natural
@@ -42,7 +44,7 @@ async def ls(session: Session, form: str | None) -> None:
         keys = ("Commit", "State", "Looked", "Note") if from_git else ("State", "Note")
         columns += [Column(key, key.upper()) for key in keys]
         rows = [row | shown(from_git.get(row["Name"])) | notes.get(row["Name"], {}) for row in rows]
-    print_rows(columns, rows, form)
+    print_rows(columns, filters.rows(rows), form, quiet, key="Name")
 
 
 @click.command(

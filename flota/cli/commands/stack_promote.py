@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.options import detach_option, quiet_option
+from flota.cli.arguments.options import detach_option, quiet_option, wait_limit_option
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 
@@ -15,30 +15,35 @@ _stack = click.argument("name", metavar="STACK", shell_complete=completion.stack
 @click.command(cls=Command, examples=["flota stack promote shop"])
 @detach_option
 @quiet_option("Do not show progress.")
+@wait_limit_option
 @_stack
 @talks
-async def promote(session: Session, name: str, detach: bool, quiet: bool) -> None:
+async def promote(session: Session, name: str, detach: bool, quiet: bool, limit: float | None) -> None:
     """Continue the held release of STACK: accept its canaries, and resume its paused updates."""
-    await _decide(session, name, detach, quiet, aborts=False)
+    await _decide(session, name, detach, quiet, limit, aborts=False)
 
 
 @click.command(cls=Command, examples=["flota stack abort shop"])
 @detach_option
 @quiet_option("Do not show progress.")
+@wait_limit_option
 @_stack
 @talks
-async def abort(session: Session, name: str, detach: bool, quiet: bool) -> None:
+async def abort(session: Session, name: str, detach: bool, quiet: bool, limit: float | None) -> None:
     """Roll back the unfinished release of STACK.
 
     Jobs, and services whose new version has written to a volume, are left as they are.
     """
-    await _decide(session, name, detach, quiet, aborts=True)
+    await _decide(session, name, detach, quiet, limit, aborts=True)
 
 
-async def _decide(session: Session, name: str, detach: bool, quiet: bool, *, aborts: bool) -> None:
+async def _decide(session: Session, name: str, detach: bool, quiet: bool, limit: float | None, *, aborts: bool) -> None:
+    from flota.cli.interrupts import wait_limit
     from flota.cli.stack.reporting import printing
     from flota.client.stacks.releases import decide
 
     with printing(name, quiet) as printer:
-        await decide(session, name, printer, aborts=aborts, detach=detach)
+        what = f"the {'rollback' if aborts else 'release'} of stack {name}"
+        async with wait_limit(limit, what, f"flota stack ps {name}"):
+            await decide(session, name, printer, aborts=aborts, detach=detach)
     click.echo(name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import wait_limit_option
 from flota.cli.failures import fail_with
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
@@ -18,17 +19,20 @@ from flota.client.names import suggestion_from
     default=False,
     help="Return without waiting for the last task to be cleaned up.",
 )
+@wait_limit_option
 @click.argument("names", nargs=-1, required=True, metavar="STACK...", shell_complete=completion.stacks)
 @talks
-async def rm(session: Session, names: tuple[str, ...], detach: bool) -> None:
+async def rm(session: Session, names: tuple[str, ...], detach: bool, limit: float | None) -> None:
     """Remove stacks: their services, networks, secrets and configs. Volumes and generated secrets stay."""
+    from flota.cli.interrupts import wait_limit
     from flota.cli.stack.reporting import printing
     from flota.client.stacks.actions import remove
 
     failures: list[str] = []
     for name in names:
         with printing(name) as printer:
-            left = await remove(session, name, detach, printer)
+            async with wait_limit(limit, f"the removal of stack {name}", f"flota stack ps {name}"):
+                left = await remove(session, name, detach, printer)
             if left is None:
                 click.echo(f"Nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}", err=True)
             failures += left or []

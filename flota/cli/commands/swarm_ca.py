@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli.arguments.content import read_content
-from flota.cli.arguments.options import quiet_option, refused_option
+from flota.cli.arguments.options import data_format_option, quiet_option, refused_option, wait_limit_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
@@ -39,6 +39,8 @@ _TOO_LARGE = 1 << 20
 @click.option("--internal", is_flag=True, help="Show the root certificate for internal domains, for clients to trust.")
 @click.option("-d", "--detach", is_flag=True, help="Do not wait for the nodes.")
 @quiet_option("Do not show progress.")
+@wait_limit_option
+@data_format_option
 @talks
 async def ca(
     session: Session,
@@ -49,6 +51,8 @@ async def ca(
     internal: bool,
     detach: bool,
     quiet: bool,
+    limit: float | None,
+    form: str | None,
 ) -> None:
     """Show the root certificate that all nodes of the swarm trust, or replace it.
 
@@ -63,7 +67,7 @@ async def ca(
             raise CommandFailed(
                 "there is none yet: it is made for the first route in a domain of flota swarm update --internal-domain"
             )
-        click.echo(root.rstrip("\n"))
+        _print_root(root, form)
         return
     if rotate:
         if bool(ca_cert) != bool(ca_key):
@@ -77,12 +81,24 @@ async def ca(
         await _begin(session, certificate, key, cert_expiry)
         if detach:
             return
-        await _until_done(session, quiet)
+        from flota.cli.interrupts import wait_limit
+
+        async with wait_limit(limit, "the rotation", "flota node ls --format '{{.Hostname}} {{.TLSStatus}}'"):
+            await _until_done(session, quiet)
         if session.remote:
             await session.renew()
     elif ca_cert or ca_key or cert_expiry or detach:
         raise BadFlag("--ca-cert, --ca-key, --cert-expiry and --detach are for --rotate")
-    click.echo((await _cluster(session)).root_ca.certificate.decode().rstrip("\n"))
+    _print_root((await _cluster(session)).root_ca.certificate.decode(), form)
+
+
+def _print_root(certificate: str, form: str | None) -> None:
+    if form:
+        from flota.cli.output.objects import print_data
+
+        print_data({"Certificate": certificate}, form)
+    else:
+        click.echo(certificate.rstrip("\n"))
 
 
 async def _cluster(session: Session) -> Cluster:

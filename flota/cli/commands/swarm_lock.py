@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from flota.cli.arguments.options import quiet_option
+from flota.cli.arguments.options import data_format_option, quiet_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
@@ -44,9 +44,11 @@ def _asked() -> str:
 )
 @click.option("--rotate", is_flag=True, help="Replace the key; managers that are down still need the old one.")
 @quiet_option("Print only the key.")
+@data_format_option
 @talks
-async def unlock_key(session: Session, rotate: bool, quiet: bool) -> None:
+async def unlock_key(session: Session, rotate: bool, quiet: bool, form: str | None) -> None:
     """Show the unlock key that managers need after a restart."""
+    from flota.cli.output.objects import print_data
     from flota.v1.control_pb2 import GetClusterRequest, GetUnlockKeyRequest, UpdateClusterRequest
 
     async def once() -> None:
@@ -55,9 +57,12 @@ async def unlock_key(session: Session, rotate: bool, quiet: bool) -> None:
 
     if rotate:
         await retry_on_conflict(once)
-        if not quiet:
+        if not quiet and not form:
             click.echo("Successfully rotated manager unlock key.\n")
     key = (await session.control.GetUnlockKey(GetUnlockKeyRequest())).unlock_key
     if not key:
         raise CommandFailed("no unlock key is set: autolock is off (swarm update --autolock)")
-    click.echo(key if quiet else unlock_words(key))
+    if form:
+        print_data({"UnlockKey": key}, form)
+    else:
+        click.echo(key if quiet else unlock_words(key))

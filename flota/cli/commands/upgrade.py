@@ -42,7 +42,9 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
     ],
 )
 @click.option(
+    "--dry-run",
     "--check",
+    "check",
     is_flag=True,
     help="Check for new releases and show the upgrade order, without changing anything.",
 )

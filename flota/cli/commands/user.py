@@ -13,7 +13,8 @@ import click
 
 from flota.base.wall_time import wall_time
 from flota.cli import completion
-from flota.cli.arguments.options import format_option, quiet_option
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.output.tables import Column, print_rows
@@ -98,7 +99,14 @@ def user() -> None:
     ],
 )
 @click.option("--role", type=click.Choice(ROLES), required=True, help="Role of the user.")
-@click.option("--stack", "stacks", multiple=True, metavar="NAME", help="Stack that an operator may change (all).")
+@click.option(
+    "--stack",
+    "stacks",
+    multiple=True,
+    metavar="NAME",
+    help="Stack that an operator may change (all).",
+    shell_complete=completion.stacks,
+)
 @click.option(
     "--request",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -243,10 +251,11 @@ def _write(place: Path, files: dict[str, bytes]) -> None:
 
 
 @click.command(cls=Command, examples=["flota user ls"])
+@row_filter_option("name", "role", "stack")
 @format_option
 @quiet_option()
 @talks
-async def ls(session: Session, form: str | None, quiet: bool) -> None:
+async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the users."""
     from flota.v1.users_pb2 import ListUsersRequest, UserRole
 
@@ -261,4 +270,4 @@ async def ls(session: Session, form: str | None, quiet: bool) -> None:
         }
         for user in users
     ]
-    print_rows(_COLUMNS, rows, form, quiet, key="Name")
+    print_rows(_COLUMNS, filters.rows(rows), form, quiet, key="Name")

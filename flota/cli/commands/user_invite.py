@@ -31,7 +31,14 @@ def _role(word: str | None) -> UserRole.ValueType:
     ],
 )
 @click.option("--role", type=click.Choice(ROLES), help="Role of a new user.")
-@click.option("--stack", "stacks", multiple=True, metavar="NAME", help="Stack that an operator may change (all).")
+@click.option(
+    "--stack",
+    "stacks",
+    multiple=True,
+    metavar="NAME",
+    help="Stack that an operator may change (all).",
+    shell_complete=completion.stacks,
+)
 @click.option("--expires", metavar="DURATION", help="How long the invitation can be accepted (1h; at most 168h).")
 @manager_option
 @click.argument("name", shell_complete=completion.users)
@@ -71,9 +78,28 @@ async def invite(
     ],
 )
 @click.option("--role", type=click.Choice(ROLES), help="Role of the user.")
-@click.option("--stack", "stacks", multiple=True, metavar="NAME", help="Limit an operator to exactly these stacks.")
-@click.option("--stack-add", multiple=True, metavar="NAME", help="Add a stack to those that an operator may change.")
-@click.option("--stack-rm", multiple=True, metavar="NAME", help="Remove a stack from an operator, except the last one.")
+@click.option(
+    "--stack",
+    "stacks",
+    multiple=True,
+    metavar="NAME",
+    help="Limit an operator to exactly these stacks.",
+    shell_complete=completion.stacks,
+)
+@click.option(
+    "--stack-add",
+    multiple=True,
+    metavar="NAME",
+    help="Add a stack to those that an operator may change.",
+    shell_complete=completion.stacks,
+)
+@click.option(
+    "--stack-rm",
+    multiple=True,
+    metavar="NAME",
+    help="Remove a stack from an operator, except the last one.",
+    shell_complete=completion.stacks,
+)
 @click.option("--all-stacks", is_flag=True, help="Let an operator change all stacks.")
 @click.argument("name", shell_complete=completion.users)
 @talks

@@ -11,7 +11,17 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.options import confirmed, force_option, format_option, quiet_option, result_format_option
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import (
+    confirmed,
+    data_format_option,
+    filter_option,
+    force_option,
+    format_option,
+    quiet_option,
+    result_format_option,
+    wait_limit_option,
+)
 from flota.cli.groups import Command, Group
 from flota.cli.session import Session, talks
 from flota.cli.volumes import backups
@@ -21,7 +31,13 @@ if TYPE_CHECKING:
     from flota.v1.backups_pb2 import BackupLocation
 
 _volume = click.argument("volume", shell_complete=completion.volumes)
-_reader = click.option("--node", default="", metavar="NODE", help="Node that reads the target (default: the volume's).")
+_reader = click.option(
+    "--node",
+    default="",
+    metavar="NODE",
+    help="Node that reads the target (default: the volume's).",
+    shell_complete=completion.nodes,
+)
 
 
 @click.group(cls=Group)
@@ -39,8 +55,16 @@ def backup() -> None:
         "flota volume backup create --before 'PGUSER=postgres pg_dumpall >$PGDATA/dump.sql' shop_db",
     ],
 )
-@click.option("--to", "target", default="", metavar="TARGET", help=backups.TARGET_HELP)
-@click.option("--node", default="", metavar="NODE", help="Node of the volume, if several have one of this name.")
+@click.option(
+    "--to", "target", default="", metavar="TARGET", help=backups.TARGET_HELP, shell_complete=completion.backup_targets
+)
+@click.option(
+    "--node",
+    default="",
+    metavar="NODE",
+    help="Node of the volume, if several have one of this name.",
+    shell_complete=completion.nodes,
+)
 @click.option("--before", default="", metavar="COMMAND", help="Command to run in the volume's task first.")
 @click.option("--after", default="", metavar="COMMAND", help="Command to run in the task after the files are read.")
 @click.option("--pause", metavar="DURATION", help="Longest freeze of the volume's writers (default: 5s).")
@@ -83,18 +107,22 @@ async def create(
 @backup.command("ls", examples=["flota volume backup ls", "flota volume backup ls --from offsite shop_db"])
 @backups.from_option
 @_reader
+@filter_option(*dict.fromkeys((*backups.SNAPSHOT_FILTERS, *backups.STATUS_FILTERS)))
 @format_option
 @quiet_option()
 @click.argument("volume", required=False, default="", shell_complete=completion.volumes)
 @talks
-async def ls(session: Session, volume: str, target: str, node: str, form: str | None, quiet: bool) -> None:
+async def ls(
+    session: Session, volume: str, target: str, node: str, form: str | None, quiet: bool, filters: tuple[str, ...]
+) -> None:
     """List the backups of VOLUME, or without VOLUME the backup status of all volumes."""
+    wanted = Filters(filters, backups.SNAPSHOT_FILTERS if volume else backups.STATUS_FILTERS)
     if volume:
         answer = await session.backups.ListBackups(await _location(session, target, volume, node))
-        backups.print_snapshots(answer.snapshots, form, quiet)
+        backups.print_snapshots(answer.snapshots, form, quiet, wanted)
     else:
         node_id = (await lookup.node(session, node)).id if node else ""
-        await backups.print_statuses(session, target, node_id, form, quiet)
+        await backups.print_statuses(session, target, node_id, form, quiet, wanted)
 
 
 @backup.command(
@@ -107,16 +135,31 @@ async def ls(session: Session, volume: str, target: str, node: str, form: str | 
 )
 @backups.from_option
 @click.option("--backup", "id", default="", metavar="ID", help="Backup to restore (default: the newest).")
-@click.option("--node", default="", metavar="NODE", help="Node of the new volume (default: VOLUME's, else any).")
+@click.option(
+    "--node",
+    default="",
+    metavar="NODE",
+    help="Node of the new volume (default: VOLUME's, else any).",
+    shell_complete=completion.nodes,
+)
 @click.option(
     "--set", "whole_set", is_flag=True, help="Also restore the volumes that were backed up together with VOLUME."
 )
 @click.option("--in-place", is_flag=True, help="Replace VOLUME's data and restart its tasks. The former data is kept.")
+@wait_limit_option
 @_volume
 @click.argument("name", required=False, default="", metavar="[NEW_VOLUME]")
 @talks
 async def restore(
-    session: Session, volume: str, name: str, target: str, id: str, node: str, whole_set: bool, in_place: bool
+    session: Session,
+    volume: str,
+    name: str,
+    target: str,
+    id: str,
+    node: str,
+    whole_set: bool,
+    in_place: bool,
+    limit: float | None,
 ) -> None:
     """Restore a backup of VOLUME into a new volume, or with --in-place into VOLUME itself.
 
@@ -124,6 +167,7 @@ async def restore(
     lost node first. Only --in-place changes an existing volume: its tasks stop once the backup is downloaded, the
     former data becomes the volume VOLUME.replaced-TIME, and the tasks start again.
     """
+    from flota.cli.interrupts import wait_limit
     from flota.v1.backups_pb2 import RestoreVolumeRequest
 
     location = await _location(session, target, volume, node)
@@ -142,7 +186,8 @@ async def restore(
     for restored, kept in sorted(answer.kept.items()):
         click.echo(f"The former data of {restored} is in volume {kept}.")
     if answer.service_ids:
-        await _wait_for_restart(session, answer.service_ids)
+        async with wait_limit(limit, "the restart of the tasks", "flota service ls"):
+            await _wait_for_restart(session, answer.service_ids)
 
 
 async def _wait_for_restart(session: Session, service_ids: Sequence[str]) -> None:
@@ -165,11 +210,18 @@ async def _wait_for_restart(session: Session, service_ids: Sequence[str]) -> Non
     ],
 )
 @backups.from_option
-@click.option("--node", default="", metavar="NODE", help="Node that runs the test (default: one with space).")
+@click.option(
+    "--node",
+    default="",
+    metavar="NODE",
+    help="Node that runs the test (default: one with space).",
+    shell_complete=completion.nodes,
+)
 @backups.command_option
+@data_format_option
 @_volume
 @talks
-async def verify(session: Session, volume: str, target: str, node: str, command: str) -> None:
+async def verify(session: Session, volume: str, target: str, node: str, command: str, form: str | None) -> None:
     """Test that VOLUME's service starts from the newest backup. The service and its volumes are not touched.
 
     The backup and the others of its set are restored into scratch space. The service's image runs on them without a
@@ -179,15 +231,22 @@ async def verify(session: Session, volume: str, target: str, node: str, command:
 
     location = await _location(session, target, volume, node)
     answer = await session.backups.VerifyBackup(VerifyRequest(location=location, command=command))
-    backups.print_test(answer, f"backup {backups.described(answer.snapshot)}")
+    backups.print_test(answer, f"backup {backups.described(answer.snapshot)}", form)
 
 
 @click.command(cls=Command, examples=["flota volume verify dbdata", "flota volume verify --node w2 dbdata"])
-@click.option("--node", default="", metavar="NODE", help="Test this node's copy instead of the newest.")
+@click.option(
+    "--node",
+    default="",
+    metavar="NODE",
+    help="Test this node's copy instead of the newest.",
+    shell_complete=completion.nodes,
+)
 @backups.command_option
+@data_format_option
 @_volume
 @talks
-async def verify_copy(session: Session, volume: str, node: str, command: str) -> None:
+async def verify_copy(session: Session, volume: str, node: str, command: str, form: str | None) -> None:
     """Test that VOLUME's service starts from a copy. The service, its volumes and their copies are not touched.
 
     The node duplicates its copy into scratch space. The service's image runs on the duplicate without a network, and
@@ -197,7 +256,7 @@ async def verify_copy(session: Session, volume: str, node: str, command: str) ->
 
     location = await _location(session, "", volume, node)
     answer = await session.backups.VerifyCopy(VerifyRequest(location=location, command=command))
-    backups.print_test(answer, "that node's copy")
+    backups.print_test(answer, "that node's copy", form)
 
 
 @backup.command("rm", examples=["flota volume backup rm shop_db 4f1c09aa"])

@@ -5,7 +5,8 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.options import format_option
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import format_option, quiet_option, row_filter_option, wait_limit_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.tables import Column, print_rows
@@ -23,11 +24,19 @@ _COLUMNS = tuple(Column(name, name.upper()) for name in ("Volumes", "From", "To"
     ],
 )
 @click.option("--bwlimit", metavar="SIZE", help="Maximum bytes per second (the swarm's --volume-move-bwlimit).")
-@click.option("--from", "source", default="", metavar="NODE", help="Source node, if several nodes have a volume NAME.")
+@click.option(
+    "--from",
+    "source",
+    default="",
+    metavar="NODE",
+    help="Source node, if several nodes have a volume NAME.",
+    shell_complete=completion.nodes,
+)
 @click.option("--cancel", is_flag=True, help="Cancel the move of NAME; the volume stays where it is.")
 @click.option("-d", "--detach", is_flag=True, help="Return when the move has begun.")
 @click.option("-q", "--quiet", is_flag=True, help="Show no progress.")
-@click.argument("name")
+@wait_limit_option
+@click.argument("name", shell_complete=completion.volumes)
 @click.argument("node", required=False, shell_complete=completion.nodes)
 @talks
 async def move(
@@ -39,6 +48,7 @@ async def move(
     cancel: bool,
     detach: bool,
     quiet: bool,
+    limit: float | None,
 ) -> None:
     """Move the volume NAME to NODE, together with the tasks that use it and their other volumes.
 
@@ -65,17 +75,24 @@ async def move(
         click.echo(f"Volume {name} is on {status.target_hostname} already.")
     elif detach:
         click.echo(name)
-    elif (ended := await moving.follow(session, status, quiet)) is not None and (why := moving.report(session, ended)):
+    elif (ended := await moving.follow(session, status, quiet, limit)) is not None and (
+        why := moving.report(session, ended)
+    ):
         raise CommandFailed(why)
 
 
 @click.command(cls=Command, examples=["flota volume moves", "flota volume moves --format '{{.Volumes}} {{.State}}'"])
+@row_filter_option("volume", "from", "to", "cause", "state")
 @format_option
+@quiet_option("Print only the names of the volumes.")
 @talks
-async def moves(session: Session, form: str | None) -> None:
+async def moves(session: Session, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the moves in progress, and the last one of each volume."""
     from flota.cli.volumes import moves as moving
     from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest
 
     answer = await session.moves.ListVolumeMoves(ListVolumeMovesRequest())
-    print_rows(_COLUMNS, [moving.row(status) for status in answer.moves], form)
+    rows = filters.rows(map(moving.row, answer.moves))
+    if quiet and form is None:
+        rows = [{"Volumes": name} for row in rows for name in row["Volumes"].split(",")]
+    print_rows(_COLUMNS, rows, form, quiet, key="Volumes")

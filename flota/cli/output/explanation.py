@@ -13,7 +13,7 @@ from flota.specs.docker_api.values import word
 from flota.specs.schedules import schedule_facts
 from flota.specs.services.service_tasks import at_rest, awaits_restart, is_asleep, is_to_restart
 from flota.v1.checks_pb2 import ListRefusalsResponse
-from flota.v1.control_pb2 import ExplainServiceResponse, NodeVerdict
+from flota.v1.control_pb2 import ExplainServiceResponse, NodeVerdict, TaskExplanation
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import short_name, slot_name
 from flota.v1.types_pb2 import Decision, TaskState, UpdateStatus
@@ -30,17 +30,12 @@ def explanation(
     refusals: ListRefusalsResponse | None = None,
 ) -> str:
     """Return the whole report. `names` maps node IDs to hostnames; `git` describes the stack's git branch."""
-    lines = [*_service(answer.service), *[f"git: {git}"] * bool(git), *(f"reported: {text}" for text in answer.alerts)]
+    lines = [*_service(answer.service), *_decisions(answer.service.decisions)]
+    lines += [*[f"git: {git}"] * bool(git), *(f"reported: {text}" for text in answer.alerts)]
     lines += [f"{problem_line(one)}  {acknowledgement_line(one)}".rstrip() for one in answer.problems]
     if refusals is not None:
         lines += _policy(answer.service, refusals)
-    # Also show finished tasks that will not be restarted, because their slots have no newer task.
-    resting = {task.id for task in at_rest(answer.service, [each.task for each in answer.tasks]).values()}
-    shown = [
-        each
-        for each in answer.tasks
-        if history or each.task.desired_state <= TaskState.TASK_STATE_COMPLETE or each.task.id in resting
-    ]
+    shown = _shown(answer, history)
     for each in shown:
         lines += ["", _task(each.task, names), *_decisions(each.task.decisions)]
         if each.nodes:
@@ -51,6 +46,69 @@ def explanation(
     if nodes:
         lines += ["", "one more task:", *_verdicts(answer.nodes, answer.nodes_left_out)]
     return "\n".join(lines) + "\n"
+
+
+def explanation_data(
+    answer: ExplainServiceResponse,
+    names: Mapping[str, str],
+    history: bool,
+    nodes: bool,
+    git: str,
+    refusals: ListRefusalsResponse | None,
+) -> dict[str, object]:
+    """Return the facts of `explanation` for programs."""
+
+    def decisions(found: Iterable[Decision]) -> list[dict[str, str]]:
+        return [{"At": each.at.ToJsonString(), "By": each.by, "Text": each.text} for each in found]
+
+    def verdicts(found: Iterable[NodeVerdict], left_out: int) -> dict[str, object]:
+        rows = [
+            {
+                "Node": each.hostname or each.node_id,
+                "Tasks": each.tasks,
+                "TasksOfService": each.tasks_of_service,
+                "Refusals": [{"Filter": one.filter, "Reason": one.reason} for one in each.refusals],
+            }
+            for each in found
+        ]
+        return {"Nodes": rows, "NodesLeftOut": left_out}
+
+    service = answer.service
+    return {
+        "ID": service.id,
+        "Name": service.spec.annotations.name,
+        "Summary": list(_service(service)),
+        "Decisions": decisions(service.decisions),
+        "Git": git,
+        "Alerts": list(answer.alerts),
+        "Problems": [{"Code": one.code, "Text": one.text} for one in answer.problems],
+        "Policy": [] if refusals is None else list(_policy(service, refusals)),
+        "Tasks": [
+            {
+                "ID": each.task.id,
+                "Name": _task_name(each.task, names),
+                "Node": names.get(each.task.node_id, each.task.node_id),
+                "State": short_name(each.task.status.state).lower(),
+                "DesiredState": short_name(each.task.desired_state).lower(),
+                "Message": each.task.status.message,
+                "Error": each.task.status.error,
+                "Decisions": decisions(each.task.decisions),
+                **verdicts(each.nodes, each.nodes_left_out),
+            }
+            for each in _shown(answer, history)
+        ],
+        **(verdicts(answer.nodes, answer.nodes_left_out) if nodes else {}),
+    }
+
+
+def _shown(answer: ExplainServiceResponse, history: bool) -> list[TaskExplanation]:
+    # Also show finished tasks that will not be restarted, because their slots have no newer task.
+    resting = {task.id for task in at_rest(answer.service, [each.task for each in answer.tasks]).values()}
+    return [
+        each
+        for each in answer.tasks
+        if history or each.task.desired_state <= TaskState.TASK_STATE_COMPLETE or each.task.id in resting
+    ]
 
 
 def _service(service: Service) -> Iterable[str]:
@@ -71,7 +129,6 @@ def _service(service: Service) -> Iterable[str]:
     yield from (f"{topic}: {text}" for topic, text in release_facts(service))
     if service.HasField("rebalance_asked"):
         yield f"rebalance: under way, asked for {since(service.rebalance_asked).lower()}"
-    yield from _decisions(service.decisions)
 
 
 def _policy(service: Service, found: ListRefusalsResponse) -> Iterable[str]:
@@ -84,8 +141,11 @@ def _policy(service: Service, found: ListRefusalsResponse) -> Iterable[str]:
     yield from (f"warning: {text}" for text in found.warnings)
 
 
+def _task_name(task: Task, names: Mapping[str, str]) -> str:
+    return f"{task.service_annotations.name}.{slot_name(task.slot) or names.get(task.node_id, task.node_id)}"
+
+
 def _task(task: Task, names: Mapping[str, str]) -> str:
-    place = slot_name(task.slot) or names.get(task.node_id, task.node_id)
     where = f" on {names.get(task.node_id, task.node_id)}" if task.node_id else ""
     status = task.status
     state = short_name(status.state).lower() + (", not ready" if status.unready else "")
@@ -95,7 +155,7 @@ def _task(task: Task, names: Mapping[str, str]) -> str:
         state = "restarting"
     waits = status.state in (TaskState.TASK_STATE_PENDING, TaskState.TASK_STATE_STARTING)
     text = status.error or (status.message if waits and status.message != "starting" else "")
-    return f"{task.service_annotations.name}.{place}  {task.id[:12]}  {state}{where}" + (f": {text}" if text else "")
+    return f"{_task_name(task, names)}  {task.id[:12]}  {state}{where}" + (f": {text}" if text else "")
 
 
 def _decisions(decisions: Iterable[Decision]) -> list[str]:

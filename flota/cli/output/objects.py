@@ -49,6 +49,16 @@ def print_data(data: Any, form: str) -> None:
         click.echo(json.dumps(data, indent=2, ensure_ascii=False))
 
 
+def print_compose(text: str, form: str | None) -> None:
+    """Print a Compose file, which is given as YAML."""
+    if form == "json":
+        from ruamel.yaml import YAML
+
+        print_data(YAML(typ="safe").load(text), form)
+    else:
+        click.echo(text, nl=False)
+
+
 def _print_yaml(data: Any) -> None:
     from flota.stacks.compose.writing import any_to_yaml
 

@@ -22,6 +22,7 @@ from flota.specs.services.secret_variables import reference
 from flota.specs.settings.row import Setting
 from flota.specs.syntax.devices import GPU, parse_device, parse_gpus
 from flota.specs.syntax.hosts import parse_host
+from flota.specs.syntax.log_options import normalize_sizes
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.syntax.pairs import key_value
 from flota.specs.syntax.ports import parse_port, port_number, protocol_of
@@ -114,6 +115,7 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
         container.ClearField("dns")
     if flags.get("log_opt"):
         _change_map(task.log_driver.options, _read(flags, "log_opt", values.strict_key_value), ())
+        normalize_sizes(task.log_driver.options)
     for domain in flags.get("dns_search_add") or ():
         if domain.strip() != "." and not any(map(str.isalpha, domain)):
             warn(f"the DNS search domain {domain!r} has no letter; Docker refuses it")

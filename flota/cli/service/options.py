@@ -36,6 +36,13 @@ _RM = {
 }
 _COMPLETERS = {
     "mode": one_of(["replicated", "global", "replicated-job", "global-job"]),
+    "image": completion.images,
+    "depends_on": completion.services,
+    "allow_from": completion.services,
+    "env_rm": completion.of_service(lambda one: (text.partition("=")[0] for text in one.spec.task.container.env)),
+    "label_rm": completion.of_service(lambda one: one.spec.annotations.labels),
+    "container_label_rm": completion.of_service(lambda one: one.spec.task.container.labels),
+    "mount_rm": completion.of_service(lambda one: (mount.target for mount in one.spec.task.container.mounts)),
     "network": completion.networks,
     "secret": completion.secrets,
     "config": completion.configs,
@@ -51,7 +58,8 @@ def _options(command: str) -> list[Decorator]:
     options: list[Decorator] = []
     for each in settings:
         for flag in _add_and_remove(each) if is_update and each in LISTS else [each]:
-            options.append(setting_option(flag, negatable=is_update, complete=_COMPLETERS.get(each.name)))
+            complete = _COMPLETERS.get(flag.name) or _COMPLETERS.get(each.name)
+            options.append(setting_option(flag, negatable=is_update, complete=complete))
     return [
         *options,
         click.option("--no-healthcheck", is_flag=True, help="Disable the image's health check."),
@@ -92,4 +100,5 @@ def update_options(function: Callable[..., Any]) -> Callable[..., Any]:
     image, arguments, *others = _options("service update")
     force = click.option("--force", is_flag=True, help="Replace all tasks even if nothing changed.")
     rollback = click.option("--rollback", is_flag=True, help="Roll back to the previous spec.")
-    return all_of(image, arguments, force, rollback, *others)(function)
+    dry_run = click.option("--dry-run", is_flag=True, help="Check and show the changes without making them.")
+    return all_of(image, arguments, force, rollback, dry_run, *others)(function)

@@ -27,6 +27,8 @@ class FollowOptions(NamedTuple):
     form: str | None = None
     # Seconds without progress after which the wait fails. None means no limit.
     stall_timeout: float | None = None
+    # `change` only checks and shows the update.
+    dry_run: bool = False
 
     def tell(self, service: Service, shown: str, warnings: Sequence[str] = ()) -> None:
         """Print the warnings, then the service name as the user typed it, or the result formatted with the template."""
@@ -93,6 +95,11 @@ async def change(
     rollback_wanted: bool = False,
 ) -> None:
     """Update one service, print the result, wait."""
+    if options.dry_run:
+        from flota.cli.service.preview import preview
+
+        await preview(session, request, options.form, warnings)
+        return
     history = await options.history(session, request.service_id)
     answer = await session.control.UpdateService(request)
     options.tell(answer.service, shown, [*warnings, *answer.warnings])

@@ -42,13 +42,18 @@ def lines(plan: Plan) -> Iterable[str]:
     else:
         yield f"Stack {plan.stack}: {_summary(plan)}"
     for step in shown:
-        colour = _COLOURS[step.action]
-        head = f"{_SIGNS[step.action]} {step.kind} {step.name}"
-        notes = [_of_tasks(step)] if step.restarts or step.tasks else []
-        notes += [step.note] if step.note else []
-        yield click.style(head, fg=colour) + (f"  ({'; '.join(notes)})" if notes else "")
-        if step.action != "create" or step.kind == "service":
-            yield from (f"    {_change(each)}" for each in step.changes)
+        yield from step_lines(step)
+
+
+def step_lines(step: Step) -> Iterable[str]:
+    """One object and its changes as text."""
+    colour = _COLOURS[step.action]
+    head = f"{_SIGNS[step.action]} {step.kind} {step.name}"
+    notes = [_of_tasks(step)] if step.restarts or step.tasks else []
+    notes += [step.note] if step.note else []
+    yield click.style(head, fg=colour) + (f"  ({'; '.join(notes)})" if notes else "")
+    if step.action != "create" or step.kind == "service":
+        yield from (f"    {_change(each)}" for each in step.changes)
 
 
 def _summary(plan: Plan) -> str:
@@ -102,10 +107,11 @@ def _short(text: str) -> str:
 
 def as_data(plan: Plan) -> dict[str, object]:
     """The plan as data: every step, also those without changes."""
-    return {"stack": plan.stack, "changes": len(plan.changes), "steps": [_step(step) for step in plan.steps]}
+    return {"stack": plan.stack, "changes": len(plan.changes), "steps": [step_data(step) for step in plan.steps]}
 
 
-def _step(step: Step) -> dict[str, object]:
+def step_data(step: Step) -> dict[str, object]:
+    """One object and its changes as data."""
     return {
         "kind": step.kind,
         "name": step.name,

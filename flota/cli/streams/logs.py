@@ -48,7 +48,7 @@ def parse_since(text: str, now: float) -> Timestamp:
         except (ValueError, OverflowError, OSError):
             raise BadValue(text, SINCE_FORM) from None
     try:
-        before = int(now * NANO) - parse_duration(text, days=True)
+        before = int(now * NANO) - parse_duration(text)
     except BadValue:
         raise BadValue(text, SINCE_FORM) from None
     return Timestamp(seconds=max(0, before) // NANO, nanos=max(0, before) % NANO)

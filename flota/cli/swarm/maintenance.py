@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli.failures import CommandFailed
+from flota.cli.output.objects import print_data
 from flota.cli.output.tables import Column, print_rows
 from flota.client.errors import status_of
 from flota.client.watch import Selector, View, watch_until
 from flota.specs.node_names import node_name
 from flota.specs.reboots import is_pending, phase_word
-from flota.v1.reboots_pb2 import NodeReboot, PlanMaintenanceRequest, PlannedTask
+from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot, PlanMaintenanceRequest, PlannedTask
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -29,36 +30,62 @@ _OUTCOMES = {
 }
 
 
-async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool) -> None:
+async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool, form: str | None) -> None:
     """Print each node's plan, assuming that the others are up. Raises CommandFailed if a plan cannot run now."""
-    hindered = []
-    for number, node in enumerate(nodes):
-        plan = await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=drain))
-        if number:
-            click.echo()
-        click.echo(f"{'Drain' if drain else 'Reboot'} of {node_name(node)}:")
-        rows = [
-            {
-                "Task": one.name,
-                "Outcome": f"{_OUTCOMES.get(one.outcome, '')} {one.target}".strip(),
-                "Detail": one.reason,
-            }
-            for one in plan.tasks
-        ]
-        if rows:
-            print_rows(_COLUMNS, rows)
-        else:
-            click.echo("It runs no tasks.")
-        if plan.quorum:
-            click.echo(f"{'If it is switched off' if drain else 'While it reboots'}, {plan.quorum}.")
-        if plan.refusal:
-            click.echo(f"It cannot be rebooted: {plan.refusal}.")
-        for wait in () if plan.refusal else plan.waits:
-            click.echo(f"The reboot would wait: {wait}.")
-        if plan.refusal or plan.waits or any(one.outcome == PlannedTask.OUTCOME_NO_ROOM for one in plan.tasks):
-            hindered.append(node_name(node))
+    plans = [
+        (node, await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=drain)))
+        for node in nodes
+    ]
+    if form:
+        print_data([_plan_data(node, plan) for node, plan in plans], form)
+    else:
+        for number, (node, plan) in enumerate(plans):
+            if number:
+                click.echo()
+            _print_plan(node, plan, drain)
+    hindered = [
+        node_name(node)
+        for node, plan in plans
+        if plan.refusal or plan.waits or any(one.outcome == PlannedTask.OUTCOME_NO_ROOM for one in plan.tasks)
+    ]
     if hindered:
         raise CommandFailed(f"{', '.join(hindered)} cannot be {'emptied' if drain else 'rebooted'} now")
+
+
+def _plan_data(node: Node, plan: MaintenancePlan) -> dict[str, object]:
+    tasks = [
+        {"Task": one.name, "Outcome": _OUTCOMES.get(one.outcome, ""), "Target": one.target, "Detail": one.reason}
+        for one in plan.tasks
+    ]
+    return {
+        "Node": node_name(node),
+        "Tasks": tasks,
+        "Quorum": plan.quorum,
+        "Refusal": plan.refusal,
+        "Waits": list(plan.waits),
+    }
+
+
+def _print_plan(node: Node, plan: MaintenancePlan, drain: bool) -> None:
+    click.echo(f"{'Drain' if drain else 'Reboot'} of {node_name(node)}:")
+    rows = [
+        {
+            "Task": one.name,
+            "Outcome": f"{_OUTCOMES.get(one.outcome, '')} {one.target}".strip(),
+            "Detail": one.reason,
+        }
+        for one in plan.tasks
+    ]
+    if rows:
+        print_rows(_COLUMNS, rows)
+    else:
+        click.echo("It runs no tasks.")
+    if plan.quorum:
+        click.echo(f"{'If it is switched off' if drain else 'While it reboots'}, {plan.quorum}.")
+    if plan.refusal:
+        click.echo(f"It cannot be rebooted: {plan.refusal}.")
+    for wait in () if plan.refusal else plan.waits:
+        click.echo(f"The reboot would wait: {wait}.")
 
 
 async def follow_reboots(session: Session, nodes: Sequence[Node], requests: Mapping[str, int], limit: float) -> None:

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 import click
 
+from flota.cli import completion
 from flota.cli.arguments.options import all_of, refused_option, setting_option
 from flota.cli.failures import BadFlag
 from flota.specs.settings.swarm import SWARM_SETTINGS
@@ -48,7 +49,10 @@ def cluster_options(function: F) -> F:
 
 def options_only_of(command: str) -> Callable[[F], F]:
     """Return the options for the swarm settings that only `command` has."""
-    return all_of(*(setting_option(each) for each in SWARM_SETTINGS if each.flag and each.command == command))
+    settings = (each for each in SWARM_SETTINGS if each.flag and each.command == command)
+    return all_of(
+        *(setting_option(each, complete=completion.secrets if each.value == "SECRET" else None) for each in settings)
+    )
 
 
 def unlock_words(key: str) -> str:

@@ -7,16 +7,20 @@ from typing import TYPE_CHECKING
 
 import click
 
+from flota.cli import completion
 from flota.cli.failures import CommandFailed
 from flota.cli.output.tables import Column, print_rows
 
 if TYPE_CHECKING:
+    from flota.cli.arguments.filters import Filters
     from flota.cli.session import Session
     from flota.v1.backups_pb2 import BackupLocation, BackUpRequest, BackupSnapshot, VerifyResponse
     from flota.v1.objects_pb2 import RestoreTest
 
 TARGET_HELP = "Backup target (default: the planned one, or the only one)."
-from_option = click.option("--from", "target", default="", metavar="TARGET", help=TARGET_HELP)
+from_option = click.option(
+    "--from", "target", default="", metavar="TARGET", help=TARGET_HELP, shell_complete=completion.backup_targets
+)
 new_repository_option = click.option(
     "--new-repository",
     is_flag=True,
@@ -25,6 +29,8 @@ new_repository_option = click.option(
 command_option = click.option(
     "--command", default="", metavar="COMMAND", help="Command to run once the service is healthy (default: the plan's)."
 )
+SNAPSHOT_FILTERS = ("id", "node", "kind")
+STATUS_FILTERS = ("volume", "target", "node", "state")
 _SHORT_ID = 8
 _SNAPSHOT = ("ID", "Created", "Size", "Node", "Kind", "Origin")
 _STATUS = ("Volume", "Target", "Node", "Schedule", "Last", "Next", "State", "Verified")
@@ -58,14 +64,19 @@ def last_verified(test: RestoreTest) -> str:
     return f"{since(test.passed_at)}, in {time_taken(test)}" if test.HasField("passed_at") else "never"
 
 
-def print_test(answer: VerifyResponse, source: str) -> None:
+def print_test(answer: VerifyResponse, source: str, form: str | None) -> None:
     """Report a restore test that has passed on the data of `source`."""
+    from flota.cli.output.objects import print_data
     from flota.specs.volumes.backup_status import time_taken
 
-    click.echo(
-        f"Restore test passed on {answer.test.node}: service {answer.service} was ready after "
-        f"{time_taken(answer.test)} with {', '.join(answer.volumes)} from {source}."
-    )
+    if form:
+        result = {"Node": answer.test.node, "Service": answer.service, "Volumes": list(answer.volumes)}
+        print_data(result | {"Source": source, "Duration": time_taken(answer.test)}, form)
+    else:
+        click.echo(
+            f"Restore test passed on {answer.test.node}: service {answer.service} was ready after "
+            f"{time_taken(answer.test)} with {', '.join(answer.volumes)} from {source}."
+        )
     if answer.test.warning:
         click.echo(f"flota: warning: {answer.test.warning}", err=True)
 
@@ -98,13 +109,15 @@ async def remove(session: Session, location: BackupLocation, ids: Sequence[str])
     click.echo("\n".join(ids))
 
 
-def print_snapshots(snapshots: Iterable[BackupSnapshot], form: str | None, quiet: bool) -> None:
+def print_snapshots(snapshots: Iterable[BackupSnapshot], form: str | None, quiet: bool, filters: Filters) -> None:
     """One row for each backup."""
     columns = [Column(field, field.upper()) for field in _SNAPSHOT]
-    print_rows(columns, map(_row, snapshots), form, quiet, {"Swarm": "SWARM", "Set": "SET"})
+    print_rows(columns, filters.rows(map(_row, snapshots)), form, quiet, {"Swarm": "SWARM", "Set": "SET"})
 
 
-async def print_statuses(session: Session, target: str, node_id: str, form: str | None, quiet: bool) -> None:
+async def print_statuses(
+    session: Session, target: str, node_id: str, form: str | None, quiet: bool, filters: Filters
+) -> None:
     """Print one row per volume and target, filtered by `target` and `node_id` if given."""
     from google.protobuf.empty_pb2 import Empty
 
@@ -129,4 +142,6 @@ async def print_statuses(session: Session, target: str, node_id: str, form: str 
         for one in (await session.backups.ListBackupStatuses(Empty())).statuses
         if target in ("", one.target) and node_id in ("", one.only_node_id or one.node_id) and (one.volume or not quiet)
     ]
-    print_rows([Column(field, field.upper()) for field in (*_STATUS, "Error")], rows, form, quiet, key="Volume")
+    print_rows(
+        [Column(field, field.upper()) for field in (*_STATUS, "Error")], filters.rows(rows), form, quiet, key="Volume"
+    )

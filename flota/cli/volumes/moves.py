@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli.failures import CommandFailed
-from flota.cli.interrupts import continue_in_background
+from flota.cli.interrupts import continue_in_background, wait_limit
 from flota.cli.output.progress_bar import ProgressBar
 from flota.client.formatting import decimal_size
 from flota.client.reconnect import until_true
@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 POLL = 0.2
 
 
-async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool) -> VolumeMoveStatus | None:
+async def follow(
+    session: Session, begun: VolumeMoveStatus, quiet: bool, limit: float | None
+) -> VolumeMoveStatus | None:
     """Show a move's progress until it ends, across leader changes. Return None after Ctrl-C. Raises CommandFailed."""
     progress, status, shown = ProgressBar(), begun, ""
 
@@ -46,7 +48,8 @@ async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool) -> Volu
         return True
 
     try:
-        await until_true(session, read)
+        async with wait_limit(limit, f"the move of {', '.join(begun.volumes)}", "flota volume moves"):
+            await until_true(session, read)
     except asyncio.CancelledError:
         progress.clear()
         continue_in_background("flota volume moves")

@@ -61,7 +61,7 @@ SWARM_SETTINGS = (
     Setting("strategy", "--strategy", "spread|binpack",
         "Default of services: prefer the emptiest or the fullest nodes (spread)."),
     Setting("log_retention", "--log-retention", "DURATION",
-        "How long each node keeps the logs of removed tasks; 0 = not at all (7d).", syntax="duration with days"),
+        "How long each node keeps the logs of removed tasks; 0 = not at all (7d)."),
     Setting("log_space", "--log-space", "SIZE", "Disk space for the logs of removed tasks on each node (1g)."),
     Setting("reboot_window.cron", "--reboot-window", "CRON",
         "When to begin rebooting the nodes that require it, one at a time, such as '0 3 * * 0'; '' = never.",

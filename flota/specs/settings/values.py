@@ -119,9 +119,6 @@ _SYNTAXES: Mapping[str, Syntax] = {
     "command line": Syntax(split_words, shlex.join),
     "domain without dots": Syntax(lambda text: text.strip(".")),
     "duration or never": Syntax(lambda text: None if text in ("", "0") else _duration(text), _duration_text),
-    "duration with days": Syntax(
-        lambda text: units.duration_message(units.parse_duration(text, days=True)), _duration_text
-    ),
     "health command": Syntax(lambda text: ["CMD-SHELL", text] if text else [], " ".join),
     "http target": Syntax(_http_target),
     "optional duration": Syntax(

@@ -12,7 +12,7 @@ def parse_lost_after(text: str) -> LostAfter | None:
     if text == "never":
         return LostAfter(never=True)
     try:
-        return LostAfter(duration=duration_message(parse_duration(text, days=True)))
+        return LostAfter(duration=duration_message(parse_duration(text)))
     except BadValue:
         raise BadValue(text, "a duration such as 30s or 5m is needed, or never, or default") from None
 

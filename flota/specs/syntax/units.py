@@ -1,6 +1,7 @@
 """Durations ("1m30s"), sizes ("64m"), CPUs ("1.5") and file modes ("0444"), parsed and formatted.
 
-Durations are Go's, sizes are Docker's (multiples of 1024, in upper or lower case). All parsers raise BadValue.
+Durations are Go's, with days (d) and weeks (w). Sizes are Docker's (multiples of 1024, in upper or lower case).
+All parsers raise BadValue.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from flota.specs.errors import BadValue
 
 NANO = 1_000_000_000
 _DURATION_UNITS = {"ns": 1, "us": 1_000, "µs": 1_000, "ms": 1_000_000, "s": NANO, "m": 60 * NANO, "h": 3600 * NANO}
+_DURATION_UNITS |= {"d": 24 * 3600 * NANO, "w": 7 * 24 * 3600 * NANO}
 _DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h|d|w)", re.ASCII)
 _SIZE = re.compile(r"(\d+(?:\.\d*)?|\.\d+)\s*(?:([kmgtp])i?)?b?", re.ASCII | re.IGNORECASE)
 _LARGEST = 2**63 - 1
@@ -23,21 +25,20 @@ SIZE_FORM = "a size such as 512k, 64m or 1g is needed"
 CPUS_FORM = "a number of CPUs such as 0.5 or 2 is needed, with at most 9 decimals"
 
 
-def parse_duration(text: str, days: bool = False) -> int:
-    """Nanoseconds of a duration. With `days`, d and w are units too (Compose knows them, Docker's flags do not)."""
+def parse_duration(text: str) -> int:
+    """Nanoseconds of a duration."""
     # Go accepts a plus sign, and the Greek letter mu in place of the micro sign.
     body = text.strip().removeprefix("+").replace("\u03bc", "µ")
     if body == "0":
         return 0
-    units = _DURATION_UNITS | ({"d": 24 * 3600 * NANO, "w": 7 * 24 * 3600 * NANO} if days else {})
     total, end = Decimal(0), 0
     negative = body.startswith("-")
     body = body.lstrip("-") if negative else body
     while end < len(body):
         part = _DURATION_PART.match(body, end)
-        if part is None or part[2] not in units:
+        if part is None:
             raise BadValue(text, DURATION_FORM)
-        total += Decimal(part[1]) * units[part[2]]
+        total += Decimal(part[1]) * _DURATION_UNITS[part[2]]
         end = part.end()
     if not body or total > _LARGEST:
         raise BadValue(text, DURATION_FORM)

@@ -53,6 +53,7 @@ FACILITIES = (
     "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv", "ftp",
     "", "", "", "", "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7",
 )  # fmt: skip
+SIZE_OPTIONS = ("max-size", "cache-max-size")
 FORMATS = ("rfc3164", "rfc5424", "rfc5424micro")
 # The fields that a tag template may use.
 TAG_FIELDS = ("ID", "FullID", "Name", "ImageID", "ImageFullID", "ImageName", "DaemonName")
@@ -108,7 +109,7 @@ def _tried(option: str, function: Callable[..., object], *arguments: object) -> 
 
 
 def size(option: str, value: str) -> int:
-    """Parse a size in bytes. "-1" means no limit, and returns 0."""
+    """Read a stored size, in bytes. "-1" means no limit, and returns 0."""
     text = value.strip().lower()
     if text == "-1":
         return 0
@@ -236,7 +237,7 @@ def _unless_empty(read: Callable[[str, str], object]) -> Callable[[str, str], ob
 
 
 _VALUES: dict[str, Callable[[str, str], object]] = {
-    **dict.fromkeys(("max-size", "cache-max-size"), _unless_empty(size)),
+    **dict.fromkeys(SIZE_OPTIONS, _unless_empty(size)),
     **dict.fromkeys(("max-file", "cache-max-file"), _unless_empty(count)),
     **dict.fromkeys(("compress", "fluentd-request-ack", "fluentd-sub-second-precision"), switch),
     "loki-tls-insecure-skip-verify": switch,

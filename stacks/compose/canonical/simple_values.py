@@ -96,7 +96,7 @@ def _normalized(value: Any, canonical: str) -> str:
 
 def duration(value: Any, spot: Spot) -> str:
     """Read a duration, and normalize it to Go's format."""
-    return _normalized(value, format_duration(_parsed(value, spot, lambda text: parse_duration(text, days=True))))
+    return _normalized(value, format_duration(_parsed(value, spot, parse_duration)))
 
 
 def one_of(setting: Setting) -> Reader:

@@ -1,0 +1,41 @@
+"""`service update --dry-run`: the leader checks the update, and its changes are shown as in the plan of a stack."""
+
+from collections.abc import Iterable
+
+import click
+
+from flota.cli.output.colours import wanted
+from flota.cli.output.objects import print_object
+from flota.cli.session import Session
+from flota.cli.stack.planning import step_data, step_lines
+from flota.client import lookup
+from flota.stacks.plan import plan_update
+from flota.v1.control_pb2 import (
+    CheckChangesRequest,
+    ListNetworksRequest,
+    ListServiceStatusesRequest,
+    UpdateServiceRequest,
+)
+
+
+async def preview(session: Session, request: UpdateServiceRequest, form: str | None, warnings: Iterable[str]) -> None:
+    """Print what the request would change. Raises the error with which the leader would refuse it."""
+    control = session.control
+    service = await lookup.service(session, request.service_id)
+    await control.CheckChanges(CheckChangesRequest(changes=[CheckChangesRequest.Change(update_service=request)]))
+    networks = (await control.ListNetworks(ListNetworksRequest())).networks
+    statuses = (await control.ListServiceStatuses(ListServiceStatusesRequest(service_ids=[service.id]))).statuses
+    step = plan_update(
+        service,
+        service.previous_spec if request.rollback else request.spec,
+        {network.id: network.spec.annotations.name for network in networks},
+        sum(status.desired_tasks for status in statuses),
+    )
+    for warning in warnings:
+        session.warn(warning)
+    if form:
+        print_object(step_data(step), form)
+    elif step.action == "same":
+        click.echo(f"No changes: service {step.name} has these settings already.")
+    else:
+        click.echo("\n".join(step_lines(step)), color=wanted())
