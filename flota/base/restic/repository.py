@@ -127,6 +127,7 @@ class Repository:
         tags = [f"node={snapshot.node}", f"origin={snapshot.origin}", f"size={snapshot.size_bytes}"]
         tags += [f"epoch={snapshot.epoch}", f"generation={snapshot.generation}"] if snapshot.generation else []
         tags += [f"continues={origin}" for origin in snapshot.former_origins]
+        tags += [f"services={'+'.join(snapshot.users.services)}"] if snapshot.HasField("users") else []
         tags += [f"holes={snapshot.hole_bytes}"] if snapshot.hole_bytes else []
         tags += [f"plan={scheduled_by}"] if scheduled_by else []
         tags += [f"set={snapshot.set_id}", f"with={'+'.join(snapshot.other_volumes)}"] if snapshot.set_id else []
@@ -353,6 +354,9 @@ def _snapshot(listed: Any) -> BackupSnapshot:
         labels=dict(parse_qsl(tags.get("labels", ""), keep_blank_values=True)),
         options=dict(parse_qsl(tags.get("options", ""), keep_blank_values=True)),
     )
+    if "services" in tags:
+        snapshot.users.SetInParent()
+        snapshot.users.services.extend(filter(None, tags["services"].split("+")))
     for tag in listed.get("tags") or ():
         if tag.startswith("continues="):
             snapshot.former_origins.append(tag.removeprefix("continues="))

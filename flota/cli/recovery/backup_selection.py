@@ -1,48 +1,22 @@
-"""Chooses the backup of each lost volume. Pure.
+"""Chooses the source of each lost volume: a backup, or the volume or its copy on a node that has survived. Pure.
 
-The newest complete backup is chosen unless it may hold less data than the swarm had. In that case the user decides.
+The newest data that was in use is chosen. If the evidence does not show which that is, the user decides.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import NamedTuple
 
-from flota.base.restic.repository import in_order
 from flota.cli.failures import BadFlag
+from flota.cli.recovery.catalog import Catalog, Found, Survivor
 from flota.cli.volumes.backups import described
+from flota.specs.node_names import node_name
+from flota.specs.recovery import are_mounted_together, replacement_of
 from flota.specs.volumes.backup_status import has_shrunk
+from flota.specs.volumes.lineage import created_at_of, difference, lineage_of
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 
 REPLACE = "replace"
-_SOURCES = {"empty": LostVolume.SOURCE_EMPTY, "keep": LostVolume.SOURCE_EXISTING}
-
-
-class Found(NamedTuple):
-    """A backup, and the name of its target."""
-
-    target: str
-    snapshot: BackupSnapshot
-
-
-@dataclass
-class Catalog:
-    """The swarm's backups by volume, and why some of a volume's backups cannot be read."""
-
-    backups: dict[str, list[Found]] = field(default_factory=dict)
-    errors: dict[str, str] = field(default_factory=dict)
-
-    def add(self, target: str, volume: str, snapshots: Sequence[BackupSnapshot], cluster_id: str) -> None:
-        """Add a volume's backups, ignoring those of other swarms."""
-        own = [Found(target, one) for one in snapshots if one.cluster_id == cluster_id]
-        if found := [*self.backups.get(volume, []), *own]:
-            targets = {one.snapshot.id: one.target for one in found}
-            self.backups[volume] = [Found(targets[one.id], one) for one in in_order(each.snapshot for each in found)]
-
-    def chosen(self, volume: LostVolume) -> BackupSnapshot | None:
-        """The backup that the volume is restored from."""
-        found = (one.snapshot for one in self.backups.get(volume.volume.name, []))
-        return next((one for one in found if one.id == volume.snapshot_id), None)
+_SOURCES = {"empty": LostVolume.SOURCE_EMPTY, "keep": LostVolume.SOURCE_EXISTING, "copy": LostVolume.SOURCE_COPY}
 
 
 def full_name(volume: LostVolume, recovery: Recovery) -> str:
@@ -64,39 +38,128 @@ def named(name: str, recovery: Recovery) -> list[int]:
 
 
 def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Sequence[str]]) -> None:
-    """Set the source or the problem of each volume that has no source, or that `--volume` names. Raises BadFlag."""
-    pairs = [(volume, _candidates(volume, recovery, catalog)) for volume in recovery.volumes]
-    is_asked = [False] * len(pairs)
-    for name, words in asked.items():
-        if not (same := named(name, recovery)):
-            raise BadFlag(f"invalid --volume {name!r}: the plan has no such volume")
-        for word in (one for one in words if one != REPLACE):
-            matches = [index for index in same if _apply(word, *_offered(name, *pairs[index], catalog), len(same) > 1)]
-            if not matches and word not in _SOURCES:
-                raise BadFlag(f"invalid --volume {name}={word}: allowed are empty, keep, replace and a backup's id")
-            for index in matches:
-                is_asked[index] = True
-    asked_sets = {
-        one.set_id for index, (volume, _) in enumerate(pairs) if is_asked[index] and (one := catalog.chosen(volume))
-    }
+    """Apply `--volume`, and set the source or the problem of each other volume that is open. Raises BadFlag."""
+    decided = {index for name, words in asked.items() for index in _decide(name, words, recovery, catalog)}
+    asked_sets = {one.set_id for index in decided if (one := catalog.chosen(recovery.volumes[index]))} - {""}
     automatic = []
-    for index, (volume, found) in enumerate(pairs):
-        if is_asked[index]:
-            continue
-        if member := next((one for one in found if one.snapshot.set_id in asked_sets - {""}), None):
+    for index, volume in enumerate(recovery.volumes):
+        found = _candidates(volume, recovery, catalog)
+        if index not in decided and (member := next((one for one in found if one.snapshot.set_id in asked_sets), None)):
             _use(volume, member)
-        elif volume.source != LostVolume.SOURCE_UNSPECIFIED:
+            volume.automatic = False
+        elif volume.done or (volume.holder_id and volume.node_id):
             continue
-        elif newer := _newer_of_unknown_node(volume, found, recovery, catalog):
-            why = f"backup {described(newer)} is from {newer.node}, which may be its node under another hostname"
-            _refuse(volume, why, name=full_name(volume, recovery))
-        else:
-            _choose_newest(volume, found, catalog)
+        elif volume.automatic or not volume.source:
+            volume.automatic = True
+            _choose(volume, found, recovery, catalog)
             automatic.append(volume)
-    # Repeat, because refusing one volume's backup leaves the rest of its backup set incomplete.
-    while apart := [(one, other) for one in automatic if (other := _other_set(one, recovery, catalog))]:
-        for volume, other in apart:
-            _refuse(volume, f"its newest backup was taken with {other}, which is not restored from the same set")
+        elif volume.source == LostVolume.SOURCE_COPY:
+            copies = [one.node.id for one in catalog.survivors(volume.volume.name) if one.volume.is_copy]
+            volume.holder_id = copies[-1] if copies else ""
+    # Repeat, because refusing one volume's source leaves the rest of its set incomplete.
+    while apart := [(one, why) for one in automatic if (why := _inconsistency(one, recovery, catalog))]:
+        for volume, why in apart:
+            _refuse(volume, why, *(word for word, source in _SOURCES.items() if source == volume.source), "ID")
+
+
+def _decide(name: str, words: Sequence[str], recovery: Recovery, catalog: Catalog) -> set[int]:
+    """Apply the `--volume` choices for one name. Return the indices of the volumes whose source they set."""
+    if not (same := {index: recovery.volumes[index] for index in named(name, recovery)}):
+        raise BadFlag(f"invalid --volume {name!r}: the plan has no such volume")
+    decided = set()
+    for volume in same.values():
+        volume.replace |= REPLACE in words
+    for word in (one for one in words if one != REPLACE):
+        if recovery.drill and word in ("keep", "copy"):
+            raise BadFlag(f"invalid --volume {name}={word}: a drill tests only backups: use {name}=replace")
+        offered = {index: _offered(name, one, recovery, catalog) for index, one in same.items()}
+        matches = {index for index, one in same.items() if _apply(word, one, offered[index], len(same) > 1)}
+        if not matches and word not in _SOURCES:
+            raise BadFlag(f"invalid --volume {name}={word}: allowed are empty, keep, copy, replace and a backup's id")
+        decided |= matches
+    for index in decided:
+        same[index].automatic = False
+    return decided
+
+
+def _choose(volume: LostVolume, found: list[Found], recovery: Recovery, catalog: Catalog) -> None:
+    name = full_name(volume, recovery)
+    present = catalog.survivors(volume.volume.name)
+    present = [one for one in present if not volume.per_node or one.node.id == replacement_of(volume, recovery)]
+    # The volume on the recorded node is the result of an interrupted restore.
+    present = [one for one in present if one.volume.is_copy or not (volume.replace or one.node.id == volume.node_id)]
+    in_use = _in_use(volume, found)
+    backup = in_use[-1].snapshot if in_use else None
+    newer = [one for one in present if not recovery.drill and _may_be_newer(one, volume, backup)]
+    options = [*("copy" if one.volume.is_copy else "keep" for one in newer[-1:]), _newest_id(in_use or found)]
+    if volume.conflict:
+        _refuse(volume, volume.conflict, *options, name=name)
+    elif newer and (doubt := _doubt(newer[-1], volume, backup)):
+        _refuse(volume, doubt, *options, name=name)
+    elif newer:
+        _set_source(volume, _SOURCES[options[0]])
+        volume.holder_id = newer[-1].node.id
+    elif renamed := _newer_of_unknown_node(volume, found, recovery, catalog):
+        why = f"backup {described(renamed)} is from {renamed.node}, which may be its node under another hostname"
+        _refuse(volume, why, "ID", name=name)
+    elif found and not in_use:
+        why = f"its data was replaced after its newest backup {described(found[-1].snapshot)}"
+        _refuse(volume, why, *options, "empty", name=name)
+    else:
+        _choose_newest(volume, in_use, catalog)
+        if volume.source and (other := next((one.node for one in present if not one.volume.is_copy), None)):
+            why = f"{node_name(other)} has a volume of this name that is not from the chosen backup"
+            _refuse(volume, why, *([] if recovery.drill else ["keep"]), REPLACE, name=name)
+
+
+def _newest_id(found: list[Found]) -> str:
+    return found[-1].snapshot.id[:8] if found else "empty"
+
+
+def _in_use(volume: LostVolume, found: list[Found]) -> list[Found]:
+    """Return the backups up to the newest one whose data has not been given up since, by a restore or a removal."""
+
+    def is_current(backup: BackupSnapshot) -> bool:
+        if volume.restored_from and backup.id.startswith(volume.restored_from):
+            return True
+        is_of_earlier_volume = 0 < _origin(backup) < volume.lineage.created_at.ToNanoseconds()
+        return not is_of_earlier_volume and backup.time.ToNanoseconds() >= volume.restored_at.ToNanoseconds()
+
+    return found[: max((number for number, one in enumerate(found, 1) if is_current(one.snapshot)), default=0)]
+
+
+def _origin(backup: BackupSnapshot | None) -> int:
+    return created_at_of(backup.origin).ToNanoseconds() if backup is not None else 0
+
+
+def _identity(volume: LostVolume, backup: BackupSnapshot | None) -> int:
+    """The creation time of the last volume that is known to have been in use under this name."""
+    return max(volume.lineage.created_at.ToNanoseconds(), _origin(backup))
+
+
+def _may_be_newer(survivor: Survivor, volume: LostVolume, backup: BackupSnapshot | None) -> bool:
+    found, created = survivor.volume, survivor.volume.created_at.ToNanoseconds()
+    if found.is_empty or found.storage_fault or found.options or not created:
+        return False
+    if created != _identity(volume, backup):
+        return found.is_copy and created > _identity(volume, backup)
+    # A backup raises the generation after it has read the data, so the same generation is a later state.
+    is_comparable = backup is not None and _origin(backup) == created
+    return not (backup and is_comparable) or (found.epoch, found.generation) >= (backup.epoch, backup.generation)
+
+
+def _doubt(survivor: Survivor, volume: LostVolume, backup: BackupSnapshot | None) -> str:
+    """Return why the survivor may not be the newest data that was in use, or ""."""
+    found, created = survivor.volume, survivor.volume.created_at.ToNanoseconds()
+    what = f"{'its copy' if found.is_copy else 'the volume'} on {node_name(survivor.node)}"
+    if created != _identity(volume, backup):
+        return f"{what} is of a later volume of this name than the backups know"
+    if backup is not None and _origin(backup) == created and not 0 < backup.generation <= found.generation:
+        return f"{what} may be newer or older than backup {described(backup)}"
+    is_stale = found.epoch < volume.min_copy_epoch if found.is_copy else difference(lineage_of(found), volume.lineage)
+    if found.created_at == volume.lineage.created_at and is_stale:
+        return f"{what} is newer than its backups, but may have data that a restore or a promotion has given up"
+    return ""
 
 
 def _candidates(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> list[Found]:
@@ -105,9 +168,11 @@ def _candidates(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> lis
     return [one for one in found if one.snapshot.node == hostname] if volume.per_node and hostname else found
 
 
-def _offered(name: str, volume: LostVolume, own: list[Found], catalog: Catalog) -> tuple[LostVolume, list[Found]]:
+def _offered(name: str, volume: LostVolume, recovery: Recovery, catalog: Catalog) -> list[Found]:
     """Return the backups that `name` may choose from. NAME@NODE gets all: the node may have had another hostname."""
-    return volume, own if name == volume.volume.name else catalog.backups.get(volume.volume.name, [])
+    if name == volume.volume.name:
+        return _candidates(volume, recovery, catalog)
+    return catalog.backups.get(volume.volume.name, [])
 
 
 def _newer_of_unknown_node(
@@ -131,7 +196,8 @@ def _apply(word: str, volume: LostVolume, found: list[Found], is_one_of_several:
         # For a per-node volume, discarding a backup requires the explicit NAME@NODE form.
         if is_one_of_several and (volume.done or (found and word == "empty")):
             return False
-        volume.source, volume.problem, volume.target, volume.snapshot_id = _SOURCES[word], "", "", ""
+        if volume.source != _SOURCES[word]:
+            _set_source(volume, _SOURCES[word])
         return True
     matches = [one for one in found if one.snapshot.id.startswith(word)]
     if len(matches) == 1:
@@ -139,27 +205,39 @@ def _apply(word: str, volume: LostVolume, found: list[Found], is_one_of_several:
     return len(matches) == 1
 
 
+def _set_source(volume: LostVolume, source: "LostVolume.Source.ValueType") -> None:
+    volume.source = source
+    volume.problem = volume.target = volume.snapshot_id = volume.holder_id = ""
+
+
 def _use(volume: LostVolume, found: Found) -> None:
-    volume.source, volume.problem = LostVolume.SOURCE_BACKUP, ""
+    _set_source(volume, LostVolume.SOURCE_BACKUP)
     volume.target, volume.snapshot_id = found.target, found.snapshot.id
 
 
-def _refuse(volume: LostVolume, why: str, allowed: str = "ID", name: str = "") -> None:
-    volume.source, volume.target, volume.snapshot_id = LostVolume.SOURCE_UNSPECIFIED, "", ""
-    volume.problem = f"{why}: decide with --volume {name or volume.volume.name}={allowed}"
+def _refuse(volume: LostVolume, why: str, *choices: str, name: str = "") -> None:
+    _set_source(volume, LostVolume.SOURCE_UNSPECIFIED)
+    options = (f"--volume {name or volume.volume.name}={choice}" for choice in choices or ["ID"])
+    volume.problem = f"{why}: decide with {' or '.join(options)}"
 
 
 def _choose_newest(volume: LostVolume, found: list[Found], catalog: Catalog) -> None:
     if error := catalog.errors.get(volume.volume.name):
         return _refuse(volume, f"its backups cannot be read ({error})", "ID" if found else "empty")
+    if not found and (lost := next((one for one in volume.targets if one in catalog.lost_targets), "")):
+        return _refuse(volume, f"its backups cannot be read (target {lost}: {catalog.lost_targets[lost]})", "empty")
     if not found:
         return _refuse(volume, "it has no backup", "empty")
     complete = [one for one in found if _is_complete(one.snapshot, catalog)]
+    complete = _in_use(volume, complete)
     if not complete:
         return _refuse(volume, f"the rest of the set of its backup {described(found[-1].snapshot)} is missing")
     newest = complete[-1].snapshot
-    if newest.time.ToNanoseconds() < volume.last_backup_at.ToNanoseconds():
-        missing = f"{volume.last_backup_at.ToDatetime():%Y-%m-%dT%H:%M:%SZ}"
+    expected = volume.last_backups or {"": volume.last_backup_at}
+    for time in (time for target, time in sorted(expected.items()) if target not in catalog.lost_targets):
+        if time.ToNanoseconds() <= max(newest.time.ToNanoseconds(), volume.restored_at.ToNanoseconds()):
+            continue
+        missing = f"{time.ToDatetime():%Y-%m-%dT%H:%M:%SZ}"
         return _refuse(volume, f"its backup of {missing} is missing or incomplete, and {described(newest)} is older")
     replaced = [one.snapshot for one in complete if one.snapshot.origin != newest.origin][-1:]
     for earlier in [*replaced, *(one.snapshot for one in complete[-2:-1])]:
@@ -172,6 +250,21 @@ def _is_complete(snapshot: BackupSnapshot, catalog: Catalog) -> bool:
     """Whether all volumes of the snapshot's set were backed up. A node may have been lost in the middle."""
     others = (catalog.backups.get(name, []) for name in snapshot.other_volumes)
     return all(any(one.snapshot.set_id == snapshot.set_id for one in found) for found in others)
+
+
+def _inconsistency(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> str:
+    """Return why the volume's source is not from the same point in time as those of its task's other volumes, or ""."""
+    if other := _other_set(volume, recovery, catalog):
+        return f"its newest backup was taken with {other}, which is not restored from the same set"
+    if not volume.holder_id:
+        return ""
+    members = {name for one in catalog.backups.get(volume.volume.name, [])[-1:] for name in one.snapshot.other_volumes}
+    for one in recovery.volumes:
+        is_tied = one.holder_id or one.volume.name in members
+        is_chosen_alike = one.source == volume.source and one.holder_id in ("", volume.holder_id)
+        if is_tied and are_mounted_together(one, volume) and not is_chosen_alike:
+            return f"a node has newer data of it than its backups, but not of {one.volume.name}, which its task uses"
+    return ""
 
 
 def _other_set(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> str:

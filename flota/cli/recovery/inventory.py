@@ -1,14 +1,17 @@
 """Finds the nodes, volumes and targets in a swarm's backup. Pure."""
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from flota.cli.failures import CommandFailed
 from flota.specs.node_names import node_name
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_templates import expand
+from flota.specs.volumes.lineage import lineage_of
 from flota.specs.volumes.writers import is_on_server, is_only_writer, on_loss
 from flota.v1.backups_pb2 import BackupRepository, BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
@@ -123,6 +126,7 @@ def lost_volumes(state: State, backed_up: Mapping[str, bool]) -> list[LostVolume
             here = [use for use in own if use.node_id in ("", node_id)] if len(places) > 1 else own
             lost.per_node = len(places) > 1 or any(_is_per_node(use) for use in here)
             _describe(lost, here, state, name in backed_up)
+            _trace(lost, state)
             if is_share:
                 lost.per_node, lost.source = False, LostVolume.SOURCE_SHARE
             found.append(lost)
@@ -137,6 +141,7 @@ def _is_per_node(use: _Use) -> bool:
 
 def _describe(lost: LostVolume, uses: list[_Use], state: State, is_backed_up: bool) -> None:
     lost.service_ids.extend(sorted({use.service.id for use in uses}))
+    lost.slots.extend(sorted({f"{use.service.id}.{use.slot}" for use in uses if use.slot}))
     if len(lost.service_ids) == 1 and (uses[0].slot == 0 or ".Node." in uses[0].mount.source):
         lost.template, lost.slot = uses[0].mount.source if "{{" in uses[0].mount.source else "", uses[0].slot
     statuses = [
@@ -145,10 +150,36 @@ def _describe(lost: LostVolume, uses: list[_Use], state: State, is_backed_up: bo
     lost.targets.extend(sorted({one.target for one in statuses}))
     if times := [one.last.time for one in statuses if one.HasField("last")]:
         lost.last_backup_at.CopyFrom(max(times, key=lambda time: time.ToNanoseconds()))
+    for status in (one for one in statuses if one.HasField("last")):
+        lost.last_backups[status.target].CopyFrom(status.last.time)
     writers = [use for use in uses if is_only_writer(use.service.spec, use.mount)] or uses
     is_cache = uses and all(on_loss(use.mount, state.cluster.spec) == OnLoss.ON_LOSS_EMPTY for use in writers)
     if is_cache and not is_backed_up and not times:
         lost.source = LostVolume.SOURCE_EMPTY
+
+
+def _trace(lost: LostVolume, state: State) -> None:
+    """Record which data was in use under the volume's name, and which had been given up."""
+    place = lost.volume.name, lost.lost_node_id
+    home = next((one for one in state.homes if (one.name, one.node_id) == place), VolumeHome())
+    if not lost.volume.options:
+        lost.lineage.CopyFrom(home.lineage if home.HasField("lineage") else lineage_of(lost.volume))
+    earlier = state.cluster.recovery
+    for one in earlier.volumes:
+        is_same = lost.lineage.created_at.seconds <= earlier.finished_at.seconds or not earlier.HasField("finished_at")
+        if (one.volume.name, one.node_id) == place and one.done and one.snapshot_id and is_same:
+            lost.restored_from = one.snapshot_id
+            lost.restored_at.CopyFrom(lost.lineage.created_at)
+    if home.HasField("promoted"):
+        lost.min_copy_epoch = home.promoted.epoch + 1
+    for swap in (one for one in home.restore.swaps if one.name == home.name and not home.restore.error):
+        lost.min_copy_epoch = home.epoch
+        # Only the names of a restore's volumes have its backup and its time, which is rounded down to a second.
+        lost.restored_from = swap.restored.partition(f"{home.name}.restored-")[2]
+        if began := re.search(r"(\d{8}-\d{6})-\w+$", swap.kept):
+            lost.restored_at.FromDatetime(datetime.strptime(f"{began[1]}Z", "%Y%m%d-%H%M%S%z") + timedelta(seconds=1))
+        if home.restore.active:
+            lost.conflict = f"it was being restored in place from {lost.restored_from or swap.restored}"
 
 
 def _uses(state: State) -> dict[str, list[_Use]]:

@@ -15,8 +15,10 @@ from flota.base.wall_time import age_of
 from flota.cli.commands.backup import read_unlock_key
 from flota.cli.failures import CommandFailed
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.recovery.backup_selection import Catalog, choose_sources, full_name, unrestored_storage
-from flota.cli.recovery.inventory import State, lost_volumes
+from flota.cli.recovery.backup_selection import full_name, unrestored_storage
+from flota.cli.recovery.catalog import Catalog
+from flota.cli.recovery.evidence import plan_recovery
+from flota.cli.recovery.inventory import State
 from flota.cli.recovery.target_contents import Contents, image_names, is_in_use, read_contents, repository
 from flota.cli.volumes.backups import described
 from flota.client.formatting import seconds_of, since
@@ -75,13 +77,10 @@ async def make_plan(
     read = read_backup(io.BytesIO(file), f"backup {backup.id[:8]}")
     key = read_unlock_key(unlock_key_file) if read.encrypted else ""
     state = State.parse(read.snapshot(parse_unlock_key(key) if key else b""))
-    recovery = Recovery(backup_id=backup.id, target=state.target_name(access, target), images=backup.images)
-    recovery.nodes.extend(state.lost_nodes())
-    catalog = await _catalog(state, recovery.target, contents)
-    made = read.header.created_at.ToNanoseconds()
-    newer = {name: found[-1].snapshot.time.ToNanoseconds() > made for name, found in catalog.backups.items()}
-    recovery.volumes.extend(lost_volumes(state, dict.fromkeys(catalog.errors, False) | newer))
-    choose_sources(recovery, catalog, asked)
+    target = state.target_name(access, target)
+    catalog = await _catalog(state, target, contents)
+    recovery = plan_recovery(state, read.header.created_at, catalog, asked)
+    recovery.MergeFrom(Recovery(backup_id=backup.id, target=target, images=backup.images))
     warnings = list(_gaps(state, recovery, catalog))
     if read.header.stale:
         warnings.append(f"the swarm's backup may lack the newest changes: {read.header.stale}")

@@ -11,7 +11,8 @@ import grpc
 from flota.base.restic.access import ResticError
 from flota.base.restic.streams import fetch_stream
 from flota.cli.failures import BadFlag
-from flota.cli.recovery.backup_selection import REPLACE, Catalog, choose_sources, full_name, named, unrestored_storage
+from flota.cli.recovery.backup_selection import REPLACE, choose_sources, full_name, named, unrestored_storage
+from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.target_contents import repository
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until

@@ -24,8 +24,9 @@ from flota.manager.volumes import lineages
 from flota.manager.volumes.backups import statuses
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.series import Series, planned, running_task, same_set
+from flota.manager.volumes.users import services_naming
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, SaveVolumeRequest
+from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupUsers, SaveVolumeRequest
 from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.types_pb2 import NodeState
@@ -147,6 +148,7 @@ class BackupJobs:
             check=full_check or (scheduled and statuses.needs_check(status, now)),
             full_check=full_check,
             lost_hosts=self._lost_hosts(status),
+            users=BackupUsers(services=services_naming({series.volume}, self.store.services, None).get(series.volume)),
         )
         if status.damage:
             # The older backups may be the only ones that can still be restored.

@@ -253,6 +253,7 @@ class BackupSnapshot(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     HOLE_BYTES_FIELD_NUMBER: _builtins.int
     FORMER_ORIGINS_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """restic's snapshot id."""
     cluster_id: _builtins.str
@@ -293,6 +294,10 @@ class BackupSnapshot(_message.Message):
     def former_origins(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If the volume was restored under its own name: the origins that it continues, the newest first."""
 
+    @_builtins.property
+    def users(self) -> Global___BackupUsers:
+        """Unset in backups by releases before 0.4.0."""
+
     def __init__(
         self,
         *,
@@ -312,14 +317,37 @@ class BackupSnapshot(_message.Message):
         generation: _builtins.int = ...,
         hole_bytes: _builtins.int = ...,
         former_origins: _abc.Iterable[_builtins.str] | None = ...,
+        users: Global___BackupUsers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time", "users", b"users"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "former_origins", b"former_origins", "generation", b"generation", "hole_bytes", b"hole_bytes", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "former_origins", b"former_origins", "generation", b"generation", "hole_bytes", b"hole_bytes", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BackupSnapshot: _TypeAlias = BackupSnapshot  # noqa: Y015
+
+@_typing.final
+class BackupUsers(_message.Message):
+    """BackupUsers names the services that mounted a volume when it was backed up."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        services: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["services", b"services"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupUsers: _TypeAlias = BackupUsers  # noqa: Y015
 
 @_typing.final
 class SetBackupTargetRequest(_message.Message):
@@ -982,6 +1010,7 @@ class SaveVolumeRequest(_message.Message):
     EXPECTED_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
     LOST_HOSTS_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     scheduled_by: _builtins.str
     """The service whose schedule triggered the backup; empty for a manual one. Retention affects only this service's
@@ -1007,6 +1036,10 @@ class SaveVolumeRequest(_message.Message):
     def lost_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Hostnames of nodes that are down or were removed. Their locks are removed once restic has stopped renewing them."""
 
+    @_builtins.property
+    def users(self) -> Global___BackupUsers:
+        """Recorded in the backup."""
+
     def __init__(
         self,
         *,
@@ -1020,10 +1053,11 @@ class SaveVolumeRequest(_message.Message):
         expected: Global___ExpectedRepositories | None = ...,
         others: _abc.Iterable[Global___SaveVolumeRequest] | None = ...,
         lost_hosts: _abc.Iterable[_builtins.str] | None = ...,
+        users: Global___BackupUsers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "plan", b"plan", "repository", b"repository"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "plan", b"plan", "repository", b"repository", "users", b"users"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "cluster_id", b"cluster_id", "expected", b"expected", "full_check", b"full_check", "lost_hosts", b"lost_hosts", "others", b"others", "plan", b"plan", "repository", b"repository", "scheduled_by", b"scheduled_by", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "cluster_id", b"cluster_id", "expected", b"expected", "full_check", b"full_check", "lost_hosts", b"lost_hosts", "others", b"others", "plan", b"plan", "repository", b"repository", "scheduled_by", b"scheduled_by", "task_id", b"task_id", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

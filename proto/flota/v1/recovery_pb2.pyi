@@ -34,6 +34,10 @@ class Recovery(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
     IMAGES_FIELD_NUMBER: _builtins.int
+    BEGAN_AT_FIELD_NUMBER: _builtins.int
+    FINISHED_AT_FIELD_NUMBER: _builtins.int
+    STATE_TARGET_FIELD_NUMBER: _builtins.int
+    IGNORED_FIELD_NUMBER: _builtins.int
     backup_id: _builtins.str
     """The swarm's backup, and the name of the target that has it."""
     target: _builtins.str
@@ -41,12 +45,24 @@ class Recovery(_message.Message):
     """A rehearsal: the managers never write to a target or act on anything outside the swarm."""
     started: _builtins.bool
     """Services have been started. Until then, backups, schedules and notifications are suspended."""
+    state_target: _builtins.str
+    """The target that has the swarm's backup and its images, if another one had a newer backup than `target`."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LostNode]: ...
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LostVolume]: ...
     @_builtins.property
     def images(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupImage]: ...
+    @_builtins.property
+    def began_at(self) -> _timestamp_pb2.Timestamp:
+        """The remaining fields are feature level 6. A recovery that has finished is never continued."""
+
+    @_builtins.property
+    def finished_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def ignored(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For people: the constraints and reservations that a drill on one machine has dropped."""
+
     def __init__(
         self,
         *,
@@ -57,10 +73,14 @@ class Recovery(_message.Message):
         nodes: _abc.Iterable[Global___LostNode] | None = ...,
         volumes: _abc.Iterable[Global___LostVolume] | None = ...,
         images: _abc.Iterable[Global___BackupImage] | None = ...,
+        began_at: _timestamp_pb2.Timestamp | None = ...,
+        finished_at: _timestamp_pb2.Timestamp | None = ...,
+        state_target: _builtins.str = ...,
+        ignored: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "finished_at", b"finished_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "drill", b"drill", "images", b"images", "nodes", b"nodes", "started", b"started", "target", b"target", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "began_at", b"began_at", "drill", b"drill", "finished_at", b"finished_at", "ignored", b"ignored", "images", b"images", "nodes", b"nodes", "started", b"started", "state_target", b"state_target", "target", b"target", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -97,12 +117,15 @@ class LostNode(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     REPLACEMENT_ID_FIELD_NUMBER: _builtins.int
     RESERVED_FOR_FIELD_NUMBER: _builtins.int
+    AWAITED_HOSTNAME_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     hostname: _builtins.str
     replacement_id: _builtins.str
     """The new node that has taken its place."""
     reserved_for: _builtins.str
     """As in NodeSpec."""
+    awaited_hostname: _builtins.str
+    """The hostname of the replacement that `--map` has named. Feature level 6."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -113,10 +136,11 @@ class LostNode(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         replacement_id: _builtins.str = ...,
         reserved_for: _builtins.str = ...,
+        awaited_hostname: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "id", b"id", "labels", b"labels", "replacement_id", b"replacement_id", "reserved_for", b"reserved_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited_hostname", b"awaited_hostname", "hostname", b"hostname", "id", b"id", "labels", b"labels", "replacement_id", b"replacement_id", "reserved_for", b"reserved_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -142,6 +166,8 @@ class LostVolume(_message.Message):
         """The volume of this name that a new node already has."""
         SOURCE_SHARE: LostVolume._Source.ValueType  # 4
         """The data is on a file server, so only the volume's definition is restored."""
+        SOURCE_COPY: LostVolume._Source.ValueType  # 5
+        """The copy that a new node has. Feature level 6."""
 
     class Source(_Source, metaclass=_SourceEnumTypeWrapper): ...
     SOURCE_UNSPECIFIED: LostVolume.Source.ValueType  # 0
@@ -152,6 +178,29 @@ class LostVolume(_message.Message):
     """The volume of this name that a new node already has."""
     SOURCE_SHARE: LostVolume.Source.ValueType  # 4
     """The data is on a file server, so only the volume's definition is restored."""
+    SOURCE_COPY: LostVolume.Source.ValueType  # 5
+    """The copy that a new node has. Feature level 6."""
+
+    @_typing.final
+    class LastBackupsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _timestamp_pb2.Timestamp: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _timestamp_pb2.Timestamp | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     VOLUME_FIELD_NUMBER: _builtins.int
     LOST_NODE_ID_FIELD_NUMBER: _builtins.int
@@ -168,6 +217,16 @@ class LostVolume(_message.Message):
     TEMPLATE_FIELD_NUMBER: _builtins.int
     SLOT_FIELD_NUMBER: _builtins.int
     REMOVING_FIELD_NUMBER: _builtins.int
+    AUTOMATIC_FIELD_NUMBER: _builtins.int
+    HOLDER_ID_FIELD_NUMBER: _builtins.int
+    REPLACE_FIELD_NUMBER: _builtins.int
+    LINEAGE_FIELD_NUMBER: _builtins.int
+    CONFLICT_FIELD_NUMBER: _builtins.int
+    LAST_BACKUPS_FIELD_NUMBER: _builtins.int
+    RESTORED_AT_FIELD_NUMBER: _builtins.int
+    RESTORED_FROM_FIELD_NUMBER: _builtins.int
+    MIN_COPY_EPOCH_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
     lost_node_id: _builtins.str
     """Empty for a volume that is newer than the swarm's backup."""
     per_node: _builtins.bool
@@ -189,6 +248,19 @@ class LostVolume(_message.Message):
     """The name of a volume that the recovery is removing from a new node. Meanwhile, its services do not protect it from
     removal.
     """
+    automatic: _builtins.bool
+    """The remaining fields are feature level 6.
+    No user has chosen the source, so it is chosen again until the volume is restored.
+    """
+    holder_id: _builtins.str
+    """With SOURCE_COPY, and with an automatic SOURCE_EXISTING: the node that has the data."""
+    replace: _builtins.bool
+    """A volume of this name on a new node is deleted."""
+    conflict: _builtins.str
+    """Why a service may have used another volume after the swarm's backup."""
+    restored_from: _builtins.str
+    min_copy_epoch: _builtins.int
+    """A copy with a lower epoch may have data that a restore in place or a promotion has given up."""
     @_builtins.property
     def volume(self) -> _types_pb2.Volume:
         """The volume as the lost node last described it."""
@@ -203,6 +275,24 @@ class LostVolume(_message.Message):
 
     @_builtins.property
     def last_backup_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def lineage(self) -> _types_pb2.VolumeLineage:
+        """The data that was in use according to the swarm's backup."""
+
+    @_builtins.property
+    def last_backups(self) -> _containers.MessageMap[_builtins.str, _timestamp_pb2.Timestamp]:
+        """Like last_backup_at, by target."""
+
+    @_builtins.property
+    def restored_at(self) -> _timestamp_pb2.Timestamp:
+        """When the volume was last restored, and a prefix of that backup's id if it is known. Other backups from before that
+        time have data that was given up.
+        """
+
+    @_builtins.property
+    def slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The tasks that mount it, as SERVICE_ID.SLOT."""
+
     def __init__(
         self,
         *,
@@ -221,10 +311,20 @@ class LostVolume(_message.Message):
         template: _builtins.str = ...,
         slot: _builtins.int = ...,
         removing: _builtins.str = ...,
+        automatic: _builtins.bool = ...,
+        holder_id: _builtins.str = ...,
+        replace: _builtins.bool = ...,
+        lineage: _types_pb2.VolumeLineage | None = ...,
+        conflict: _builtins.str = ...,
+        last_backups: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
+        restored_at: _timestamp_pb2.Timestamp | None = ...,
+        restored_from: _builtins.str = ...,
+        min_copy_epoch: _builtins.int = ...,
+        slots: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["last_backup_at", b"last_backup_at", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_backup_at", b"last_backup_at", "lineage", b"lineage", "restored_at", b"restored_at", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "last_backup_at", b"last_backup_at", "lost_node_id", b"lost_node_id", "node_id", b"node_id", "per_node", b"per_node", "problem", b"problem", "removing", b"removing", "service_ids", b"service_ids", "slot", b"slot", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target", "targets", b"targets", "template", b"template", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["automatic", b"automatic", "conflict", b"conflict", "done", b"done", "holder_id", b"holder_id", "last_backup_at", b"last_backup_at", "last_backups", b"last_backups", "lineage", b"lineage", "lost_node_id", b"lost_node_id", "min_copy_epoch", b"min_copy_epoch", "node_id", b"node_id", "per_node", b"per_node", "problem", b"problem", "removing", b"removing", "replace", b"replace", "restored_at", b"restored_at", "restored_from", b"restored_from", "service_ids", b"service_ids", "slot", b"slot", "slots", b"slots", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target", "targets", b"targets", "template", b"template", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -136,6 +136,8 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         repository = self._open(request.repository)
         snapshot = BackupSnapshot(cluster_id=request.cluster_id, node=self._hostname, origin=_origin(volume))
         snapshot.former_origins.extend(await network_shares.call(data, partial(origins.recorded, data.parent, volume)))
+        if request.HasField("users"):
+            snapshot.users.CopyFrom(request.users)
         snapshot.labels.update(volume.labels)
         snapshot.options.update(_options(volume))
         repository_id = await repository.prepare(request.expected.ids, request.lost_hosts)

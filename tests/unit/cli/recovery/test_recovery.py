@@ -6,7 +6,8 @@ import pytest
 
 from flota.cli.failures import BadFlag
 from flota.cli.recovery import run
-from flota.cli.recovery.backup_selection import Catalog, choose_sources
+from flota.cli.recovery.backup_selection import choose_sources
+from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.plan import obstacles
 from flota.cli.recovery.steps import node_mapping, planned_mapping, restore_volumes
 from flota.cli.recovery.target_contents import Contents

@@ -11,7 +11,8 @@ from google.protobuf.empty_pb2 import Empty
 
 from flota.base.background import cancel
 from flota.cli.failures import CommandFailed
-from flota.cli.recovery.backup_selection import Catalog, choose_sources
+from flota.cli.recovery.backup_selection import choose_sources
+from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.inventory import State, lost_volumes
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.controllers.notifications.loop import Deliveries, Notifications

@@ -27,6 +27,7 @@ NOT_INDEXED = {
     "a path, node, task or backup target": """
         Mount.target Mount.image_subpath Device.target HiddenVolume.target HiddenVolume.image_path VolumeMove.target_id
         BackupSearch.target BackupStatus.target Recovery.target LostVolume.target LostVolume.targets OneOff.target_id
+        Recovery.state_target
     """,
     "a value, not a reference": """
         ContainerSpec.user Hook.user HttpRoute.users SignOnConfig.client_secret NodeDescription.network_devices

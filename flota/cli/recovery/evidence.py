@@ -1,0 +1,72 @@
+"""Plans which data a recovery brings back, by comparing the swarm's state with what happened after it. Pure."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from flota.cli.recovery.backup_selection import choose_sources
+from flota.cli.recovery.catalog import Catalog
+from flota.cli.recovery.inventory import State, lost_volumes
+from flota.specs.services.task_templates import expand
+from flota.v1.backups_pb2 import BackupSnapshot
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.recovery_pb2 import LostVolume, Recovery
+
+_OUTDATED = "the swarm's backup is out of date"
+
+
+def plan_recovery(
+    state: State, made_at: Timestamp, catalog: Catalog, asked: Mapping[str, Sequence[str]], drill: bool = False
+) -> Recovery:
+    """Return the lost nodes, and each volume with its source or its problem. Raises BadFlag.
+
+    `made_at` is the time of the state's backup. When nodes have joined, set `catalog.nodes` and call `choose_sources`.
+    """
+    newest = {name: found[-1].snapshot for name, found in catalog.backups.items()}
+    later = {name: one for name, one in newest.items() if one.time.ToNanoseconds() > made_at.ToNanoseconds()}
+    volumes = lost_volumes(state, {name: name in later for name in (*newest, *catalog.errors)})
+    for volume, conflict in _conflicts(state, volumes, later):
+        volume.conflict = volume.conflict or conflict
+    recovery = Recovery(nodes=state.lost_nodes(), volumes=volumes, drill=drill)
+    choose_sources(recovery, catalog, asked)
+    return recovery
+
+
+def _conflicts(
+    state: State, volumes: list[LostVolume], later: Mapping[str, BackupSnapshot]
+) -> Iterator[tuple[LostVolume, str]]:
+    """Yield the volumes whose use may have changed after the state's backup, each with the evidence."""
+    services = {one.spec.annotations.name: one for one in state.services.values()}
+    for volume in volumes:
+        name = volume.volume.name
+        if (backup := later.get(name)) is None or volume.per_node:
+            continue
+        known = {user for user, service in services.items() if _mounts(service, name)}
+        if not backup.HasField("users"):
+            # Workers before 0.4.0 do not record the services, so any of them may have changed to this volume.
+            for one in () if known else _superseded(volumes, list(services.values()), backup, later):
+                yield one, f"volume {name} was backed up after the swarm, and may have taken its place"
+            continue
+        for user in sorted(set(backup.users.services) - known):
+            former = _superseded(volumes, [services[user]], backup, later) if user in services else []
+            for one in former or [volume]:
+                yield one, f"{_OUTDATED}: service {user} later mounted volume {name}"
+        for user in sorted(known - set(backup.users.services)):
+            yield volume, f"{_OUTDATED}: service {user} later did not mount it"
+
+
+def _mounts(service: Service, name: str) -> bool:
+    """Whether the service mounts the volume in any slot."""
+    slots = [1, *map(int, re.findall(r"\d{1,9}", name))]
+    tasks = [Task(service_id=service.id, service_annotations=service.spec.annotations, slot=slot) for slot in slots]
+    return any(expand(one.source, task, None) == name for one in service.spec.task.container.mounts for task in tasks)
+
+
+def _superseded(
+    volumes: list[LostVolume], services: list[Service], backup: BackupSnapshot, later: Mapping[str, BackupSnapshot]
+) -> list[LostVolume]:
+    """Return the volumes of the services that have had no backup since `backup` of another volume."""
+    ids = {one.id for one in services}
+    current = {name for name, one in later.items() if one.time.ToNanoseconds() >= backup.time.ToNanoseconds()}
+    return [one for one in volumes if not (one.source or ids.isdisjoint(one.service_ids) or one.volume.name in current)]
