@@ -121,6 +121,7 @@ nav:
           - reference/monitoring.md
           - reference/metrics.md
           - reference/problems.md
+          - reference/alarms.md
           - reference/notifications.md
       - APIs and tools:
           - reference/docker-api.md

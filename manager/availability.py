@@ -11,6 +11,8 @@ from flota.v1.types_pb2 import NodeAvailability, NodeState
 # and two managers that answer but have no leader (worker/agent/managers.py).
 LEADER_FOUND_WITHIN = 30.0
 
+# Seconds for which the tasks of a node count as running after its daemon has stopped gracefully.
+_RESTART_EXPECTED_WITHIN = 60.0
 # An outage within this many seconds of a node's return counts as consecutive.
 _LOST_AGAIN_WITHIN = 600.0
 # Seconds for which a node counts as flapping after its second consecutive outage, and the maximum to which further
@@ -36,6 +38,11 @@ def is_given_up(node: Node) -> bool:
 def is_restarting(node: Node) -> bool:
     """Whether the node's daemon stopped gracefully and is expected back. Its containers stay in service."""
     return node.status.state == NodeState.NODE_STATE_DISCONNECTED and node.status.HasField("back_by")
+
+
+def is_overdue(node: Node, now: float) -> bool:
+    """Whether the node's daemon has been stopped for so long that the state of its tasks is unknown."""
+    return is_restarting(node) and now >= seconds(node.status.since) + _RESTART_EXPECTED_WITHIN
 
 
 def stable_from(node: Node) -> float:

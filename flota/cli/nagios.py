@@ -7,20 +7,20 @@ from collections.abc import Sequence
 import click
 import grpc
 
-from flota.cli.output.problems import acknowledgement_line, problem_line
+from flota.cli.output.problems import acknowledgement_line, consequence_lines, problem_line
 from flota.cli.session import Session, talks
 from flota.client.compat.problems import EARLIER_RELEASE
 from flota.client.errors import ClientError
 from flota.client.problems import list_problems
 from flota.client.session import failure_of
-from flota.specs.problems import is_advice, is_alarm, severity_word, state_word
+from flota.specs.problems import by_cause, is_advice, is_alarm, severity_word, state_word
 from flota.v1.problems_pb2 import Problem
 
 OK, WARNING, CRITICAL = 0, 1, 2
 _STATES = ("OK", "WARNING", "CRITICAL")
 # Nagios kills a plugin after 60 seconds, and reads 4 KiB of its output.
 _TIMEOUT = 30.0
-_MAX_LINES = 10
+_MAX_LINES, _MAX_CONSEQUENCES = 10, 3
 _COUNTED = ("critical", "warning", "pending", "acknowledged")
 
 
@@ -49,7 +49,8 @@ def run_check() -> int:
 
 def result(listed: Sequence[Problem]) -> tuple[int, list[str]]:
     """The exit status, and the output: a summary with performance data, then the problems."""
-    problems = [one for one in listed if not is_advice(one)]
+    groups = by_cause([one for one in listed if not is_advice(one)])
+    problems = [cause for cause, *_ in groups]
     counts = Counter(severity_word(one) if is_alarm(one) else state_word(one) for one in problems)
     state = CRITICAL if counts["critical"] else WARNING if counts["warning"] else OK
     summary = ", ".join(f"{counts[word]} {word}" for word in _COUNTED if counts[word]) or "no problems"
@@ -57,8 +58,11 @@ def result(listed: Sequence[Problem]) -> tuple[int, list[str]]:
         summary += f": {problems[0].text}"
     summary += "".join(f" ({one.text})" for one in listed if one.code == EARLIER_RELEASE)
     data = " ".join(f"{word}={counts[word]};;;0" for word in _COUNTED)
-    details = (f"{problem_line(one)} {acknowledgement_line(one)}" for one in problems[:_MAX_LINES])
-    return state, [f"FLOTA {_STATES[state]} - {_plain(summary)} | {data}", *map(_plain, details)]
+    details = []
+    for cause, *consequences in groups:
+        details.append(f"{problem_line(cause)} {acknowledgement_line(cause)}")
+        details += consequence_lines(consequences, _MAX_CONSEQUENCES)
+    return state, [f"FLOTA {_STATES[state]} - {_plain(summary)} | {data}", *map(_plain, details[:_MAX_LINES])]
 
 
 def _plain(text: str) -> str:

@@ -22,7 +22,7 @@ class Alert(NamedTuple):
     name: str
     text: str
     fix: str
-    # Why the problem raises no alarm (who acknowledged it); empty otherwise.
+    # Why the problem raises no alarm of its own; empty otherwise.
     note: str
     # advice, warning or critical
     severity: str
@@ -79,6 +79,8 @@ def alert(problem: Problem) -> Alert:
     """The view of a problem."""
     given = problem.acknowledgement
     note = f"acknowledged by {given.by}: {given.reason}" if state_word(problem) == "acknowledged" else ""
+    if problem.cause and not note:
+        note = "a consequence of another problem"
     return Alert(
         _link(problem), problem.name, problem.text, problem.fix, note, severity_word(problem), problem.since.seconds
     )

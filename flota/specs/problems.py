@@ -1,7 +1,7 @@
 """How problems are named and ordered. Shared by managers and clients. Pure."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from flota.v1.problems_pb2 import Problem
 
@@ -44,6 +44,7 @@ def by_urgency(problems: Iterable[Problem]) -> list[Problem]:
     """Sort problems by urgency. Swarm and node problems come early, because they often cause the others.
 
     Repetitions come last within their severity, so that a stack with many failing services does not fill a short list.
+    Consequences follow their cause.
     """
     ordered = sorted(problems, key=lambda one: (one.kind not in ("swarm", "node"), one.name, one.id))
     alike = Counter[tuple[object, ...]]()
@@ -52,7 +53,16 @@ def by_urgency(problems: Iterable[Problem]) -> list[Problem]:
         level = is_advice(one), not is_alarm(one), -one.severity
         alike[level, one.code, one.stack] += 1
         ranks.append((level, alike[level, one.code, one.stack] > _MAX_ALIKE, index))
-    return [ordered[index] for *_, index in sorted(ranks)]
+    return [one for group in by_cause([ordered[index] for *_, index in sorted(ranks)]) for one in group]
+
+
+def by_cause(problems: Sequence[Problem]) -> list[list[Problem]]:
+    """Group the problems, keeping their order. Each group has a cause, followed by its consequences."""
+    groups: dict[str, list[Problem]] = {one.id: [] for one in problems if one.id and not one.cause}
+    for one in problems:
+        if one.cause in groups:
+            groups[one.cause].append(one)
+    return [[one, *groups.get(one.id, ())] for one in problems if one.cause not in groups]
 
 
 def no_leader() -> Problem:

@@ -134,7 +134,7 @@ class Services(ControlBase):
         checked_at = 0
         for service in filter(None, asked):
             tasks = store.tasks.by("service", service.id)
-            answer.statuses.append(status_of(service, tasks, store.nodes.get))
+            answer.statuses.append(status_of(service, tasks, store.nodes.get, self._clock.now()))
             checked_at += len(tasks)
             if checked_at > _TASKS_AT_ONCE:
                 # Yield, because this event loop also sends heartbeats.

@@ -8,6 +8,8 @@ import asyncio
 
 from prometheus_client import REGISTRY, CollectorRegistry, Gauge
 
+from flota.base.wall_time import wall_time
+from flota.manager.availability import is_restarting
 from flota.manager.metrics.schedules import ScheduleMetrics
 from flota.manager.operations.statuses import status_of
 from flota.manager.store import Store
@@ -50,12 +52,12 @@ class ServiceMetrics:
             self._news.set()
 
     def note_node(self, node: Node, old: StoreObject | None) -> None:
-        """Recompute the services on a node that went DOWN or came back.
+        """Recompute the services on a node that went DOWN, came back or restarts.
 
         Tasks on a DOWN node do not count as running.
         """
         down = NodeState.NODE_STATE_DOWN
-        if isinstance(old, Node) and (old.status.state == down) != (node.status.state == down):
+        if is_restarting(node) or (isinstance(old, Node) and (old.status.state == down) != (node.status.state == down)):
             for task in self._store.tasks.by("node", node.id):
                 self.note(task)
 
@@ -92,7 +94,11 @@ class ServiceMetrics:
             del self._shown[service_id]
         if service is None:
             return
-        status = status_of(service, self._store.tasks.by("service", service_id), self._store.nodes.get)
+        tasks, node_of = self._store.tasks.by("service", service_id), self._store.nodes.get
+        status = status_of(service, tasks, node_of, wall_time())
+        if any(map(is_restarting, filter(None, map(node_of, {task.node_id for task in tasks})))):
+            # No event marks the moment at which the node becomes overdue.
+            self.note(service)
         self._desired.labels(*labels[:-1]).set(status.desired_tasks)
         self._running.labels(*labels[:-1]).set(status.running_tasks)
         self._canary.labels(*labels[:-1]).set(service.gate.percent / 100)

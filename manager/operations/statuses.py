@@ -6,6 +6,7 @@ that runs two at a time thus shows as in Docker: `2/2 (3/10 completed)`.
 
 from collections.abc import Callable, Collection
 
+from flota.manager.availability import is_overdue
 from flota.specs.defaults import mode_of
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import given_up, is_idle, is_job, is_outdated
@@ -15,12 +16,12 @@ from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeState, TaskState
 
 
-def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str], Node | None]) -> ServiceStatus:
-    """Count the service's tasks. A task that is stopping, or whose node is down, does not count as running."""
+def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str], Node | None], now: float) -> ServiceStatus:
+    """Count the service's tasks. A task that is stopping, or whose node is down or overdue, does not count as running."""
     mode = mode_of(service.spec)
     job = is_job(service)
     iteration = service.job_status.iteration.index
-    running = completed = updated = 0
+    running = completed = updated = unknown = 0
     # The nodes with a wanted task. A global service's task and its replacement count as one.
     places: set[str] = set()
     under_way = 0
@@ -32,7 +33,10 @@ def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str]
             continue
         state = task.status.state
         wanted = task.desired_state <= TaskState.TASK_STATE_COMPLETE
-        if wanted and state == TaskState.TASK_STATE_RUNNING and not _is_down(node_of(task.node_id)):
+        ran, node = wanted and state == TaskState.TASK_STATE_RUNNING, node_of(task.node_id)
+        if ran and node is not None and is_overdue(node, now):
+            unknown += 1
+        elif ran and not _is_down(node):
             running += 1
             version = task.spec_version.index
             if version not in outdated:
@@ -60,6 +64,7 @@ def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str]
         service_id=service.id,
         desired_tasks=desired,
         running_tasks=running,
+        unknown_tasks=unknown,
         completed_tasks=completed,
         updated_tasks=updated,
         given_up_tasks=len(given_up(service, tasks)) if has_ended and not is_idle(service) else 0,

@@ -131,6 +131,7 @@ def schedule(successor: Task, task: Task, node: Node | None, now: float, slot: I
     if policy.max_attempts and policy.window.ToNanoseconds():
         restarts.recent[:] = [*times, now]
     restarts.short_runs = _short_runs(task)
+    restarts.after_success = task.status.state == TaskState.TASK_STATE_COMPLETE
     restarts.backoff = delay > delay_of(policy)
 
 

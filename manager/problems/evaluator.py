@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 import structlog
 
 from flota.manager.problems import catalogue
-from flota.manager.problems.model import Finding, Findings, SwarmRule, View, each
+from flota.manager.problems.model import Finding, Findings, SwarmRule, Undecided, View, each
 from flota.manager.problems.rules.checks import failed_check
 from flota.manager.store import Event
 from flota.manager.store.tables import Reader
@@ -87,6 +87,8 @@ class Evaluator:
         elif abs(view.now - self._swept_at) >= SWEEP_INTERVAL:
             self._services.sweep(store.services)
             self._nodes.sweep(store.nodes)
+            # A node that is away sends no events, and must not wait for its turn in a large swarm.
+            self._nodes.dirty.update(id for id, found in self._nodes.findings.items() if Undecided in map(type, found))
             self._swept_at = view.now
         async for node_id in each(list(self._changed_nodes)):
             self._changed_nodes.discard(node_id)

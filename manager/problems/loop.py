@@ -9,6 +9,7 @@ from functools import partial
 import structlog
 
 from flota.manager.clock import Clock
+from flota.manager.problems import causes
 from flota.manager.problems.evaluator import SWEEP_INTERVAL, Evaluator
 from flota.manager.problems.model import Facts, Undecided, View, each
 from flota.manager.problems.tracker import Tracker
@@ -17,6 +18,7 @@ from flota.manager.store.schema import KINDS
 from flota.manager.watch_loop import WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.problems import by_urgency
+from flota.specs.services.service_tasks import is_idle
 from flota.v1 import features
 from flota.v1.problems_pb2 import Problem
 
@@ -49,6 +51,7 @@ class _State:
 
     async def refresh(self, view: View) -> ProblemList:
         await self.evaluator.evaluate(view)
+        self.records_changed |= self.tracker.forget_outages(self._is_retired)
         is_unchanged = self._version == self.evaluator.version and not self.records_changed
         if self.list is not None and is_unchanged and self._listed_at <= view.now < self.next_change:
             return self.list
@@ -56,12 +59,17 @@ class _State:
         findings, records = self.evaluator.findings(), self._store.problems
         self.tracker.advance(findings, view.now)
         listed = [problem async for problem in each(self.tracker.listed(records, view.now))]
+        causes.link(listed)
         undecided = frozenset(id for id, finding in findings.items() if isinstance(finding, Undecided))
         if (new := ProblemList(tuple(by_urgency(listed)), undecided)) != self.list or self.list is None:
             self.list = new
         self.next_change = self.tracker.next_change(records, view.now)
         self._version, self._listed_at, self.needs_storing = self.evaluator.version, view.now, True
         return self.list
+
+    def _is_retired(self, problem: Problem) -> bool:
+        service = self._store.services.by_name(problem.name)
+        return service is None or is_idle(service)
 
 
 class Problems(WatchLoop):
@@ -148,13 +156,15 @@ class Problems(WatchLoop):
 
 
 def _put(record: Problem, tx: Transaction) -> None:
-    """Store a problem's record. A stored record of the same episode is kept, since it may have been acknowledged."""
+    """Store a problem's record. The acknowledgement of the same episode is kept."""
     stored = tx.problems.get(record.id)
     if stored is None:
         tx.create(record)
-    elif stored.episode != record.episode:
-        record.meta.CopyFrom(stored.meta)
-        tx.update(record)
+        return
+    if (stored.code, stored.episode) == (record.code, record.episode) and stored.HasField("acknowledgement"):
+        record.acknowledgement.CopyFrom(stored.acknowledgement)
+    record.meta.CopyFrom(stored.meta)
+    tx.update(record)
 
 
 def _remove(id: str, tx: Transaction) -> None:

@@ -96,6 +96,8 @@ class Code:
     grace: float = 0.0
     # Seconds after `grace` during which the problem is listed as pending.
     delay: float = 0.0
+    # Whether short outages of a service add up to an alarm (outages.py).
+    cumulative: bool = False
     admin_only: bool = False
     # Whether the id omits the code. Notifiers of release 0.2.0 have stored their alerts under such ids.
     short_id: bool = False
@@ -110,14 +112,17 @@ class Code:
         severity: "Problem.Severity.ValueType | None" = None,
         episode: str = "",
         pending: bool = False,
+        planned: bool = False,
+        cause: str = "",
     ) -> Problem:
         """Build a problem of `thing`. `part` distinguishes several problems with the same code and object.
 
-        With `pending`, the problem raises no alarm even after the code's delay.
+        With `pending`, the problem raises no alarm even after the code's delay. With `planned`, it raises one only if
+        it outlasts the delay without interruption. `cause` is `id_of` a problem that explains this one (causes.py).
         """
         subject = Subject.of(thing)
         return Problem(
-            id=self._id(subject, part),
+            id=self.id_of(subject, part),
             code=self.name,
             topic=self.topic,
             severity=severity or self.severity,
@@ -130,12 +135,15 @@ class Code:
             fix=_one_line(fix),
             episode=episode,
             pending=pending,
+            planned=planned,
+            cause=cause,
         )
 
     def undecided(self, thing: Subject | Node | Service, part: str = "") -> Undecided:
-        return Undecided(self._id(Subject.of(thing), part))
+        return Undecided(self.id_of(thing, part))
 
-    def _id(self, subject: Subject, part: str) -> str:
+    def id_of(self, thing: Subject | Node | Service, part: str = "") -> str:
+        subject = Subject.of(thing)
         words = (subject.id or subject.name, "" if self.short_id else self.name, part)
         return f"{self.topic}/{' '.join(filter(None, words))}"
 

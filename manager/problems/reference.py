@@ -25,6 +25,7 @@ def _entry(code: Code) -> str:
     facts += [] if code.severity == ADVICE else [f"topic `{code.topic}`"]
     facts += [f"listed after {_duration(code.grace)}"] if code.grace else []
     facts += [f"pending for {_duration(code.delay)}"] if code.delay else []
+    facts += ["[short outages add up](alarms.md#short-outages)"] if code.cumulative else []
     facts += ["shown to admins only"] if code.admin_only else []
     return f"\n## {code.name}\n{'; '.join(facts)}.\n\n{code.meaning}\n\n**Fix:** {code.remedy}\n"
 

@@ -4,20 +4,22 @@
 | --- | --- |
 | below its code's `grace` | not listed |
 | then, for its code's `delay`, and for as long as its rule says | listed as pending |
-| after that | active |
+| after that, or while its outages exceed their budget (outages.py) | active |
 
 A problem that is absent for less than RESOLVE_AFTER is the same problem when it returns, so a flapping service keeps
-its start time and its acknowledgement. A problem that lasts is stored, and a new leader starts from those records.
+its start time and its acknowledgement. Planned work is timed separately. A problem that lasts is stored, and a new
+leader starts from those records.
 """
 
 import copy
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from flota.manager.clock import seconds, timestamp
 from flota.manager.problems.catalogue import CODES
-from flota.manager.problems.model import Finding
+from flota.manager.problems.model import CRITICAL, Finding
+from flota.manager.problems.outages import RECORD_SUFFIX, Outages
 from flota.manager.store.tables import Reader
 from flota.v1.problems_pb2 import Problem
 
@@ -44,6 +46,12 @@ class _Entry:
     def is_pending(self, now: float) -> bool:
         return self.problem.pending or now < self.active_at
 
+    def is_continued_by(self, finding: Problem) -> bool:
+        """Whether the finding keeps this entry's start time."""
+        if self.absent_since is not None and (finding.planned or self.problem.planned):
+            return False
+        return self.problem.episode == finding.episode
+
     @property
     def stored_at(self) -> float:
         return min(self.listed_at, self.since + _MAX_UNSTORED_GRACE) + STORE_AFTER
@@ -57,11 +65,14 @@ class Tracker:
     """Tracks problems during one leader's term. `records` are the stored problems."""
 
     def __init__(self, records: Iterable[Problem]) -> None:
+        records = list(records)
         # A later release may have stored codes that this one cannot evaluate.
         self._entries = {one.id: _Entry(one, seconds(one.since)) for one in records if one.code in CODES}
+        self._outages = {one.id.removesuffix(RECORD_SUFFIX): Outages.of(one) for one in records if one.outages}
 
     def advance(self, findings: Mapping[str, Finding], now: float) -> None:
         """Apply the current findings of all rules."""
+        self._count_outages(findings, now)
         for id, entry in list(self._entries.items()):
             # The clock was set back, or that of the previous leader was ahead.
             entry.since = min(entry.since, now)
@@ -70,33 +81,66 @@ class Tracker:
             if finding is not None and entry.absent_since is None and not entry.is_pending(now):
                 continue
             entry.absent_since = now if entry.absent_since is None else min(entry.absent_since, now)
-            if now >= entry.resolved_at:
+            if now >= entry.resolved_at and not self._recurs(id, now):
                 del self._entries[id]
         for id, finding in findings.items():
             if isinstance(finding, Problem):
                 known = self._entries.get(id)
-                since = known.since if known is not None and known.problem.episode == finding.episode else now
+                since = known.since if known is not None and known.is_continued_by(finding) else now
                 self._entries[id] = _Entry(finding, since)
+
+    def forget_outages(self, is_retired: Callable[[Problem], bool]) -> bool:
+        """Forget the outages of services that are not meant to run any more. Return whether there were any."""
+        retired = [id for id in self._outages if id in self._entries and is_retired(self._entries[id].problem)]
+        for id in retired:
+            del self._outages[id]
+        return bool(retired)
+
+    def _count_outages(self, findings: Mapping[str, Finding], now: float) -> None:
+        down = {id for id, finding in findings.items() if _is_outage(finding)}
+        for id in sorted(down | self._outages.keys()):
+            outages = self._outages.setdefault(id, Outages())
+            outages.advance(id in down, now)
+            if not outages:
+                del self._outages[id]
+
+    def _recurs(self, id: str, now: float) -> bool:
+        return id in self._outages and self._outages[id].is_alarming(now)
 
     def listed(self, records: Reader[Problem], now: float) -> Iterator[Problem]:
         """The problems as users see them."""
         for id, entry in list(self._entries.items()):
-            if entry.absent_since is None and now >= entry.listed_at:
-                problem = record_of(entry.problem, entry.since)
+            is_present, recurs = entry.absent_since is None and now >= entry.listed_at, self._recurs(id, now)
+            if not (is_present or recurs):
+                continue
+            problem = record_of(entry.problem, entry.since)
+            if recurs:
+                subject = f"{problem.text}; it" if is_present else f"{problem.kind} {problem.name}"
+                problem.text, problem.severity = f"{subject} {self._outages[id].summary()}", CRITICAL
+            else:
                 problem.pending = entry.is_pending(now)
-                if (record := records.get(id)) is not None and _covers(record, problem, now):
-                    problem.acknowledgement.CopyFrom(record.acknowledgement)
-                yield problem
+            if (record := records.get(id)) is not None and _covers(record, problem, now):
+                problem.acknowledgement.CopyFrom(record.acknowledgement)
+            yield problem
 
     def unstored(self, records: Reader[Problem], now: float) -> Iterator[Problem]:
         """The records to create or replace."""
         for id, entry in list(self._entries.items()):
             record = records.get(id)
             is_stored = record is not None and record.episode == entry.problem.episode
+            # Planned work moves the start time forward. A stored time is rounded.
+            is_stored &= record is not None and entry.since < seconds(record.since) + 1
             if not is_stored and entry.absent_since is None and now >= entry.stored_at:
                 yield record_of(entry.problem, entry.since)
+        for id, outages in list(self._outages.items()):
+            new = outages.record(id)
+            if new.outages != (records.get(new.id) or Problem()).outages:
+                yield new
 
     def is_resolved(self, id: str) -> bool:
+        """Whether the record with this id can be removed."""
+        if id.endswith(RECORD_SUFFIX) and id.removesuffix(RECORD_SUFFIX) in self._outages:
+            return False
         return id not in self._entries
 
     def next_change(self, records: Reader[Problem], now: float) -> float:
@@ -104,7 +148,14 @@ class Tracker:
         times = [seconds(one.acknowledgement.until) for one in records if one.HasField("acknowledgement")]
         for entry in self._entries.values():
             times += (entry.listed_at, entry.active_at, entry.stored_at, entry.resolved_at)
+        times += (at for outages in self._outages.values() for at in outages.deadlines())
         return min((at for at in times if at > now), default=math.inf)
+
+
+def _is_outage(finding: Finding) -> bool:
+    if not isinstance(finding, Problem) or not CODES[finding.code].cumulative:
+        return False
+    return finding.severity == CRITICAL and not (finding.planned or finding.pending)
 
 
 def record_of(problem: Problem, since: float) -> Problem:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from flota.v1.problems_pb2 import Problem
 
 # Maximum lines per list, chosen so that the output fits one screen.
-_MAX_STACKS, _MAX_BACKUPS, _MAX_PROBLEMS, _MAX_ADVICE = 8, 4, 10, 3
+_MAX_STACKS, _MAX_BACKUPS, _MAX_PROBLEMS, _MAX_CONSEQUENCES, _MAX_ADVICE = 8, 4, 10, 3, 3
 
 
 @click.command(
@@ -96,16 +96,17 @@ def _problems(problems: Sequence[Problem], advice: Sequence[Problem], everything
 
 def _listing(problems: Sequence[Problem], limit: int | None) -> list[str]:
     from flota.cli.output.colours import painted
-    from flota.cli.output.problems import acknowledgement_line, problem_line
-    from flota.specs.problems import is_advice, is_alarm, severity_word
+    from flota.cli.output.problems import acknowledgement_line, consequence_lines, problem_line
+    from flota.specs.problems import by_cause, is_advice, is_alarm, severity_word
 
-    lines = []
-    for problem in problems[:limit]:
+    lines, groups = [], by_cause(problems)
+    for problem, *consequences in groups[:limit]:
         colour = "red" if is_alarm(problem) and severity_word(problem) == "critical" else "yellow"
         lines.append(f"{'i' if is_advice(problem) else painted('!', colour)} {problem_line(problem)}")
         if acknowledged := acknowledgement_line(problem):
             lines.append(f"  {acknowledged}")
-    return [*lines, *_more(problems, problems[:limit])]
+        lines += consequence_lines(consequences, None if limit is None else _MAX_CONSEQUENCES)
+    return [*lines, *_more(groups, groups[:limit])]
 
 
 def _more(things: Sequence[Any], shown: Sequence[Any]) -> list[str]:

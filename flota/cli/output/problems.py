@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from flota.base.wall_time import age_of
@@ -19,6 +20,13 @@ def problem_line(problem: Problem) -> str:
     return f"{', '.join(notes)}: {problem.text}  → {problem.fix}"
 
 
+def consequence_lines(consequences: Sequence[Problem], limit: int | None) -> list[str]:
+    """The lines below a cause."""
+    lines = [f"  ↳ {problem_line(one)} {acknowledgement_line(one)}".rstrip() for one in consequences[:limit]]
+    hidden = len(consequences) - len(lines)
+    return [*lines, f"  ↳ and {hidden} more (flota status --all)"] if hidden else lines
+
+
 def acknowledgement_line(problem: Problem) -> str:
     """Return who acknowledged the problem, until when and why, or "" if nobody did."""
     if not problem.HasField("acknowledgement"):
@@ -32,6 +40,8 @@ def problem_data(problem: Problem) -> dict[str, Any]:
     given = problem.acknowledgement
     acknowledged = {"By": given.by, "Until": given.until.ToJsonString(), "Reason": given.reason}
     return {
+        "ID": problem.id,
+        "Cause": problem.cause or None,
         "What": problem.text,
         "Advice": problem.fix,
         "Code": problem.code,

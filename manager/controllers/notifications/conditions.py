@@ -1,9 +1,9 @@
 """Converts the list of problems (manager/problems/) into the conditions that are sent to notifiers. Pure."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from flota.manager.problems.loop import ProblemList
-from flota.specs.problems import is_advice, is_alarm
+from flota.specs.problems import by_cause, is_advice, is_alarm
 from flota.v1.problems_pb2 import Problem
 
 
@@ -18,6 +18,16 @@ class Condition:
     severity: "Problem.Severity.ValueType" = Problem.SEVERITY_WARNING
     # If set, an already reported alert stays open, and nothing new is reported.
     unknown: bool = False
+    fix: str = ""
+    # The kind and name of the problem's object.
+    subject: tuple[str, str] = ("", "")
+    # For a consequence, the key of its cause. For a cause, the texts of its consequences.
+    cause: str = ""
+    consequences: tuple[str, ...] = ()
+
+    @property
+    def is_warning(self) -> bool:
+        return self.severity < Problem.SEVERITY_CRITICAL
 
 
 def conditions_of(listed: ProblemList) -> dict[str, Condition]:
@@ -26,7 +36,15 @@ def conditions_of(listed: ProblemList) -> dict[str, Condition]:
     Pending, acknowledged and muted problems are `unknown`.
     """
     found = dict.fromkeys(listed.undecided, Condition(unknown=True))
-    for one in listed.problems:
-        if not is_advice(one):
-            found[one.id] = Condition(one.text, one.episode, one.severity, unknown=one.muted or not is_alarm(one))
+    for cause, *consequences in by_cause([one for one in listed.problems if not is_advice(one)]):
+        texts = tuple(one.text for one in consequences if not one.muted)
+        found[cause.id] = replace(_condition(cause), consequences=texts)
+        for one in consequences:
+            found[one.id] = replace(_condition(one), cause="" if one.muted or cause.muted else cause.id)
     return found
+
+
+def _condition(problem: Problem) -> Condition:
+    unknown = problem.muted or not is_alarm(problem)
+    subject = problem.kind, problem.name
+    return Condition(problem.text, problem.episode, problem.severity, unknown, problem.fix, subject)

@@ -26,6 +26,8 @@ HEARTBEAT_INTERVAL, HEARTBEAT_RETRY = 60.0, 15.0
 # A notifier must fit into a Raft entry many times over.
 MAX_NOTICES = 200
 _MAX_LINES, _MAX_TEXT = 20, 300
+# PagerDuty refuses a longer summary.
+_MAX_EVENT_LENGTH = 1024
 
 
 @dataclass(frozen=True)
@@ -130,12 +132,17 @@ def message_of(notifier: Notifier, cluster_id: str) -> Message:
         return _digest(notifier)
     notice = _next_event(notifier)
     kind = "success" if notice.over else "warning" if notice.warning else "failure"
+    body = _entry(notice)[:_MAX_EVENT_LENGTH]
     # Notices that a leader of release 0.2.0 stored have no key.
-    return Message(_title(notice), _line(notice), kind, _incident(cluster_id, notice.key or notice.text))
+    return Message(_title(notice), body, kind, _incident(cluster_id, notice.key or notice.text))
 
 
-def _line(notice: Notice) -> str:
-    return f"Resolved: {notice.text}" if notice.over else notice.text
+def _entry(notice: Notice) -> str:
+    """The notice's text, and indented below it the severity, the fix and the consequences."""
+    lines = [("Resolved: " if notice.over else "Escalated: " if notice.escalated else "") + notice.text]
+    if notice.fix:
+        lines.append(f"Severity: {'warning' if notice.warning else 'critical'}. Fix: {notice.fix}")
+    return "\n  ".join([*lines, *(f"Consequence: {text}" for text in notice.consequences)])
 
 
 def _title(notice: Notice) -> str:
@@ -149,7 +156,7 @@ def _digest(notifier: Notifier) -> Message:
     counts = {"new": len(notices) - resolved - deployed, "resolved": resolved, "deployed": deployed}
     summary = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
     title = _title(notices[0]) if len(notices) == 1 and not resolved else f"flota: {summary}"
-    lines = list(map(_line, notices if len(notices) <= _MAX_LINES else _most_important(notices)))
+    lines = list(map(_entry, notices if len(notices) <= _MAX_LINES else _most_important(notices)))
     if left_out := len(notices) - len(lines) + notifier.dropped:
         lines.append(f"and {left_out} more; what is still wrong: flota status")
     return Message(title, "\n".join(lines), "failure" if counts["new"] else "success")

@@ -89,11 +89,25 @@ def updates(view: View, service: Service) -> Findings:
     elif status.failure and (outcome := _OUTCOMES.get(status.state)):
         text = f"the update of service {name} {outcome}: {status.failure}"
         episode = f"{status.failed_task_id or status.failure[:100]} {outcome}"
-        yield UPDATE_FAILED.problem(service, text, f"flota service explain {name}", episode=episode)
+        fix = f"flota service explain {name}"
+        if status.state == UpdateStatus.STATE_PAUSED and service.HasField("previous_spec"):
+            fix += f"; to give the update up: flota service rollback {name}"
+        yield UPDATE_FAILED.problem(service, text, fix, episode=episode)
     elif is_under_way(service):
         yield UPDATE_FAILED.undecided(service)
     elif is_paused(service):
         yield UPDATE_PAUSED.problem(service, f"the update of service {name} is paused", f"flota service resume {name}")
+
+
+def failed_update_id(view: View, service: Service) -> str:
+    """The id of the problem of a failed update whose tasks the service still has; empty if there is none."""
+    status = service.update_status
+    if not status.failure or status.state == UpdateStatus.STATE_ROLLBACK_COMPLETED:
+        return ""
+    stack = view.store.followed_stacks.by_name(Subject.of(service).stack)
+    if stack is not None and _belongs_to_commit(view, service):
+        return COMMIT_FAILED.id_of(Subject("stack", stack.name, stack.id))
+    return UPDATE_FAILED.id_of(service)
 
 
 def _belongs_to_commit(view: View, service: Service) -> bool:

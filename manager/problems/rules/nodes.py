@@ -1,8 +1,9 @@
 """Problems of nodes that the managers see without the node's help."""
 
-from flota.manager.availability import availability
+from flota.manager.availability import availability, is_overdue
 from flota.manager.ca.service import certificate_end
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.tasks import serves
 from flota.manager.problems.model import (
     ADVICE,
     CRITICAL,
@@ -35,6 +36,17 @@ DOWN = Code(
     remedy="Start the machine, and run `flota doctor` on it. If all managers have new addresses, run `flota swarm join "
     "NEW_ADDRESS` on it. If it is gone for good, run `flota node rm NODE`.",
     delay=10,
+    short_id=True,
+)
+# It shares its id with `node-down`, so the alert escalates when the node is declared down.
+DISCONNECTED = Code(
+    "node-disconnected",
+    "node",
+    WARNING,
+    meaning="A node's daemon stopped gracefully over a minute ago. Its containers may still run, but nothing watches "
+    "or restarts them. After five minutes the problem becomes `node-down`. A drained node is not reported.",
+    remedy="Run `systemctl restart flota` on the node. If flota does not start, read `journalctl -u flota`. A manager "
+    "with autolock needs `flota swarm unlock`.",
     short_id=True,
 )
 OFFLINE = Code(
@@ -108,6 +120,14 @@ def down(view: View, node: Node) -> Findings:
             fix = f"start it, and run flota doctor there; if it is gone: flota node rm {name}"
         yield DOWN.problem(node, text, fix, pending=is_expected_back(node))
         return
+    if is_overdue(node, view.now):
+        services = {task.service_annotations.name for task in view.store.tasks.by("node", node.id) if serves(task)}
+        if services or not _was_drained(node):
+            text = f"node {name} is disconnected: its daemon stopped {utc(seconds(status.since))}"
+            text += f", so the state of its tasks is unknown ({', '.join(sorted(services))})" if services else ""
+            fix = f"on {name}: systemctl restart flota"
+            yield DISCONNECTED.problem(node, text, fix, pending=is_expected_back(node))
+            return
     yield DOWN.undecided(node)
     if status.state == NodeState.NODE_STATE_DOWN:
         why = "is drained and down" if _was_drained(node) else "has left the swarm"

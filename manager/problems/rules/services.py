@@ -9,7 +9,9 @@ from flota.manager.orchestrator.restart import ended_by_itself, ran_for, stopped
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_under_way
-from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, each_service
+from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_service
+from flota.manager.problems.rules.deploys import failed_update_id
+from flota.manager.problems.rules.nodes import DOWN
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
 from flota.specs.rollout.slots import is_ready
@@ -23,9 +25,9 @@ from flota.specs.services.service_tasks import (
     reason,
 )
 from flota.specs.services.task_images import images_of, only_copy_warnings
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
-from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_wanted
+from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeState, TaskState
 
 # A slot is in a crash loop after this many crashes, if the runs between them were shorter than _MAX_CRASH_INTERVAL.
@@ -41,9 +43,11 @@ REPLICAS = Code(
     "down, is not ready. It is critical if no task is ready. A rolling update may take away as many tasks as its "
     "parallelism, but not all. A global service that publishes a port needs at least one task. The problem stays "
     "pending while new tasks are within their health check's start period, or are less than a minute old and join "
-    "ready ones, unless they replace failed ones.",
+    "ready ones, unless they replace failed ones. It is advice while a service without ports and routes has exited "
+    "with status 0, and waits for its restart delay.",
     remedy="`flota service ps SERVICE` shows why tasks fail, and `flota service explain SERVICE` why they get no node.",
     delay=60,
+    cumulative=True,
     short_id=True,
 )
 CRASHING = Code(
@@ -71,9 +75,10 @@ def replicas(view: View, service: Service) -> Findings:
     if is_job(service) or is_idle(service):
         return
     tasks = tasks_of(view.store, service.id, ORCHESTRATED)
-    status = status_of(service, tasks, view.store.nodes.get)
+    status = status_of(service, tasks, view.store.nodes.get, view.now)
     ready = sum(is_replica(task) and is_ready(task, view.store.nodes.get(task.node_id)) for task in tasks)
-    unready, wanted = status.running_tasks - ready, status.desired_tasks
+    # Tasks of unknown state may well serve. `node-disconnected` reports them.
+    unready, wanted = status.running_tasks + status.unknown_tasks - ready, status.desired_tasks
     name = service.spec.annotations.name
     if service.spec.HasField("global"):
         wanted += status.given_up_tasks
@@ -83,6 +88,11 @@ def replicas(view: View, service: Service) -> Findings:
     elif ready < wanted:
         wanted -= sum(has_done_its_work(service, task) for task in at_rest(service, tasks).values())
     if ready >= wanted:
+        return
+    if ready + _between_runs(view, service, tasks) >= wanted:
+        text = f"service {name} has exited with status 0, and starts again after its restart delay"
+        fix = f"flota logs {name}; for periodic work, create a job with --schedule"
+        yield REPLICAS.problem(service, text, fix, part="delay", severity=ADVICE)
         return
     if ready and wanted - ready <= _taken_by_update(service):
         yield REPLICAS.undecided(service)
@@ -97,8 +107,54 @@ def replicas(view: View, service: Service) -> Findings:
         text = f"service {name} has {ready} of {wanted} replicas" + (f": {why}" if why else "")
     # The delay alone does not cover a service that is scaled up in steps, because each step prolongs the same problem.
     is_expected |= bool(ready) and ready + _new_replicas(view, service, tasks, wanted) >= wanted
-    severity = WARNING if ready else CRITICAL
-    yield REPLICAS.problem(service, text, f"flota service ps {name}", severity=severity, pending=is_expected)
+    lost = _lost_nodes(view, tasks)
+    yield REPLICAS.problem(
+        service,
+        text,
+        f"flota service ps {name}",
+        severity=WARNING if ready else CRITICAL,
+        pending=is_expected,
+        planned=not (unready or lost or status.given_up_tasks or any(_follows_failure(view, task) for task in tasks)),
+        cause=DOWN.id_of(lost[0]) if ready + len(lost) >= wanted else failed_update_id(view, service),
+    )
+
+
+def _between_runs(view: View, service: Service, tasks: Sequence[Task]) -> int:
+    """Count the replicas that have exited with status 0, and whose next start is not overdue."""
+    if service.spec.routes or service.spec.endpoint.ports:
+        return 0
+
+    def rests(task: Task) -> bool:
+        if task.status.state >= TaskState.TASK_STATE_RUNNING:
+            return task.status.state == TaskState.TASK_STATE_COMPLETE
+        before = view.store.tasks.get(task.replaces)
+        has_completed = before is not None and before.status.state == TaskState.TASK_STATE_COMPLETE
+        return (task.restarts.after_success or has_completed) and view.now < seconds(task.not_before) + REPLICAS.delay
+
+    return sum(is_wanted(task) and is_replica(task) and rests(task) for task in tasks)
+
+
+def _follows_failure(view: View, task: Task) -> bool:
+    """Whether the task's replica is missing because of a failure, rather than an update, a drain or scaling."""
+    if not (is_wanted(task) and is_replica(task)) or task.status.state == TaskState.TASK_STATE_RUNNING:
+        return False
+    before = view.store.tasks.get(task.replaces)
+    if is_terminal(task) or before is None:
+        return is_terminal(task) or task.restarts.attempts > 0
+    was_lost = before.status.lost or before.evicted or is_presumed_lost(before)
+    return bool(was_lost or (task.restarts.attempts and ended_by_itself(before)))
+
+
+def _lost_nodes(view: View, tasks: Sequence[Task]) -> list[Node]:
+    """For each replica that is missing because its node is down, that node."""
+    served = {place_of(task) for task in tasks if _is_running(view, task)}
+    lost = {}
+    for task in tasks:
+        node = view.store.nodes.get(task.node_id)
+        is_held = (is_wanted(task) or is_presumed_lost(task)) and place_of(task) not in served
+        if is_held and node is not None and node.status.state == NodeState.NODE_STATE_DOWN:
+            lost[place_of(task)] = node
+    return list(lost.values())
 
 
 def _is_in_start_period(view: View, task: Task) -> bool:
@@ -145,11 +201,8 @@ def _is_running(view: View, task: Task) -> bool:
 def _why_short(view: View, service: Service, tasks: Sequence[Task]) -> str:
     if service.waits_for:
         return f"waits for {service.waits_for}"
-    for task in tasks:
-        node = view.store.nodes.get(task.node_id)
-        is_held = is_wanted(task) or is_presumed_lost(task)
-        if is_held and node is not None and node.status.state == NodeState.NODE_STATE_DOWN:
-            return f"node {node_name(node)} is down"
+    if lost := _lost_nodes(view, tasks):
+        return f"node {node_name(lost[0])} is down"
     served = {place_of(task) for task in tasks if _is_running(view, task)}
     failed = (task for task in tasks if task.status.error and not serves(task) and place_of(task) not in served)
     last = max(failed, key=lambda task: task.meta.version.index, default=None)
@@ -175,13 +228,14 @@ def crashing(view: View, service: Service) -> Findings:
     limit = service.spec.task.resources.limits.memory_bytes
     if last.status.container.node_was_full:
         text = f"tasks of service {name} keep running out of memory, because their node is full"
-        yield CRASHING.problem(service, text, "flota stats")
+        fix = "flota stats"
     elif last.status.container.oom_killed:
         fix = f"flota service update --limit-memory {(2 * limit) >> 20}M {name}" if limit else "flota stats"
-        yield CRASHING.problem(service, f"tasks of service {name} keep running out of memory", fix)
+        text = f"tasks of service {name} keep running out of memory"
     else:
         text = f"tasks of service {name} keep crashing: {reason(last)}"
-        yield CRASHING.problem(service, text, f"flota logs {name}")
+        fix = f"flota logs {name}"
+    yield CRASHING.problem(service, text, fix, cause=failed_update_id(view, service))
 
 
 def _has_crashed(task: Task) -> bool:

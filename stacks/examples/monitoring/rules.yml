@@ -6,7 +6,7 @@ groups:
       - alert: FlotaProblem
         expr: >-
           max by (code, severity, kind, name, stack)
-          (max_over_time(flota_problems{state="active", severity=~"warning|critical"}[1m]))
+          (max_over_time(flota_problems{state="active", severity=~"warning|critical", cause=""}[1m]))
         annotations:
           summary: "{{ $labels.code }}: {{ $labels.kind }} {{ $labels.name }}"
           description: "flota status shows the cause and the fix."

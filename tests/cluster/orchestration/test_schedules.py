@@ -102,7 +102,7 @@ def test_a_dead_leader_is_reported_once_and_no_run_is_duplicated(make_lab):
         wait_until(lambda: len(messages) == 3, "the return is reported", 120)
         lost = messages[1]["message"]
         assert lost.startswith("node m1 is lost")
-        assert [one["message"] for one in messages[1:]] == [lost, f"Resolved: {lost}"]
+        assert [one["message"] for one in messages[1:]] == [lost, f"Resolved: {lost.splitlines()[0]}"]
 
         runs = history(swarm, "tick", "m2")
         assert {run.state for run in runs} == {JobRun.STATE_SUCCEEDED}

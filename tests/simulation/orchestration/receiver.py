@@ -41,9 +41,10 @@ class Receiver:
         await asyncio.gather(*(loop.run() for loop in loops))
 
     def take(self):
+        """Return the first line of each notice since the last call."""
         lines = [line for message in self.messages for line in message.body.splitlines()]
         self.messages.clear()
-        return lines
+        return [line for line in lines if not line.startswith(" ")]
 
 
 @asynccontextmanager

@@ -81,7 +81,7 @@ async def test_hundreds_of_lost_nodes_are_summarized_in_one_message():
         await world.store.update(lambda tx: [tx.create(node) for node in nodes])
         await asyncio.sleep(600)
         (message,) = receiver.messages
-        assert (message.title, len(message.body.splitlines())) == ("flota: 101 new", 21)
+        assert (message.title, len(receiver.take())) == ("flota: 101 new", 21)
 
 
 @on_virtual_time

@@ -4,12 +4,14 @@ It shortens timeouts of several minutes, and injects the faults that nodes shari
 A fault lasts while its file exists in $FLOTA_TEST_TABLE/HOSTNAME (`Scene.fault`):
 
 - `clock` contains the seconds by which the node's wall clock is ahead.
+- `daemon-hangs` blocks the next start of the daemon, and ends with it.
 - `disk-hangs` blocks the writes of the Raft log.
 - `rule-raises` makes a problem rule raise an exception.
 """
 
 import os
 import runpy
+import signal
 import sys
 import time
 from importlib.machinery import PathFinder
@@ -22,6 +24,7 @@ SHORTENED = {
     "flota.manager.controllers.features": {"WAY_BACK": 1.0},
     # The rows of a lab cause more messages, and longer ones, than a notifier's limits allow.
     "flota.manager.controllers.notifications.outbox": {"PERIOD": 1.0, "_MAX_LINES": 200},
+    "flota.manager.controllers.notifications.decide": {"_MAX_CONSEQUENCE_LENGTH": 300},
 }
 # A code's grace period or delay is shortened if it is longer than _MAX_WAIT.
 _MAX_WAIT, _SHORTENED_WAIT = 60.0, 30.0
@@ -76,6 +79,9 @@ class Finder:
 
 # Processes outside the lab inherit the variables too, and some of them outlive the test.
 if _FAULTS.is_dir():
+    if os.getppid() == 1 and (_FAULTS / "daemon-hangs").exists():
+        (_FAULTS / "daemon-hangs").unlink()
+        signal.pause()
     time.time, os.fdatasync = shifted_time, hanging_fdatasync
     sys.meta_path.insert(0, Finder())
     if "FLOTA_TEST_FAULTS" in os.environ:

@@ -13,6 +13,15 @@ def machine_that_is_gone(scene):
     yield
 
 
+@row("node-disconnected", "advice", "w2", "node w2 is disconnected.*unwatched")
+def daemon_that_does_not_start(scene):
+    scene.service("unwatched", "--constraint", "node.hostname==w2")
+    scene.fault("w2", "daemon-hangs").touch()
+    scene.nodes["w2"].exec(["sh", "-c", "kill -HUP 1"])
+    yield
+    assert "0/1 (1 unknown)" in scene.flota("service", "ls", "--filter", "name=unwatched")
+
+
 @row("node-offline", "advice", "w3", "node w3 has left the swarm")
 def node_that_left(scene):
     scene.nodes["w3"].flota("swarm", "leave")

@@ -1,0 +1,60 @@
+"""Links each problem to its cause, so that one failure raises one alarm. Pure.
+
+A rule that knows the cause passes it to `Code.problem`. Otherwise the tables below apply. A cause counts only while it
+is an alarm, so a problem that is pending or acknowledged hides no other.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from flota.specs.problems import is_advice, is_alarm
+from flota.v1.problems_pb2 import Problem
+
+_MISSING_VOLUME = ("volume-lost", "volume-only-copy-left", "volume-only-backup-left", "volume-backup-unknown")
+# For each code, the problems of the same object that explain it. The first match wins.
+SAME_OBJECT: dict[str, tuple[str, ...]] = {
+    "service-replicas": (*_MISSING_VOLUME, "service-crashing"),
+    "update-stalled": (*_MISSING_VOLUME, "service-crashing", "service-replicas"),
+    "route-no-backend": ("service-crashing",),
+    "port-no-backend": ("service-crashing", "route-no-backend"),
+    "commit-failed": ("rollback-failed",),
+    "manager-unreachable": ("node-down", "node-disk-full"),
+    "node-disconnected": ("manager-unreachable",),
+    "reboot-failed": ("node-down", "node-disconnected"),
+    "node-component-failing": ("node-disk-full",),
+}
+# The same for problems of any object of the same stack.
+SAME_STACK: dict[str, tuple[str, ...]] = {
+    "deploy-stalled": ("update-stalled", "service-replicas"),
+    "update-failed": ("rollback-failed",),
+    "update-paused": ("release-held",),
+}
+
+
+def link(problems: Sequence[Problem]) -> None:
+    """Set each problem's `cause` to its root cause, which becomes as severe as its worst active consequence."""
+    alarms = {one.id: one for one in problems if is_alarm(one) and not one.admin_only}
+    of_object = {(one.code, one.kind, one.name): one for one in alarms.values()}
+    of_stack = {(one.code, one.stack): one for one in alarms.values() if one.stack}
+
+    def candidates(problem: Problem) -> Iterator[Problem | None]:
+        yield alarms.get(problem.cause)
+        yield from (of_object.get((code, problem.kind, problem.name)) for code in SAME_OBJECT.get(problem.code, ()))
+        yield from (of_stack.get((code, problem.stack)) for code in SAME_STACK.get(problem.code, ()))
+
+    causes: dict[str, Problem] = {}
+
+    def root_of(problem: Problem) -> Problem:
+        while problem.id in causes:
+            problem = causes[problem.id]
+        return problem
+
+    for problem in problems:
+        cause = next(filter(None, candidates(problem)), None)
+        # Two problems that name each other must not both become consequences.
+        if cause is not None and not is_advice(problem) and root_of(cause) is not problem:
+            causes[problem.id] = cause
+    for problem in problems:
+        root = root_of(problem)
+        problem.cause = "" if root is problem else root.id
+        if is_alarm(problem):
+            root.severity = max(root.severity, problem.severity)

@@ -1,0 +1,46 @@
+"""Which problems count as consequences of others, and how `flota status` lists them."""
+
+import pytest
+
+from flota.cli.commands.status import _listing
+from flota.manager.problems import causes
+from flota.manager.problems.catalogue import CODES
+from flota.manager.problems.model import CRITICAL, WARNING, Subject
+from flota.specs.problems import by_urgency
+
+
+def problem(code, name="web", stack="shop", **fields):
+    return CODES[code].problem(Subject("service", name, stack=stack), name, "fix", **fields)
+
+
+def test_the_tables_name_existing_codes():
+    for table in (causes.SAME_OBJECT, causes.SAME_STACK):
+        assert {code for key, values in table.items() for code in (key, *values)} <= CODES.keys()
+
+
+def test_a_chain_is_listed_under_its_root_cause():
+    chain = [problem("deploy-stalled", "shop"), problem("service-replicas", severity=CRITICAL), problem("volume-lost")]
+    others = [problem("service-replicas", "api", ""), problem("deploy-stalled", "blog", "blog")]
+    causes.link([*chain, *others])
+    assert [line.partition(":")[0] for line in _listing(by_urgency([*others, *chain]), None)] == [
+        "! critical volume-lost",
+        "  ↳ critical service-replicas",
+        "  ↳ warning deploy-stalled",
+        "! warning service-replicas",
+        "! warning deploy-stalled",
+    ]
+
+
+@pytest.mark.parametrize("flag", ["pending", "admin_only"])
+def test_a_cause_that_does_not_alarm_everybody_hides_nothing(flag):
+    cause, outage = problem("service-crashing"), problem("service-replicas", severity=CRITICAL)
+    setattr(cause, flag, True)
+    causes.link([cause, outage])
+    assert (outage.cause, cause.severity) == ("", WARNING)
+
+
+def test_one_of_two_problems_that_name_each_other_remains_an_alarm():
+    outage = problem("service-replicas")
+    both = [outage, problem("service-crashing", cause=outage.id)]
+    causes.link(both)
+    assert sum(not one.cause for one in both) == 1
