@@ -16,8 +16,10 @@ from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeState, TaskState
 
 
-def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str], Node | None], now: float) -> ServiceStatus:
-    """Count the service's tasks. A task that is stopping, or whose node is down or overdue, does not count as running."""
+def status_of(
+    service: Service, tasks: Collection[Task], node_of: Callable[[str], Node | None], now: float
+) -> ServiceStatus:
+    """Count the service's tasks. A task that is stopping, or whose node is down or overdue, is not running."""
     mode = mode_of(service.spec)
     job = is_job(service)
     iteration = service.job_status.iteration.index

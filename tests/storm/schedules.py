@@ -134,11 +134,18 @@ def _could_not_run(record, scheduled_time):
 
 
 _COUNTED = re.compile(r"and (\d+) more; ")
+# Followed by a consequence's text, or by the number of further ones.
+_CONSEQUENCE = "  Consequence: "
+
+
+def _subject(text):
+    """The first words of a problem's text, such as "service web". The rest changes while the problem lasts."""
+    return " ".join(text.split()[:2])
 
 
 def notices_repeated(record):
     """Beginning and end alternate. A message may be repeated if a fault hits the leader as it is sent."""
-    reported, ended = {}, set()
+    reported, ended, consequences = {}, set(), set()
     notices = record.scheduled.notices
     # A long message only counts its oldest lines: each may have been a beginning or an end.
     counted = [(moment, int(found[1])) for moment, line in notices if (found := _COUNTED.match(line))]
@@ -152,11 +159,19 @@ def notices_repeated(record):
         return True
 
     for moment, line in notices:
-        if _COUNTED.match(line):
+        if line.startswith(_CONSEQUENCE):
+            consequences.add(_subject(line.removeprefix(_CONSEQUENCE)))
+        if _COUNTED.match(line) or line.startswith(" "):
+            continue
+        if (text := line.removeprefix("Escalated: ")) != line:
+            # The alert's text is replaced.
+            ended.update(superseded := [old for old in reported if _subject(old) == _subject(text)])
+            reported = {old: at for old, at in reported.items() if old not in superseded} | {text: moment}
             continue
         text = line.removeprefix("Resolved: ")
         if line != text:
-            if reported.pop(text, None) is None and text not in ended and not is_excused(moment):
+            was_named = text in ended or any(one == _subject(text) or one[0].isdigit() for one in consequences)
+            if reported.pop(text, None) is None and not was_named and not is_excused(moment):
                 yield moment, f"resolved, and never reported: {text}"
             ended.add(text)
             continue

@@ -128,8 +128,9 @@ def _absent(notifier: Notifier, key: str, wanted: Mapping[str, Condition], now: 
         alert.absent_since.CopyFrom(timestamp(now))
     if (due := seconds(alert.absent_since) + OVER_AFTER) > now:
         return due
-    # The end of a consequence is news only while its cause lasts, and a pager has no incident for it.
-    if alert.reported and (not alert.cause or (alert.cause in wanted and not is_pager(notifier))):
+    # The end of a consequence is news only if it was critical and its cause lasts. A pager has no incident for it.
+    is_news = not alert.cause or (alert.cause in wanted and not alert.warning and not is_pager(notifier))
+    if alert.reported and is_news:
         post(notifier, Notice(key=key, text=alert.text, over=True), now)
     del notifier.alerts[key]
     return math.inf

@@ -150,7 +150,8 @@ def _lost_nodes(view: View, tasks: Sequence[Task]) -> list[Node]:
     served = {place_of(task) for task in tasks if _is_running(view, task)}
     lost = {}
     for task in tasks:
-        node = view.store.nodes.get(task.node_id)
+        # A replacement task that finds no node counts for the node of its predecessor.
+        node = view.store.nodes.get(task.node_id or task.former_node_id)
         is_held = (is_wanted(task) or is_presumed_lost(task)) and place_of(task) not in served
         if is_held and node is not None and node.status.state == NodeState.NODE_STATE_DOWN:
             lost[place_of(task)] = node
@@ -201,7 +202,7 @@ def _is_running(view: View, task: Task) -> bool:
 def _why_short(view: View, service: Service, tasks: Sequence[Task]) -> str:
     if service.waits_for:
         return f"waits for {service.waits_for}"
-    if lost := _lost_nodes(view, tasks):
+    if lost := _lost_nodes(view, [task for task in tasks if task.node_id]):
         return f"node {node_name(lost[0])} is down"
     served = {place_of(task) for task in tasks if _is_running(view, task)}
     failed = (task for task in tasks if task.status.error and not serves(task) and place_of(task) not in served)

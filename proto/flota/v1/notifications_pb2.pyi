@@ -181,6 +181,7 @@ class Alert(_message.Message):
     ABSENT_SINCE_FIELD_NUMBER: _builtins.int
     EPISODE_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     text: _builtins.str
     reported: _builtins.bool
     """A notice about the alert's start has been put into the outbox."""
@@ -188,6 +189,8 @@ class Alert(_message.Message):
     """A different value marks a new failure of the same subject, which is reported again."""
     warning: _builtins.bool
     """It was reported as a warning, not as critical."""
+    cause: _builtins.str
+    """The key of the alert that it was reported with, as a consequence. It then has no incident of its own."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When it was first seen."""
@@ -205,10 +208,11 @@ class Alert(_message.Message):
         absent_since: _timestamp_pb2.Timestamp | None = ...,
         episode: _builtins.str = ...,
         warning: _builtins.bool = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["absent_since", b"absent_since", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_since", b"absent_since", "episode", b"episode", "reported", b"reported", "since", b"since", "text", b"text", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_since", b"absent_since", "cause", b"cause", "episode", b"episode", "reported", b"reported", "since", b"since", "text", b"text", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -216,7 +220,7 @@ Global___Alert: _TypeAlias = Alert  # noqa: Y015
 
 @_typing.final
 class Notice(_message.Message):
-    """Notice is one line of a message. It reports that an alert has started or is resolved."""
+    """Notice is one entry of a message. It reports that an alert has started, has escalated or is resolved."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -227,6 +231,9 @@ class Notice(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
     ANNOUNCEMENT_FIELD_NUMBER: _builtins.int
+    FIX_FIELD_NUMBER: _builtins.int
+    CONSEQUENCES_FIELD_NUMBER: _builtins.int
+    ESCALATED_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     text: _builtins.str
     over: _builtins.bool
@@ -236,8 +243,16 @@ class Notice(_message.Message):
     """As in Alert."""
     announcement: _builtins.bool
     """It announces a successful deploy, and has no alert."""
+    fix: _builtins.str
+    """As in Problem."""
+    escalated: _builtins.bool
+    """The alert was reported before, and has become critical or has a new consequence."""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def consequences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The texts of the problem's most urgent consequences."""
+
     def __init__(
         self,
         *,
@@ -248,10 +263,13 @@ class Notice(_message.Message):
         key: _builtins.str = ...,
         warning: _builtins.bool = ...,
         announcement: _builtins.bool = ...,
+        fix: _builtins.str = ...,
+        consequences: _abc.Iterable[_builtins.str] | None = ...,
+        escalated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announcement", b"announcement", "at", b"at", "key", b"key", "number", b"number", "over", b"over", "text", b"text", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announcement", b"announcement", "at", b"at", "consequences", b"consequences", "escalated", b"escalated", "fix", b"fix", "key", b"key", "number", b"number", "over", b"over", "text", b"text", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

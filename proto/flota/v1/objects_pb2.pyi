@@ -1296,6 +1296,7 @@ class Restarts(_message.Message):
     SHORT_RUNS_FIELD_NUMBER: _builtins.int
     BACKOFF_FIELD_NUMBER: _builtins.int
     EARLY_LOSSES_FIELD_NUMBER: _builtins.int
+    AFTER_SUCCESS_FIELD_NUMBER: _builtins.int
     attempts: _builtins.int
     """Restarts after failures at this spec version."""
     short_runs: _builtins.int
@@ -1304,6 +1305,8 @@ class Restarts(_message.Message):
     """The slot is in a crash loop, so the task waits longer than the restart delay."""
     early_losses: _builtins.int
     """Consecutive tasks that were lost or evicted soon after their creation. They use no attempt, but cause a backoff."""
+    after_success: _builtins.bool
+    """The task before this one exited with status 0. Unset before 0.4.0."""
     @_builtins.property
     def recent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The times of the restarts within the restart policy's window (Unix seconds)."""
@@ -1316,10 +1319,11 @@ class Restarts(_message.Message):
         short_runs: _builtins.int = ...,
         backoff: _builtins.bool = ...,
         early_losses: _builtins.int = ...,
+        after_success: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "backoff", b"backoff", "early_losses", b"early_losses", "recent", b"recent", "short_runs", b"short_runs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_success", b"after_success", "attempts", b"attempts", "backoff", b"backoff", "early_losses", b"early_losses", "recent", b"recent", "short_runs", b"short_runs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -53,6 +53,28 @@ class Problem(_message.Message):
     SEVERITY_CRITICAL: Problem.Severity.ValueType  # 3
     """Something does not work."""
 
+    @_typing.final
+    class Outage(_message.Message):
+        """In Unix seconds."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        START_FIELD_NUMBER: _builtins.int
+        END_FIELD_NUMBER: _builtins.int
+        start: _builtins.float
+        end: _builtins.float
+        def __init__(
+            self,
+            *,
+            start: _builtins.float = ...,
+            end: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "start", b"start"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     CODE_FIELD_NUMBER: _builtins.int
@@ -69,6 +91,9 @@ class Problem(_message.Message):
     MUTED_FIELD_NUMBER: _builtins.int
     ACKNOWLEDGEMENT_FIELD_NUMBER: _builtins.int
     ADMIN_ONLY_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    PLANNED_FIELD_NUMBER: _builtins.int
+    OUTAGES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """TOPIC/SUBJECT; the same for as long as the problem lasts. Notifier.alerts has the same keys."""
     code: _builtins.str
@@ -93,6 +118,10 @@ class Problem(_message.Message):
     """No notification is sent, because the service has `--notify off` or another problem reports the same failure."""
     admin_only: _builtins.bool
     """Only admins see the problem. If its object is a user, that user sees it too."""
+    cause: _builtins.str
+    """The id of the listed problem that this one is a consequence of. That problem has no cause itself."""
+    planned: _builtins.bool
+    """Nothing has failed: the problem comes from requested work, such as an update. It raises an alarm only if it lasts."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -102,6 +131,10 @@ class Problem(_message.Message):
     @_builtins.property
     def acknowledgement(self) -> Global___Acknowledgement:
         """In responses, set only while the acknowledgement is in effect."""
+
+    @_builtins.property
+    def outages(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem.Outage]:
+        """Only in the store, in a record without a code (manager/problems/outages.py)."""
 
     def __init__(
         self,
@@ -122,10 +155,13 @@ class Problem(_message.Message):
         muted: _builtins.bool = ...,
         acknowledgement: Global___Acknowledgement | None = ...,
         admin_only: _builtins.bool = ...,
+        cause: _builtins.str = ...,
+        planned: _builtins.bool = ...,
+        outages: _abc.Iterable[Global___Problem.Outage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledgement", b"acknowledgement", "meta", b"meta", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledgement", b"acknowledgement", "admin_only", b"admin_only", "code", b"code", "episode", b"episode", "fix", b"fix", "id", b"id", "kind", b"kind", "meta", b"meta", "muted", b"muted", "name", b"name", "pending", b"pending", "severity", b"severity", "since", b"since", "stack", b"stack", "text", b"text", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledgement", b"acknowledgement", "admin_only", b"admin_only", "cause", b"cause", "code", b"code", "episode", b"episode", "fix", b"fix", "id", b"id", "kind", b"kind", "meta", b"meta", "muted", b"muted", "name", b"name", "outages", b"outages", "pending", b"pending", "planned", b"planned", "severity", b"severity", "since", b"since", "stack", b"stack", "text", b"text", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

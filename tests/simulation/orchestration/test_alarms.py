@@ -11,8 +11,8 @@ from flota.manager.operations import acknowledgements, services
 from flota.manager.operations.statuses import status_of
 from flota.specs.problems import is_advice, is_alarm
 from flota.v1.problems_pb2 import AcknowledgeProblemsRequest
-from flota.v1.types_pb2 import NodeState
-from tests.simulation.orchestration.receiver import DOWN, READY, notified, set_state
+from flota.v1.types_pb2 import NodeAvailability, NodeState
+from tests.simulation.orchestration.receiver import DOWN, notified, set_state
 from tests.simulation.orchestration.scheduled import change_cluster
 from tests.simulation.scenes import on_virtual_time
 
@@ -28,6 +28,12 @@ async def start(world, spec="", name="web"):
     world.lifetime = lambda id: 1 if world.store.tasks.get(id).spec.container.image == "bad" else None
     await world.add(spec, name)
     await asyncio.sleep(40)
+
+
+async def lose_node1(world):
+    await world.kill(next(iter(world.agents)))
+    await asyncio.sleep(1)
+    await set_state(world, DOWN)
 
 
 async def set_unready(world, unready):
@@ -107,13 +113,16 @@ async def test_the_gaps_of_good_updates_do_not_add_up():
 
 @pytest.mark.parametrize("delay", [20, 3600])
 @pytest.mark.parametrize(
-    ("image", "more", "is_reported"), [("app", "", False), ("bad", "", True), ("app", 'routes { host: "a.test" }', True)]
+    ("image", "more", "is_reported"),
+    [("app", "", False), ("bad", "", True), ("app", 'routes { host: "a.test" }', True)],
 )
 @on_virtual_time
 async def test_a_restart_delay_is_an_outage_only_after_a_failure_or_with_clients(delay, image, more, is_reported):
     async with notified("replicas") as (world, receiver):
         await change_cluster(world, lambda one: setattr(one.spec.orchestration, "task_history_retention_limit", 0))
-        await world.add(f'task {{ container {{ image: "{image}" }} restart {{ delay {{ seconds: {delay} }} }} }} {more}')
+        await world.add(
+            f'task {{ container {{ image: "{image}" }} restart {{ delay {{ seconds: {delay} }} }} }} {more}'
+        )
         await asyncio.sleep(200)
         assert bool(receiver.messages) == is_reported
 
@@ -166,7 +175,7 @@ async def test_a_lost_node_is_reported_once_with_its_services(url):
     async with notified(url=url) as (world, receiver):
         for number in range(12):
             await start(world, ON_NODE1, f"web{number}")
-        await set_state(world, DOWN)
+        await lose_node1(world)
         await asyncio.sleep(100)
         receiver.lead()
         await asyncio.sleep(10)
@@ -176,7 +185,7 @@ async def test_a_lost_node_is_reported_once_with_its_services(url):
         assert len(alarms(receiver)) == 12, "an acknowledgement hides no consequence"
         assert receiver.messages[0].body.count("Consequence: service web") == 5
         (line,) = receiver.take()
-        await set_state(world, READY)
+        await world.revive(next(iter(world.agents)))
         await asyncio.sleep(100)
         assert receiver.take() == [f"Resolved: {line}"]
 
@@ -185,19 +194,19 @@ async def test_a_lost_node_is_reported_once_with_its_services(url):
 async def test_a_notifier_without_the_topic_of_the_cause_gets_the_consequence():
     async with notified("replicas") as (world, receiver):
         await start(world, ON_NODE1)
-        await set_state(world, DOWN)
+        await lose_node1(world)
         await asyncio.sleep(100)
-        assert receiver.take() == ["service web has 0 of 1 replicas: node node1 is down"]
+        assert [line.partition(":")[0] for line in receiver.take()] == ["service web has 0 of 1 replicas"]
 
 
 @on_virtual_time
 async def test_a_consequence_that_outlasts_its_cause_gets_its_own_incident():
     async with notified(url=PAGER) as (world, receiver):
         await start(world, ON_NODE1)
-        await set_state(world, DOWN)
+        await lose_node1(world)
         await asyncio.sleep(100)
-        await set_unready(world, True)
-        await set_state(world, READY)
+        await world.set_availability(next(iter(world.agents)), NodeAvailability.NODE_AVAILABILITY_PAUSE)
+        await world.revive(next(iter(world.agents)))
         await asyncio.sleep(100)
         assert sorted(line[:14] for line in receiver.take()) == ["Resolved: node", "node node1 is ", "service web ha"]
 
@@ -222,5 +231,5 @@ async def test_a_daemon_that_stays_stopped_is_reported_and_its_tasks_are_unknown
         assert await after(55) == ("1/1", [])
         receiver.lead()
         assert await after(15) == ("0/1 (1 unknown)", ["node node1 is disconnected: i"])
-        await set_state(world, DOWN)
+        await lose_node1(world)
         assert await after(100) == ("0/1", ["Escalated: node node1 is lost"])

@@ -123,8 +123,8 @@ async def test_advice_and_acknowledged_problems_do_not_page_but_open_incidents_r
         assert events(receiver) == [("failure", incident), ("success", incident)]
 
 
-@pytest.mark.parametrize(("scheme", "expected"), [("pagerduty", ["warning", "failure"]), ("json", ["failure"])])
-def test_only_a_pager_is_notified_again_when_a_warning_becomes_critical(scheme, expected):
+@pytest.mark.parametrize(("scheme", "expected"), [("pagerduty", ["warning", "failure"]), ("json", ["failure"] * 2)])
+def test_a_notifier_is_told_once_when_a_warning_becomes_critical(scheme, expected):
     notifier, sent = Notifier(id="n1", scheme=scheme), []
     for severity in (Problem.SEVERITY_WARNING, Problem.SEVERITY_CRITICAL) * 2:
         notifier, _ = decide.decide(notifier, {"replicas/web": Condition("web is short", severity=severity)}, 1000)

@@ -22,7 +22,8 @@ async def test_traffic_avoids_an_unreachable_node_before_anything_is_replaced(wo
     await asyncio.sleep(3.4)
     assert task_id not in other.balanced
     store = world.store
-    assert status_of(store.services.get(service_id), world.tasks(service_id), store.nodes.get, world.clock.now()).running_tasks == 0
+    status = status_of(store.services.get(service_id), world.tasks(service_id), store.nodes.get, world.clock.now())
+    assert status.running_tasks == 0
     assert (
         "is unreachable: the task counts as lost from" in shown_with_node(store.tasks.get(task_id), store).status.error
     )

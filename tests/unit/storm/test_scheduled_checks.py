@@ -39,6 +39,16 @@ def test_a_history_entry_may_carry_the_time_of_a_clock_that_was_behind(listed, l
     assert len(list(scheduled_times_lost_or_doubled(record))) == lost
 
 
-@pytest.mark.parametrize(("lines", "count"), [(["a", "Resolved: a", "a"], 0), (["a", "a"], 1), (["Resolved: a"], 1)])
+@pytest.mark.parametrize(
+    ("lines", "count"),
+    [
+        (["a", "Resolved: a", "a"], 0),
+        (["a", "a"], 1),
+        (["Resolved: a"], 1),
+        (["a", "  Severity: warning", "b", "  Severity: warning"], 0),
+        (["node a late", "Escalated: node a lost", "Resolved: node a lost", "node a late"], 0),
+        (["a", "  Consequence: b", "Resolved: b", "Resolved: c"], 1),
+    ],
+)
 def test_a_repeated_notice_or_an_unmatched_resolution_is_a_finding(lines, count):
     assert len(list(notices_repeated(Record(scheduled=Observed(notices=list(enumerate(lines))))))) == count
