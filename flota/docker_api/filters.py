@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
+from flota.base.patterns import Pattern
 from flota.base.wall_time import wall_time_ns
-from flota.docker_api.re2 import Pattern
 from flota.docker_api.translation.fields import parse_json
 from flota.rpc.errors import InvalidArgument
 from flota.specs.docker_api.values import parse_moment

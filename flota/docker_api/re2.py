@@ -1,34 +1,6 @@
-"""Patterns in Docker's filters: Go's regular expressions and globs, matched by RE2.
+"""Go's globs in Docker's filters, translated for RE2."""
 
-RE2 has Go's syntax and runs in linear time. Python's `re` backtracks, so one pattern could block the server forever.
-"""
-
-from __future__ import annotations
-
-import re2
-
-_MAX_LENGTH = 1000
-# Bytes that RE2 may use for one pattern.
-_MAX_MEMORY = 1 << 20
-
-
-class Pattern:
-    """A compiled expression. Raises ValueError with an explanation when it is invalid or too large."""
-
-    def __init__(self, text: str) -> None:
-        if len(text) > _MAX_LENGTH:
-            raise ValueError(f"it is longer than {_MAX_LENGTH} characters")
-        options = re2.Options()
-        options.max_mem, options.log_errors, options.never_capture = _MAX_MEMORY, False, True
-        try:
-            self._compiled = re2.compile(text.encode(), options)
-        except re2.error as error:
-            reason = error.args[0]
-            raise ValueError(reason.decode(errors="replace") if isinstance(reason, bytes) else reason) from None
-
-    def is_in(self, text: str) -> bool:
-        """Whether a part of `text` matches."""
-        return self._compiled.search(text.encode(errors="replace")) is not None
+from flota.base.patterns import Pattern
 
 
 def of_path(text: str) -> Pattern:

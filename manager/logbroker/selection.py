@@ -1,5 +1,6 @@
 """Selects the tasks whose logs a subscriber wants. Pure."""
 
+from flota.base.patterns import Pattern
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.logs_pb2 import LogOptions, LogSelector, LogStream, SubscribeLogsRequest
@@ -9,6 +10,8 @@ from flota.v1.types_pb2 import TaskState
 
 # Limits on the search text's length, and on a search's tail: a worker keeps each task's last matches in memory.
 MAX_TEXT, MAX_SEARCH_TAIL = 1000, 10_000
+# Limits on the texts of a search, the context lines on each side of a match, and those of a whole tail.
+MAX_TEXTS, MAX_CONTEXT, MAX_TAIL_CONTEXT = 20, 1000, 50_000
 
 
 def check(request: SubscribeLogsRequest, tables: ReadTables) -> None:
@@ -29,19 +32,36 @@ def check(request: SubscribeLogsRequest, tables: ReadTables) -> None:
         raise InvalidArgument.of("tail", options.tail, "a number of lines from 0, or unset for all")
     if options.access:
         if options.archived or options.text:
-            raise InvalidArgument("an access log is neither archived nor searched")
+            raise InvalidArgument("an access log is not archived, and is searched with the option search, not text")
         _check_access(selector, tables)
-    if options.text:
+    if options.text or options.HasField("search"):
         _check_search(options)
     if LogStream.LOG_STREAM_UNSPECIFIED in options.streams:
         raise InvalidArgument.of("stream", "UNSPECIFIED", "allowed are STDOUT and STDERR; none = both")
 
 
 def _check_search(options: LogOptions) -> None:
-    if len(options.text) > MAX_TEXT:
-        raise InvalidArgument.of("length of the text", len(options.text), f"at most {MAX_TEXT} characters are allowed")
-    if "\n" in options.text:
-        raise InvalidArgument.of("text", options.text, "a text without a newline is needed")
+    search = options.search
+    if options.text and options.HasField("search"):
+        raise InvalidArgument("the options text and search exclude each other")
+    texts = [options.text] if options.text else list(search.texts)
+    if not 1 <= len(texts) <= MAX_TEXTS:
+        raise InvalidArgument.of("number of texts", len(texts), f"1 to {MAX_TEXTS} are allowed")
+    for text in texts:
+        if len(text) > MAX_TEXT:
+            raise InvalidArgument.of("length of the text", len(text), f"at most {MAX_TEXT} characters are allowed")
+        if not text or "\n" in text:
+            raise InvalidArgument.of("text", text, "a text without a newline is needed")
+        if search.regex:
+            try:
+                Pattern(text, ignore_case=options.ignore_case)
+            except ValueError as error:
+                raise InvalidArgument.of("pattern", text, f"RE2's syntax is needed ({error})") from None
+    if (context := max(search.before, search.after)) > MAX_CONTEXT:
+        raise InvalidArgument.of("context", context, f"at most {MAX_CONTEXT} lines are allowed")
+    if options.tail * (around := search.before + search.after) > MAX_TAIL_CONTEXT:
+        allowed = f"with {around} context lines, at most {MAX_TAIL_CONTEXT // around} matches are allowed"
+        raise InvalidArgument.of("tail", options.tail, allowed)
     if options.tail > MAX_SEARCH_TAIL:
         raise InvalidArgument.of("tail", options.tail, f"a search allows at most {MAX_SEARCH_TAIL} lines")
 

@@ -126,13 +126,17 @@ class Term:
     def _ask(self, subscription: Subscription, node_id: str, listener: Listener) -> None:
         """Send the subscription to a worker. Warn the subscriber if the worker's release would ignore some options."""
         node = self._store.nodes.get(node_id)
-        if node is not None and not features.supports(node, features.LOG_ARCHIVE):
-            release = f"runs flota {node.description.engine.version}"
-            if subscription.options.text:
-                subscription.warn(node_id, f"{release}, which cannot search logs: lines are missing")
+        if node is not None and not features.supports(node, features.LOG_SEARCH):
+            options, release = subscription.options, f"runs flota {node.description.engine.version}"
+            has_archive = features.supports(node, features.LOG_ARCHIVE)
+            if options.HasField("search") or (options.text and not has_archive):
+                limit = "can only search a task's log for one text" if has_archive else "cannot search logs"
+                subscription.warn(node_id, f"{release}, which {limit}: lines are missing")
                 return
-            if subscription.options.archived:
+            if options.archived and not has_archive:
                 subscription.note(node_id, f"{release}, which keeps no logs of removed tasks: lines may be missing")
+            if options.tail and options.HasField("until") and not options.text:
+                subscription.note(node_id, f"{release}, which applies --tail before --until: lines may be missing")
         listener.tell(subscription.question(node_id))
 
     def _name_of(self, node_id: str) -> str:

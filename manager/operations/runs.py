@@ -218,7 +218,8 @@ def run_now(tx: Transaction, op: Operation, reference: str) -> Service:
     check_stack(op.caller_in(tx), stack_of(stored.spec.annotations), f"the service {name}")
     if not is_scheduled(stored):
         raise FailedPrecondition(
-            f"service {name} has no schedule; to run its tasks again: flota service restart {name}"
+            f"service {name} has no schedule; to run its tasks again: flota service restart {name}; "
+            f"to run a command once: flota run {name} COMMAND"
         )
     if stored.spec.stopped:
         raise FailedPrecondition(f"service {name} is stopped; to start it: flota service start {name}")

@@ -14,7 +14,7 @@ from typing import BinaryIO
 from flota.v1.logs_pb2 import LogStream
 from flota.worker.logs import chain
 from flota.worker.logs.entries import LogEntry, Parser
-from flota.worker.logs.search import LineFilter
+from flota.worker.logs.search import WholeLines
 
 # Size of a chunk: limits the memory for a reader that does not keep up.
 CHUNK = 64 << 10
@@ -33,24 +33,30 @@ class LogFile:
         *,
         tail: int | None = None,
         since: int = 0,
+        until: int | None = None,
         first: int | None = None,
+        look_back: int = 0,
         streams: Collection["LogStream.ValueType"] = (),
         parser: Parser | None = None,
-        line_filter: LineFilter | None = None,
+        line_filter: WholeLines | None = None,
         moves_to: Path | None = None,
     ) -> None:
         """Set up the reader.
 
         - `tail`: the number of lines from the end (None = all). Lines are counted before filtering.
         - `since`: the earliest timestamp, in nanoseconds.
+        - `until`: the tail is counted back from this timestamp. The caller stops reading there.
         - `first`: overrides `since`. Start at the lines with this timestamp, or at later ones if those are gone.
+        - `look_back`: the number of lines before `first` to put into `earlier`.
         - `streams`: the streams to return (empty = all).
         - `parser`: for logs that are not in conmon's format.
-        - `line_filter`: return only matching lines.
+        - `line_filter`: return only the lines that it finds.
         - `moves_to`: the log's new path if it is archived while being read.
         """
         self.path = path
-        self._tail = tail
+        self._tail, self._until = tail, until
+        self._look_back = look_back
+        self.earlier: list[LogEntry] = []
         self.since = since if first is None else first + 1
         self._first = first
         # The timestamps of earlier parts of the first line, which are read only for the filter.
@@ -122,8 +128,9 @@ class LogFile:
         begin = (0, 0)
         if self._first is not None and (found := self._place_of_first([path for _, path in there])):
             begin, self.since = found, 0
+            self.earlier = self._lines_before([path for _, path in there], begin) if self._look_back else []
         elif self.since:
-            begin = self._place_since([path for _, path in there])
+            begin = self._place_since([path for _, path in there], self.since)
         if self._tail is not None:
             begin = max(begin, self._place_of_tail([path for _, path in there], self._tail))
             self.before_tail = self._count_before([path for _, path in there], begin)
@@ -194,7 +201,7 @@ class LogFile:
         if len(self._rest) > _LONGEST:
             self._rest = b""
         if self._filter is not None:
-            return self._wanted(self._filter.matches(block))
+            return self._wanted(self._filter.lines(block))
         return self._wanted(map(self._parser.entry, block.split(b"\n")[:-1]))
 
     def _wanted(self, found: Iterable[LogEntry | None]) -> list[LogEntry]:
@@ -221,6 +228,15 @@ class LogFile:
                 self._skipped.add(entry.time)
         return (0, 0) if found else None
 
+    def _lines_before(self, paths: Sequence[Path], place: tuple[int, int]) -> list[LogEntry]:
+        entries, lines, size = [], 0, 0
+        for entry, _ in self._entries_before(paths[: place[0] + 1], place[1]):
+            lines, size = lines + entry.ends, size + len(entry.data)
+            if lines > self._look_back or size > _LONGEST:
+                break
+            entries.append(entry)
+        return WholeLines(self._parser).join(reversed(entries))
+
     def _count_before(self, paths: Sequence[Path], place: tuple[int, int]) -> tuple[int, int]:
         times = (entry.time for entry, _ in self._entries_before(paths[: place[0] + 1], place[1]))
         return next(((time, sum(1 for _ in same)) for time, same in groupby(times)), (0, 0))
@@ -235,25 +251,30 @@ class LogFile:
                     yield entry, (index, position)
             end = None
 
-    def _place_since(self, paths: Sequence[Path]) -> tuple[int, int]:
+    def _place_since(self, paths: Sequence[Path], since: int) -> tuple[int, int]:
         """Return a position at or shortly before the first line that is not older than `since`."""
         for index in range(len(paths) - 1, -1, -1):
             try:
                 first = self._parser.time(chain.beginning(paths[index], _STAMP).partition(b" ")[0])
-                if index == 0 or (first is not None and first < self.since):
+                if index == 0 or (first is not None and first < since):
                     with chain.opened(paths[index]) as file:
-                        return index, self._position_since(file)
+                        return index, self._position_since(file, since)
             except FileNotFoundError:
                 # This file and all older ones have just been removed.
                 return index, 0
         return 0, 0
 
     def _place_of_tail(self, paths: Sequence[Path], count: int) -> tuple[int, int]:
-        """The beginning of the last `count` lines."""
-        for index in range(len(paths) - 1, -1, -1):
+        """The beginning of the last `count` lines up to `until`."""
+        last, end = len(paths) - 1, None
+        if self._until is not None and count and paths:
+            last, end = self._place_since(paths, self._until + 1)
+            # The first later line is at most a chunk and a line further.
+            end += 2 * CHUNK
+        for index in range(last, -1, -1):
             try:
                 with chain.opened(paths[index]) as file:
-                    position, seen = self._position_of_tail(file, count)
+                    position, seen = self._position_of_tail(file, count, end if index == last else None)
             except FileNotFoundError:
                 return index, 0
             if seen > count or count == 0:
@@ -264,7 +285,7 @@ class LogFile:
                 return index, position
         return 0, 0
 
-    def _position_since(self, file: BinaryIO) -> int:
+    def _position_since(self, file: BinaryIO, since: int) -> int:
         """Return a line's offset at or shortly before the first line that is not older than `since`.
 
         Uses a binary search, because timestamps increase within a file.
@@ -273,7 +294,7 @@ class LogFile:
         while high - low > CHUNK:
             middle = (low + high) // 2
             found = self._line_after(file, middle)
-            if found is None or found[1] >= self.since:
+            if found is None or found[1] >= since:
                 high = middle
             else:
                 low = found[0]
@@ -290,23 +311,24 @@ class LogFile:
             at = data.find(b"\n", at) + 1
         return None
 
-    def _position_of_tail(self, file: BinaryIO, count: int) -> tuple[int, int]:
-        """Return the offset of the last `count` lines of the wanted streams, and the number of lines seen.
+    def _position_of_tail(self, file: BinaryIO, count: int, limit: int | None) -> tuple[int, int]:
+        """Return the offset of the last `count` wanted lines before `limit`, and the number of lines seen.
 
         That number is `count` + 1 if the file has more lines. Partial entries do not count as lines.
         """
         if count == 0:
             return os.fstat(file.fileno()).st_size, 0
         seen = 0
-        for entry, end in self._backwards(file):
-            seen += entry.ends
+        for entry, end in self._backwards(file, limit):
+            seen += entry.ends and (self._until is None or entry.time <= self._until)
             if seen > count:
                 return end, seen
         return 0, seen
 
     def _backwards(self, file: BinaryIO, end: int | None = None) -> Iterator[tuple[LogEntry, int]]:
         """The entries of the wanted streams, the last one first, each with the position of its end."""
-        end = os.fstat(file.fileno()).st_size if end is None else end
+        size = os.fstat(file.fileno()).st_size
+        end = size if end is None else min(end, size)
         rest = b""
         while end > 0:
             begin = max(0, end - CHUNK)

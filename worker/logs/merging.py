@@ -7,7 +7,6 @@ predecessor, even if the clock was set back.
 
 import asyncio
 from bisect import bisect_right
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
@@ -19,11 +18,11 @@ from flota.specs.log_cursor import Position, position_of
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions, LogPosition
 from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.files import LogFile
+from flota.worker.logs.matches import Matches
 from flota.worker.logs.retention import Origin
-from flota.worker.logs.search import LineFilter
 
 TO_THE_END = 1 << 63
-# A search reads this many chunks per call, unless it finds BATCH lines first.
+# A search that skips lines reads this many chunks per call, unless it finds BATCH lines first.
 _SEARCH_CHUNKS = 128
 BATCH = 500
 # The approximate overhead of a message in bytes.
@@ -78,24 +77,25 @@ class Reader:
         self.finished = False
         self.waiting: list[tuple[int, LogMessage]] = []
         since = 0 if is_new and self._resumes else max(0, options.since.ToNanoseconds())
-        line_filter = LineFilter(options.text, ignore_case=options.ignore_case) if options.text else None
-        # The tail of a search is known only at the end of the log.
-        self._last_matches = deque[tuple[LogEntry, int]](maxlen=tail) if line_filter and tail is not None else None
-        self._chunks_at_once = _SEARCH_CHUNKS if line_filter else 1
+        self._until = options.until.ToNanoseconds() if options.HasField("until") else TO_THE_END
+        parser, is_search = log.parser(), options.text or options.search.texts
+        self._matches = matches = Matches(options, parser, tail, self._enqueue) if is_search else None
+        self._chunks_at_once = _SEARCH_CHUNKS if matches and not matches.sees_all_lines else 1
         self._file = LogFile(
             log.path,
-            tail=None if line_filter else tail,
+            tail=None if matches else tail,
             since=since,
+            until=self._until if options.HasField("until") else None,
             first=after.time if after else None,
+            look_back=options.search.after,
             streams=options.streams,
-            parser=log.parser(),
-            line_filter=line_filter,
+            parser=parser,
+            line_filter=matches.source if matches else None,
             moves_to=log.archive_path,
         )
         self._context = LogContext(service_id=log.service_id, task_id=log.task_id, resumed=after is not None)
         if options.archived and log.origin is not None:
             self._context.service_name, self._context.slot = log.origin.service_name, log.origin.slot
-        self._until = options.until.ToNanoseconds() if options.HasField("until") else TO_THE_END
         # Without follow, later lines are left out: a task may write faster than its log is read.
         self._asked_at = TO_THE_END if options.follow else wall_time_ns()
         self._newest = 0
@@ -144,7 +144,8 @@ class Reader:
                 self._file.since = 0
             is_over = not self._accept(entries if entries is not None else self._file.unfinished() if ended else [])
             if entries is None or is_over:
-                self._release_tail()
+                if self._matches is not None:
+                    self._matches.release_tail()
                 self.finished = ended or is_over
                 return
             if len(self.waiting) >= BATCH:
@@ -153,7 +154,9 @@ class Reader:
     def _accept(self, entries: list[LogEntry]) -> bool:
         """Buffer the wanted entries. Returns False at the first entry past the requested time range."""
         now = wall_time_ns() if entries else 0
-        keep = self._enqueue if self._last_matches is None else self._last_matches.append
+        keep = self._enqueue if self._matches is None else self._matches.add
+        while self._matches is not None and self._file.earlier:
+            self._matches.skip(self._file.earlier.pop(0))
         for entry in entries:
             # A line from the future was written before the clock was set back.
             if entry.time > self._until or self._asked_at < entry.time <= now:
@@ -163,16 +166,12 @@ class Reader:
             self._last = entry.time, ordinal
             after = self._after
             if after is None or entry.time != after.time or 0 < after.ordinal < ordinal:
-                keep((entry, ordinal))
+                keep(entry, ordinal)
+            elif self._matches is not None:
+                self._matches.skip(entry)
         return True
 
-    def _release_tail(self) -> None:
-        for numbered in self._last_matches or ():
-            self._enqueue(numbered)
-        self._last_matches = None
-
-    def _enqueue(self, numbered: tuple[LogEntry, int]) -> None:
-        entry, ordinal = numbered
+    def _enqueue(self, entry: LogEntry, ordinal: int) -> None:
         self._newest = max(self._newest, entry.time)
         message = LogMessage(context=self._context, stream=entry.stream, data=entry.data, ordinal=ordinal)
         message.timestamp.FromNanoseconds(entry.time)

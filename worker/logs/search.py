@@ -6,7 +6,7 @@ three kinds of entries: those that contain the text, those marked as partial, an
 
 import heapq
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from flota.v1.logs_pb2 import LogStream
 from flota.worker.logs.entries import LogEntry, Parser
@@ -19,21 +19,59 @@ _TWO_PARTS = re.compile(rb"[^ \n]+ (?P<stream>stdout|stderr) P (?P<first>.*)\n[^
 MAX_LINE = 1 << 20
 
 
-class LineFilter:
-    """Filters one log block by block. The text is matched literally, and only against a line's content."""
+class WholeLines:
+    """Reads one log block by block, and joins the parts of its lines."""
 
-    def __init__(self, text: str, *, ignore_case: bool = False) -> None:
-        """`ignore_case` applies to ASCII letters."""
-        self._ignore_case = ignore_case
-        self._text = self._folded(text.encode())
-        self._parser = Parser()
+    def __init__(self, parser: Parser) -> None:
+        self._parser = parser
         # By stream: the time of the line that has not ended yet, and its content so far.
         self._split: dict[LogStream.ValueType, tuple[int, bytearray]] = {}
 
-    def matches(self, block: bytes) -> list[LogEntry]:
+    def lines(self, block: bytes) -> list[LogEntry]:
+        """Return the lines, each as one entry. Data after the block's last newline is ignored."""
+        return self.join(filter(None, map(self._parser.entry, block.split(b"\n")[:-1])))
+
+    def join(self, entries: Iterable[LogEntry]) -> list[LogEntry]:
+        """Return the lines that the entries complete."""
+        return list(filter(None, map(self._joined, entries)))
+
+    def unfinished(self) -> list[LogEntry]:
+        """Return the lines that have no newline. Call it at the end of the log."""
+        lines = sorted(LogEntry(time, stream, bytes(data)) for stream, (time, data) in self._split.items())
+        self._split.clear()
+        return lines
+
+    def _joined(self, entry: LogEntry) -> LogEntry | None:
+        """The line that the entry completes, if any."""
+        if entry.ends and entry.stream not in self._split:
+            return entry
+        time, data = self._split.setdefault(entry.stream, (entry.time, bytearray()))
+        data += entry.data
+        if not entry.ends and len(data) < MAX_LINE:
+            return None
+        del self._split[entry.stream]
+        return LogEntry(time, entry.stream, bytes(data if entry.ends else data + b"\n"))
+
+
+class LineFilter(WholeLines):
+    """Returns only the lines with one of the texts. They are matched literally, and only against a line's content."""
+
+    def __init__(self, texts: Iterable[str], *, ignore_case: bool = False) -> None:
+        """`ignore_case` applies to ASCII letters."""
+        super().__init__(Parser())
+        self._ignore_case = ignore_case
+        self._texts = [self._folded(text.encode()) for text in texts]
+
+    def has_text(self, data: bytes) -> bool:
+        """Whether a line's content matches."""
+        return any(map(self._folded(data).__contains__, self._texts))
+
+    def lines(self, block: bytes) -> list[LogEntry]:
         """Return the matching lines, each as one entry. Data after the block's last newline is ignored."""
         end = block.rfind(b"\n") + 1
-        starts = [*_entries_with(self._folded(block), self._text, end), *_entries_with(block, _PARTIAL, end)]
+        folded, starts = self._folded(block), list(_entries_with(block, _PARTIAL, end))
+        for text in self._texts:
+            starts += _entries_with(folded, text, end)
         for stream in self._split:
             starts += _final_entry(block, stream, 0, end)
         heapq.heapify(starts)
@@ -43,36 +81,22 @@ class LineFilter:
             if (start := heapq.heappop(starts)) < position:
                 continue
             parts = None if self._split else _TWO_PARTS.match(block, start)
-            if parts and self._text not in self._folded(parts["first"] + parts["last"]):
+            if parts and not self.has_text(parts["first"] + parts["last"]):
                 position = parts.end()
                 continue
             position = block.index(b"\n", start) + 1
             if (entry := self._parser.entry(block[start : position - 1])) is None:
                 continue
             if not entry.ends and entry.stream not in self._split:
-                self._split[entry.stream] = entry.time, bytearray()
                 for final in _final_entry(block, entry.stream, position, end):
                     heapq.heappush(starts, final)
-            if (line := self._joined(entry)) is not None and self._text in self._folded(line.data):
+            if (line := self._joined(entry)) is not None and self.has_text(line.data):
                 found.append(line)
         return found
 
     def unfinished(self) -> list[LogEntry]:
         """Return the matching lines that have no newline. Call it at the end of the log."""
-        lines = sorted(LogEntry(time, stream, bytes(data)) for stream, (time, data) in self._split.items())
-        self._split.clear()
-        return [line for line in lines if self._text in self._folded(line.data)]
-
-    def _joined(self, entry: LogEntry) -> LogEntry | None:
-        """The line that the entry completes, if any."""
-        if entry.stream not in self._split:
-            return entry
-        time, data = self._split[entry.stream]
-        data += entry.data
-        if not entry.ends and len(data) < MAX_LINE:
-            return None
-        del self._split[entry.stream]
-        return LogEntry(time, entry.stream, bytes(data if entry.ends else data + b"\n"))
+        return [line for line in super().unfinished() if self.has_text(line.data)]
 
     def _folded(self, data: bytes) -> bytes:
         return data.lower() if self._ignore_case else data

@@ -1,4 +1,4 @@
-"""`flota logs`: unlike `service logs`, it also reads, searches and purges the logs of removed tasks."""
+"""`flota logs`: takes any kind of name, also that of a removed service, stack or task."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from flota.cli import completion
-from flota.cli.commands.service_logs import log_options, show_logs
-from flota.cli.failures import BadFlag
+from flota.cli.arguments.log_options import LogFlags, log_options
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
+from flota.cli.streams.log_actions import purge_logs, show_logs
 from flota.client import lookup
-from flota.client.errors import ClientError, Missing, Refused, status_of
+from flota.client.errors import Missing, status_of
 
 if TYPE_CHECKING:
     from flota.v1.logs_pb2 import LogSelector
@@ -25,72 +25,44 @@ if TYPE_CHECKING:
         "flota logs web",
         "flota logs --follow --tail 20 shop",
         "flota logs --since 2d --grep 'connection refused' shop",
+        "flota logs --grep Traceback --after-context 20 --tail 1 shop",
+        "flota logs --ignore-case --regex --grep 'error|status=5\\d\\d' web",
         "flota logs web.2",
         "flota logs --purge shop_web",
     ],
 )
 @log_options
-@click.option("--grep", metavar="TEXT", help="Only lines that contain this text, literally; --tail counts these.")
-@click.option("--purge", is_flag=True, help="Delete the archived logs on all nodes, instead of showing them.")
 @click.argument("name", metavar="SERVICE|STACK|TASK", shell_complete=completion.services_and_stacks)
 @talks
-async def logs(session: Session, /, name: str, grep: str | None, purge: bool, **flags: Any) -> None:
+async def logs(session: Session, /, name: str, **given: Any) -> None:
     """Show the logs of a service, a stack or a task, in chronological order.
 
-    This includes the archived logs of removed tasks, services and stacks. With --tail, but without --since or --grep,
-    an existing service shows only the tasks that `service ps` lists.
+    This includes the archived logs of removed tasks, services and stacks. With --tail, but without a time range or
+    --grep, an existing service shows only the tasks that `service ps` lists.
     """
     from flota.v1.objects_pb2 import Task
 
-    _check_flags(grep, purge, flags)
-    if grep or purge:
-        await _require_archive(session)
+    flags = LogFlags(**given)
     found, names = await _resolve(session, name)
-    is_search = bool(grep) or flags["since"] is not None
-    if purge:
-        await _purge(session, name, names)
+    is_search = bool(flags.grep) or flags.since is not None or flags.until is not None
+    if flags.purge:
+        await purge_logs(session, flags, name, names)
     elif isinstance(found, Task):
         # Search the slot's earlier tasks too: the match is often in one of them, such as a crash loop's first run.
         earlier = names if is_search and found.slot and "." in name else None
-        await show_logs(session, task_ids=[found.id], largest=found.slot, archived=earlier, grep=grep or "", **flags)
+        await show_logs(session, flags, tasks=[found], archived=earlier)
     elif found:
         # Skip the archive: the tails of a week's old tasks would bury those of the current tasks.
-        only_newest = flags["tail"] != "all" and not is_search
-        await show_logs(
-            session,
-            service_ids=[service.id for service in found],
-            largest=max(service.spec.replicated.replicas for service in found),
-            stack=names.stack,
-            archived=None if only_newest else names,
-            grep=grep or "",
-            **flags,
-        )
+        only_newest = flags.tail != "all" and not is_search
+        await show_logs(session, flags, services=found, stack=names.stack, archived=None if only_newest else names)
     else:
         try:
-            await show_logs(session, largest=0, archived=names, grep=grep or "", **flags)
+            await show_logs(session, flags, archived=names)
         except Exception as error:
             # Managers of earlier releases ignore names in a selector, and reject it as empty.
             if status_of(error) == "NOT_FOUND" or "no logs are selected" in str(error):
                 raise await _unknown(session, name) from None
             raise
-
-
-def _check_flags(grep: str | None, purge: bool, flags: dict[str, Any]) -> None:
-    if grep is not None and (not grep or "\n" in grep or grep != grep.encode(errors="replace").decode()):
-        raise BadFlag(f"invalid --grep {grep!r}: one line of text in UTF-8 is needed")
-    narrows = grep or flags["tail"] != "all" or flags["since"] is not None or flags["until"] is not None
-    if purge and (narrows or flags["follow"]):
-        raise BadFlag("--purge deletes whole logs: it cannot be used with --grep, --since, --until, --tail or --follow")
-
-
-async def _require_archive(session: Session) -> None:
-    """Require the log archive feature. A leader of an earlier release would ignore --grep and send all lines."""
-    from flota.v1 import features
-    from flota.v1.control_pb2 import GetClusterRequest
-
-    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    if not features.supports(cluster, features.LOG_ARCHIVE):
-        raise Refused(features.refusal(cluster, features.LOG_ARCHIVE))
 
 
 async def _resolve(session: Session, name: str) -> tuple[list[Service] | Task, LogSelector]:
@@ -139,25 +111,3 @@ async def _unknown(session: Session, name: str) -> Missing:
     from flota.client.names import suggestion_from
 
     return Missing(f"no such service, stack or task: {name}{await suggestion_from(session, name, 'service', 'stack')}")
-
-
-async def _purge(session: Session, name: str, names: LogSelector) -> None:
-    from flota.specs.syntax.units import format_size
-    from flota.v1.logs_pb2 import PurgeLogsRequest
-
-    done = await session.disks.PurgeLogs(PurgeLogsRequest(selector=names))
-    if done.deleted:
-        click.echo(f"Deleted the archived logs of {_tasks(done.deleted)}, {format_size(done.bytes)}.")
-    if done.not_archived:
-        click.echo(f"Warning: the logs of {_tasks(done.not_archived)} stay: only removed tasks are purged", err=True)
-    if done.of_other_stacks:
-        click.echo(f"Warning: the logs of {_tasks(done.of_other_stacks)} stay: they are not of your stacks", err=True)
-    if done.failed_nodes:
-        reasons = "; ".join(f"{node} ({reason})" for node, reason in sorted(done.failed_nodes.items()))
-        raise ClientError(f"archived logs of {name} may remain on {reasons}: purge again later")
-    if not done.deleted:
-        raise Missing(f"no node has archived logs of {name}")
-
-
-def _tasks(count: int) -> str:
-    return f"{count} task{'s' * (count != 1)}"

@@ -131,10 +131,7 @@ async def _tasks_named(session: Session, service: Service, known: Sequence[JobRu
 
 
 async def _show_logs(session: Session, tasks: Sequence[Task]) -> None:
-    from flota.cli.commands.service_logs import show_logs
+    from flota.cli.arguments.log_options import LogFlags
+    from flota.cli.streams.log_actions import show_logs
 
-    await show_logs(
-        session, task_ids=[task.id for task in tasks], largest=max(task.slot for task in tasks), raw=len(tasks) == 1,
-        follow=False, tail="all", since=None, until=None, timestamps=False, no_task_ids=False, no_resolve=False,
-        no_trunc=False, details=False,
-    )  # fmt: skip
+    await show_logs(session, LogFlags(raw=len(tasks) == 1), tasks=tasks)

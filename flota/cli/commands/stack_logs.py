@@ -7,9 +7,10 @@ from typing import Any
 import click
 
 from flota.cli import completion
-from flota.cli.commands.service_logs import log_options, show_logs
+from flota.cli.arguments.log_options import LogFlags, log_options
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
+from flota.cli.streams.log_actions import purge_logs, show_logs
 from flota.client.names import no_such_stack
 
 
@@ -17,15 +18,20 @@ from flota.client.names import no_such_stack
 @log_options
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
 @talks
-async def logs(session: Session, /, name: str, **flags: Any) -> None:
+async def logs(session: Session, /, name: str, **given: Any) -> None:
     """Show the logs of all services of STACK, in chronological order.
 
-    With --follow, services that are added to the stack later are included.
+    With --follow, services that are added to the stack later are included. --grep also searches the archived logs of
+    removed tasks.
     """
     from flota.client.stacks.inventory import services_of
+    from flota.v1.logs_pb2 import LogSelector
 
+    flags, names = LogFlags(**given), LogSelector(stack=name)
+    if flags.purge:
+        await purge_logs(session, flags, name, names)
+        return
     services = await services_of(session, name)
     if not services:
         raise await no_such_stack(session, name)
-    largest = max(service.spec.replicated.replicas for service in services)
-    await show_logs(session, service_ids=[service.id for service in services], largest=largest, stack=name, **flags)
+    await show_logs(session, flags, services=services, stack=name, archived=names if flags.grep else None)

@@ -1,12 +1,13 @@
 """Prints logs with the task of each line, in order, also across a change of leader.
 
-Lines go to the stream that the container wrote to: standard output or standard error.
+Lines go to the stream that the container wrote to: standard output or standard error. JSON goes to standard output.
 """
 
 from __future__ import annotations
 
 import datetime
 import itertools
+import json
 import re
 import sys
 from dataclasses import dataclass, field
@@ -22,6 +23,7 @@ from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream
 from flota.v1.task_states import slot_name
 
 if TYPE_CHECKING:
+    from flota.cli.arguments.log_options import LogFlags
     from flota.cli.session import Session
     from flota.v1.objects_pb2 import Task
 
@@ -62,17 +64,10 @@ def _nanos(fraction: str | None) -> int:
 class Style:
     """Formatting options."""
 
-    timestamps: bool = False
-    no_resolve: bool = False
-    no_task_ids: bool = False
-    no_trunc: bool = False
-    raw: bool = False
-    details: bool = False
+    flags: LogFlags
     colour: bool = False
     # Width of the service's slot numbers.
     slot_width: int = 1
-    # True for access logs, whose lines come from nodes instead of tasks.
-    access: bool = False
 
 
 @dataclass
@@ -82,6 +77,7 @@ class Writer(LineSink):
     session: Session
     style: Style
     _authors: dict[str, tuple[bytes, bytes]] = field(default_factory=dict)
+    _origins: dict[tuple[str, str], dict[str, object]] = field(default_factory=dict)
     _hostnames: dict[str, str] = field(default_factory=dict)
     _warned: set[str] = field(default_factory=set)
     _colours: itertools.cycle[int] = field(default_factory=lambda: itertools.cycle(_COLOURS))
@@ -91,7 +87,7 @@ class Writer(LineSink):
 
     async def write(self, message: LogMessage) -> None:
         """Print a message, or buffer it if its line is incomplete."""
-        if self.style.raw:
+        if self.style.flags.raw:
             self._out(message, message.data)
         else:
             await super().write(message)
@@ -110,8 +106,17 @@ class Writer(LineSink):
 
     async def show_line(self, message: LogMessage, data: bytes) -> None:
         """Print a whole line; `message` is its first part."""
+        if self.style.flags.form:
+            record = {
+                "Time": _stamp(message.timestamp),
+                **await self._origin(message.context),
+                "Stream": "stderr" if message.stream == LogStream.LOG_STREAM_STDERR else "stdout",
+                "Message": data.removesuffix(b"\n").decode(errors="replace"),
+            }
+            sys.stdout.buffer.write(f"{json.dumps(record)}\n".encode())
+            return
         author, details = await self._author(message.context)
-        stamp = f"{_stamp(message.timestamp)} ".encode() if self.style.timestamps else b""
+        stamp = f"{_stamp(message.timestamp)} ".encode() if self.style.flags.timestamps else b""
         end = b"" if data.endswith(b"\n") else b"\n"
         self._out(message, stamp + author + details + data + end)
 
@@ -119,30 +124,47 @@ class Writer(LineSink):
         to = sys.stderr if message.stream == LogStream.LOG_STREAM_STDERR else sys.stdout
         to.buffer.write(data)
 
+    async def _origin(self, context: LogContext) -> dict[str, object]:
+        """The fields of a JSON record that all lines of one log share."""
+        flags, key = self.style.flags, (context.node_id, context.task_id)
+        if key not in self._origins:
+            node = context.node_id if flags.no_resolve else await self._hostname(context.node_id)
+            origin: dict[str, object] = {"Node": node, "ServiceID": context.service_id}
+            if not flags.access:
+                task = await self._task(context.task_id) if flags.details or not context.service_name else None
+                name, slot = (
+                    (task.service_annotations.name, task.slot) if task else (context.service_name, context.slot)
+                )
+                origin |= {"Service": name, "Slot": slot_name(slot), "TaskID": context.task_id}
+                if flags.details:
+                    origin["Details"] = details_of(task) if task else ""
+            self._origins[key] = origin
+        return self._origins[key]
+
     async def _author(self, context: LogContext) -> tuple[bytes, bytes]:
         """The prefix of a task's lines, and its details."""
         known = self._authors.get(context.task_id)
         if known is None:
-            needs_task = not self.style.access and (self.style.details or not context.service_name)
+            needs_task = not self.style.flags.access and (self.style.flags.details or not context.service_name)
             task = await self._task(context.task_id) if needs_task else None
             text = await self._name(context, task)
             if self.style.colour:
                 text = f"\x1b[{next(self._colours)}m{text}\x1b[0m"
-            details = f"{details_of(task)} " if self.style.details and task is not None else ""
+            details = f"{details_of(task)} " if self.style.flags.details and task is not None else ""
             known = self._authors[context.task_id] = text.encode(), details.encode()
         return known
 
     async def _name(self, context: LogContext, task: Task | None) -> str:
         style = self.style
-        if style.access:
-            return f"{context.node_id if style.no_resolve else await self._hostname(context.node_id)}    | "
+        if style.flags.access:
+            return f"{context.node_id if style.flags.no_resolve else await self._hostname(context.node_id)}    | "
         service, place, width = context.service_id, "", 0
         if task is not None or context.service_name:
             name, slot = (task.service_annotations.name, task.slot) if task else (context.service_name, context.slot)
-            service = service if style.no_resolve else name or service
+            service = service if style.flags.no_resolve else name or service
             place, width = f".{slot_name(slot)}", style.slot_width - len(slot_name(slot))
-        task_id = "" if style.no_task_ids else f".{short_id(context.task_id, style.no_trunc)}"
-        node = context.node_id if style.no_resolve else await self._hostname(context.node_id)
+        task_id = "" if style.flags.no_task_ids else f".{short_id(context.task_id, style.flags.no_trunc)}"
+        node = context.node_id if style.flags.no_resolve else await self._hostname(context.node_id)
         return f"{service}{place}{task_id}@{node}{' ' * width}    | "
 
     async def _task(self, task_id: str) -> Task | None:

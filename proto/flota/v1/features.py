@@ -90,6 +90,7 @@ STACK_SOURCES = Feature(5, "the source of a stack's revision")
 ASSIGNED_MACS = Feature(5, "a MAC that the leader assigns to a node")
 IPV6_AT_ANY_MTU = Feature(5, "a network that has IPv6 at any MTU")
 PROBLEM_LIST = Feature(5, "the list of problems")
+LOG_SEARCH = Feature(6, "a search with several texts, a pattern or context lines, or in an access log")
 ROLLOUTS = Feature(6, "the stored result of a change")
 
 

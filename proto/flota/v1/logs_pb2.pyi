@@ -89,10 +89,11 @@ class LogOptions(_message.Message):
     IGNORE_CASE_FIELD_NUMBER: _builtins.int
     RESUME_FIELD_NUMBER: _builtins.int
     RESUMABLE_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
     follow: _builtins.bool
     """Keep streaming new lines, including those of tasks that are created later."""
     tail: _builtins.int
-    """Lines from the end per task; unset = all."""
+    """Lines from the end per task; unset = all. It applies after the time range and the search."""
     access: _builtins.bool
     """Return the reverse proxies' access logs for the selected services, instead of the tasks' output."""
     archived: _builtins.bool
@@ -100,7 +101,7 @@ class LogOptions(_message.Message):
     text: _builtins.str
     """Only lines that contain this text, each in one message; `tail` counts these. Feature level 5."""
     ignore_case: _builtins.bool
-    """`text` matches ASCII letters of either case."""
+    """`text` matches ASCII letters of either case, and `search` all letters."""
     resumable: _builtins.bool
     """The subscriber will resume a stream that breaks. It gets an empty message when the stream is open, and `starts`."""
     @_builtins.property
@@ -117,6 +118,10 @@ class LogOptions(_message.Message):
     def resume(self) -> Global___LogResume:
         """Set when a stream continues one that broke. Workers before feature level 5 ignore it."""
 
+    @_builtins.property
+    def search(self) -> Global___LogSearch:
+        """Instead of `text`, for a search that one literal text cannot express, and for access logs. Feature level 6."""
+
     def __init__(
         self,
         *,
@@ -131,16 +136,51 @@ class LogOptions(_message.Message):
         ignore_case: _builtins.bool = ...,
         resume: Global___LogResume | None = ...,
         resumable: _builtins.bool = ...,
+        search: Global___LogSearch | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "resume", b"resume", "since", b"since", "tail", b"tail", "until", b"until"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "resume", b"resume", "search", b"search", "since", b"since", "tail", b"tail", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "archived", b"archived", "follow", b"follow", "ignore_case", b"ignore_case", "resumable", b"resumable", "resume", b"resume", "since", b"since", "streams", b"streams", "tail", b"tail", "text", b"text", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "archived", b"archived", "follow", b"follow", "ignore_case", b"ignore_case", "resumable", b"resumable", "resume", b"resume", "search", b"search", "since", b"since", "streams", b"streams", "tail", b"tail", "text", b"text", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tail: _TypeAlias = _typing.Literal["tail"]  # noqa: Y015
     _WhichOneofArgType__tail: _TypeAlias = _typing.Literal["_tail", b"_tail"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tail) -> _WhichOneofReturnType__tail | None: ...
 
 Global___LogOptions: _TypeAlias = LogOptions  # noqa: Y015
+
+@_typing.final
+class LogSearch(_message.Message):
+    """LogSearch selects the lines that match any of its texts, each in one message. LogOptions.tail counts these."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXTS_FIELD_NUMBER: _builtins.int
+    REGEX_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    regex: _builtins.bool
+    """The texts are regular expressions in RE2's syntax."""
+    before: _builtins.int
+    """Also send this many of the task's lines before each match, as far as they are within the time range."""
+    after: _builtins.int
+    """The same after each match."""
+    @_builtins.property
+    def texts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        texts: _abc.Iterable[_builtins.str] | None = ...,
+        regex: _builtins.bool = ...,
+        before: _builtins.int = ...,
+        after: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "regex", b"regex", "texts", b"texts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogSearch: _TypeAlias = LogSearch  # noqa: Y015
 
 @_typing.final
 class LogResume(_message.Message):
@@ -248,8 +288,8 @@ class LogMessage(_message.Message):
     data: _builtins.bytes
     """One line, or a part of a long one, with its newline if it had one."""
     ordinal: _builtins.int
-    """Lines that were written at once share a timestamp. This numbers those that match the streams and the text, from 1.
-    Workers before feature level 5 send 0.
+    """Lines that were written at once share a timestamp. This numbers them from 1; the numbers depend on the
+    streams and the search. Workers before feature level 5 send 0.
     """
     @_builtins.property
     def context(self) -> Global___LogContext: ...

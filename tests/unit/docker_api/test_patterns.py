@@ -2,7 +2,8 @@
 
 import pytest
 
-from flota.docker_api.re2 import Pattern, of_path
+from flota.base.patterns import Pattern
+from flota.docker_api.re2 import of_path
 
 
 def test_patterns_that_backtrack_exponentially_in_python_terminate() -> None:

@@ -1,0 +1,103 @@
+"""What all log commands do once they have resolved their argument: show the logs, or purge them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli.failures import BadFlag
+from flota.cli.output.colours import wanted
+from flota.client.errors import ClientError, Missing, Refused
+
+if TYPE_CHECKING:
+    from flota.cli.arguments.log_options import LogFlags
+    from flota.cli.session import Session
+    from flota.v1.features import Feature
+    from flota.v1.logs_pb2 import LogSelector
+    from flota.v1.objects_pb2 import Service, Task
+
+
+async def show_logs(
+    session: Session,
+    flags: LogFlags,
+    *,
+    services: Sequence[Service] = (),
+    tasks: Sequence[Task] = (),
+    stack: str = "",
+    archived: LogSelector | None = None,
+) -> None:
+    """Print the logs of the given services or tasks.
+
+    With `stack`, services added to that stack later are followed too. `archived` selects the logs of removed tasks by
+    name.
+    """
+    from flota.cli.streams.logs import Style, Writer
+    from flota.client.logs import follow
+    from flota.v1 import features
+    from flota.v1.logs_pb2 import LogSelector
+
+    options = flags.request()
+    if flags.access:
+        if tasks:
+            name = tasks[0].service_annotations.name
+            raise BadFlag(f"an access log is a service's, not a task's: flota service logs --access {name}")
+        # If no service has an access log, the leader says how to turn it on.
+        services = [one for one in services if any(route.access_log for route in one.spec.routes)] or services
+        stack, archived = "", None
+    options.archived = archived is not None
+    if flags.grep:
+        await _require(session, features.LOG_ARCHIVE if options.text else features.LOG_SEARCH)
+    slots = [*(service.spec.replicated.replicas for service in services), *(task.slot for task in tasks)]
+    style = Style(flags, colour=wanted(), slot_width=len(str(max(slots, default=0))))
+    service_ids = [service.id for service in services]
+    if stack and flags.follow:
+        from flota.client.stacks.logs import follow_stack
+
+        await follow_stack(session, stack, service_ids, options, lambda: Writer(session, style))
+        return
+    selector = LogSelector(service_ids=service_ids, task_ids=[task.id for task in tasks])
+    if archived is not None:
+        selector.MergeFrom(archived)
+    await follow(session, selector, options, Writer(session, style))
+
+
+async def _require(session: Session, feature: Feature) -> None:
+    """Raise Refused unless all managers have the feature. An earlier leader would ignore a search."""
+    from flota.v1 import features
+    from flota.v1.control_pb2 import GetClusterRequest
+
+    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+    if not features.supports(cluster, feature):
+        raise Refused(features.refusal(cluster, feature))
+
+
+async def purge_logs(session: Session, flags: LogFlags, name: str, names: LogSelector) -> None:
+    """Delete the archived logs that `names` selects, which the user has typed as `name`."""
+    from flota.specs.syntax.units import format_size
+    from flota.v1 import features
+    from flota.v1.logs_pb2 import PurgeLogsRequest
+
+    if flags.request().ListFields() or flags.form:
+        raise BadFlag(
+            "--purge deletes whole logs: it cannot be used with --grep, --since, --until, --tail, --follow, "
+            "--access or --format"
+        )
+    await _require(session, features.LOG_ARCHIVE)
+    done = await session.disks.PurgeLogs(PurgeLogsRequest(selector=names))
+    if done.deleted:
+        click.echo(f"Deleted the archived logs of {_tasks(done.deleted)}, {format_size(done.bytes)}.")
+    if done.not_archived:
+        click.echo(f"Warning: the logs of {_tasks(done.not_archived)} stay: only removed tasks are purged", err=True)
+    if done.of_other_stacks:
+        click.echo(f"Warning: the logs of {_tasks(done.of_other_stacks)} stay: they are not of your stacks", err=True)
+    if done.failed_nodes:
+        reasons = "; ".join(f"{node} ({reason})" for node, reason in sorted(done.failed_nodes.items()))
+        raise ClientError(f"archived logs of {name} may remain on {reasons}: purge again later")
+    if not done.deleted:
+        raise Missing(f"no node has archived logs of {name}")
+
+
+def _tasks(count: int) -> str:
+    return f"{count} task{'s' * (count != 1)}"

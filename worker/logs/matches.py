@@ -1,0 +1,79 @@
+"""Selects what a search returns from one log: the matching lines, their context, and the tail of these. Pure.
+
+Literal texts without context are found without parsing the other lines (search.py). Other searches see every line.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from flota.base.patterns import Pattern
+from flota.v1.logs_pb2 import LogOptions
+from flota.worker.logs.entries import LogEntry, Parser
+from flota.worker.logs.search import LineFilter, WholeLines
+
+# A line's number among those that were added, the line, and its LogMessage.ordinal.
+_Line = tuple[int, LogEntry, int]
+
+
+class Matches:
+    """Gets the lines that `source` finds within the time range, and passes each selected line to `send` once."""
+
+    def __init__(
+        self, options: LogOptions, parser: Parser, tail: int | None, send: Callable[[LogEntry, int], None]
+    ) -> None:
+        """With `tail`, only that many last matches are sent, by `release_tail`."""
+        search, ignore_case = options.search, options.ignore_case
+        literals = LineFilter(search.texts or [options.text], ignore_case=ignore_case)
+        needs_re2 = search.regex or (ignore_case and not "".join(search.texts).isascii())
+        self._literals = literals
+        self._patterns = [
+            Pattern(text, literal=not search.regex, ignore_case=ignore_case) for text in search.texts if needs_re2
+        ]
+        self.sees_all_lines = bool(needs_re2 or search.before or search.after or options.access)
+        self.source = WholeLines(parser) if self.sees_all_lines else literals
+        self._send = send
+        self._recent = deque[_Line](maxlen=search.before)
+        self._after, self._after_left = search.after, 0
+        # Each match with its context. The tail is known only at the end of the log.
+        self._held = None if tail is None else deque[list[_Line]](maxlen=tail)
+        self._added = self._sent = 0
+
+    def add(self, entry: LogEntry, ordinal: int) -> None:
+        """Take the log's next line."""
+        self._added += 1
+        line = self._added, entry, ordinal
+        if not self.sees_all_lines or self._is_match(entry):
+            self._after_left = self._after
+            if self._held is None:
+                self._send_new((*self._recent, line))
+            else:
+                self._held.append([*self._recent, line])
+        elif self._after_left:
+            self._after_left -= 1
+            if self._held is None:
+                self._send_new([line])
+            elif self._held:
+                self._held[-1].append(line)
+        self._recent.append(line)
+
+    def skip(self, entry: LogEntry) -> None:
+        """Take a line before the position of a resumed stream. If it matches, a part of its context may be due."""
+        self._after_left = self._after if self._is_match(entry) else max(0, self._after_left - 1)
+
+    def release_tail(self) -> None:
+        """Send the tail, at the end of the log. Later matches are sent at once."""
+        if self._held is not None:
+            self._send_new(line for lines in self._held for line in lines)
+            self._after_left, self._held = self._after_left if self._held else 0, None
+
+    def _is_match(self, entry: LogEntry) -> bool:
+        if not self._patterns:
+            return self._literals.has_text(entry.data)
+        content = entry.data.rstrip(b"\r\n")
+        return any(pattern.is_in(content) for pattern in self._patterns)
+
+    def _send_new(self, lines: Iterable[_Line]) -> None:
+        for number, entry, ordinal in lines:
+            if number > self._sent:
+                self._sent = number
+                self._send(entry, ordinal)
