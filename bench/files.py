@@ -28,7 +28,7 @@ _REMOVE = f"flota image rm {_IMAGE}; flota image prune --force --build-cache"
 _START = """
     printf 'FROM busybox\\nCOPY files /files\\n' >Dockerfile
     mkdir backups; printf bench | flota secret create password -
-    flota backup target create --password-secret password disk $PWD/backups
+    flota backup target create --password-secret password --swarm-backup none disk $PWD/backups
     docker-registry serve registry.yml </dev/null >/dev/null 2>&1 &
 """
 # Each row's name, setup script and measured command. All of them run on the manager.

@@ -42,6 +42,7 @@ _PHRASES = {
     "SuspendStack": "suspend or resume stack {}",
     "TransferOwnership": "transfer the schedules and followed stacks of user {}",
     "UpdateCluster": "update the swarm's settings",
+    "UndoRestore": "undo a restore with volume {}",
     "VerifyBackup": "test a backup of {}",
     "VerifyCopy": "test a copy of volume {}",
 }
@@ -66,6 +67,7 @@ _PAST = {verb: f"{verb.removesuffix('e')}ed" for verb in _REGULAR.split()} | {
     "stop": "stopped",
     "tag": "tagged",
     "transfer": "transferred",
+    "undo": "undid",
     "write": "wrote",
 }
 _VERBS = re.compile(r"^\w+|(?<= or )\w+")

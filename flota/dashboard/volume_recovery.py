@@ -81,6 +81,8 @@ async def restore(request: web.Request) -> web.StreamResponse:
             job.say(f"Volume {restored} is restored on {answer.hostname}")
         for restored, kept in sorted(answer.kept.items()):
             job.say(f"The former data of {restored} is in volume {kept}")
+        if answer.kept:
+            job.say(f"To undo this, run: flota volume backup restore --undo {min(answer.kept.values())}")
         if left := [other for other in answer.snapshot.other_volumes if other not in answer.others]:
             job.warn(f"This backup is consistent only with those of {', '.join(left)} that were taken with it")
         if answer.service_ids:

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from flota.manager.ca.service import refusing
+from flota.manager.recovery.interrupted_runs import end_interrupted_runs
 from flota.specs.services.service_tasks import has_done_its_work, is_job
 from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
@@ -19,6 +20,7 @@ from flota.v1.types_pb2 import TaskState
 def prepare_state(data: bytes, recovery: Recovery, now: float) -> bytes:
     """The serialized StoreSnapshot `data` without nodes and unfinished tasks, and with every service held."""
     state = StoreSnapshot.FromString(data)
+    end_interrupted_runs(state, now)
     nodes = [one.node for one in state.objects if one.HasField("node")]
     services = {one.service.id: one.service for one in state.objects if one.HasField("service")}
     tasks = defaultdict(list)

@@ -58,8 +58,9 @@ class Features:
         storm.flota("network", "create", "--driver", "overlay", "--opt", "encrypted", _NETWORK)
         for secret in ("secret0", "backup-password"):
             storm.flota("secret", "create", secret, f"{self._folder}/password")
-        target = ("--password-secret", "backup-password", "nas", f"{self._folder}/backups")
+        target = ("--password-secret", "backup-password", "--swarm-backup", "none", "nas", f"{self._folder}/backups")
         storm.flota("backup", "target", "create", *target)
+        storm.flota("backup", "create", "--to", "nas")
         storm.flota("user", "create", "--role", "viewer", "viewer", f"{self._folder}/viewer")
         create = ("service", "create", "--detach", "--init", "--network", _NETWORK, "--restart-delay", "1s")
         storm.flota(

@@ -190,12 +190,18 @@ class Repository:
         await self._run(["forget", "--quiet", "--prune", *limit, *selection], _LONG_TIMEOUT)
 
     async def tend(
-        self, plan: BackupPlan, made: BackUpResponse, scheduled_by: str, check: bool, full_check: bool = False
+        self,
+        plan: BackupPlan,
+        made: BackUpResponse,
+        scheduled_by: str,
+        check: bool,
+        full_check: bool = False,
+        protected: Collection[str] = (),
     ) -> None:
         """After a backup: if `check`, verify a tenth of the data, or all with `full_check`. Then apply the retention.
 
         Records the outcome in `made`. Retention applies only to backups of the same swarm and service, and of
-        the same origin or one that it continues.
+        the same origin or one that it continues. It keeps the backups whose ids are `protected`.
         """
         counts = {period: count for period in _PERIODS if (count := getattr(plan, f"keep_{period}"))}
         among = ["--host", made.snapshot.cluster_id]
@@ -210,10 +216,7 @@ class Repository:
                 made.fully_checked = full_check
             failure = "the removal of old ones failed"
             if counts and scheduled_by:
-                # After a clock was set back, restic would keep the later dates and remove the new backup.
-                later = await self._count_later(made.snapshot.id, among)
-                keep = [f"--keep-{period}={count + later}" for period, count in counts.items()]
-                await self._forget_and_prune("--group-by", "host", *among, *keep)
+                await self._apply_retention(made.snapshot.id, among, counts, protected)
         except ResticError as error:
             made.error = "; ".join(filter(None, [f"the backup is written, but {failure}: {error}", made.error]))
 
@@ -229,12 +232,24 @@ class Repository:
             return f"{CHECK_FAILED}: {error}" if await self.id() else ""
         return ""
 
-    async def _count_later(self, id: str, among: Sequence[str]) -> int:
-        """The number of selected snapshots that are dated later than this one."""
+    async def _apply_retention(
+        self, id: str, among: Sequence[str], counts: Mapping[str, int], protected: Collection[str]
+    ) -> None:
+        """Remove the selected snapshots that have expired, now that the snapshot `id` is written."""
         listed = await self._run(["--no-lock", "snapshots", "--json", *among], _STALL_TIMEOUT)
         times = {one["id"]: datetime.fromisoformat(one["time"]) for one in _parsed(listed) or ()}
-        own = next((time for other, time in times.items() if other.startswith(id)), None)
-        return sum(own is None or time > own for time in times.values())
+        # After a clock was set back, restic would keep the later dates and remove the new backup.
+        later = _count_later(id, times)
+        if len(times) <= counts.get("last", 1):
+            return
+        policy = ["--group-by", "host", *among, *(f"--keep-{unit}={count + later}" for unit, count in counts.items())]
+        if times.keys().isdisjoint(protected):
+            await self._forget_and_prune(*policy)
+            return
+        # restic can exempt snapshots only by a tag, and adding a tag would change their ids.
+        groups = _parsed(await self._run(["forget", "--dry-run", "--json", *policy], _STALL_TIMEOUT))
+        if expired := {one["id"] for group in groups for one in group["remove"] or ()} - set(protected):
+            await self._forget_and_prune("--", *sorted(expired))
 
     async def snapshots(self) -> list[BackupSnapshot]:
         """Return all snapshots, oldest first."""
@@ -313,6 +328,12 @@ def in_order(snapshots: Iterable[BackupSnapshot]) -> list[BackupSnapshot]:
         if snapshot.generation:
             by_state[snapshot.origin].append(snapshot)
     return [by_state[one.origin].popleft() if one.generation else one for one in by_time]
+
+
+def _count_later(id: str, times: Mapping[str, datetime]) -> int:
+    """The number of snapshots that are dated later than this one."""
+    own = next((time for other, time in times.items() if other.startswith(id)), None)
+    return sum(own is None or time > own for time in times.values())
 
 
 def _unexpected(finding: str) -> ResticError:

@@ -38,7 +38,7 @@ def _settings(function: F) -> F:
         click.option(
             "--swarm-backup",
             metavar="PLAN",
-            help="Also save the swarm's state: schedule=CRON,time-zone=ZONE,keep-daily=N, … (none = never).",
+            help="Backups of the swarm's state: schedule=CRON,time-zone=ZONE,keep-daily=N, … (none = never).",
         ),
         server_keys_option,
         click.option(
@@ -63,7 +63,7 @@ def _settings(function: F) -> F:
     examples=[
         "flota backup target create --password-secret backup-password nas /mnt/nas/backups",
         "flota backup target create --password-secret pw --credentials-secret keys s3 s3:https://s3.example.com/bucket",
-        "flota backup target create --password-secret pw --swarm-backup schedule=@daily,keep-daily=14 nas /mnt/nas",
+        "flota backup target create --password-secret pw --swarm-backup none usb /mnt/usb",
     ],
 )
 @_settings
@@ -73,11 +73,16 @@ def _settings(function: F) -> F:
 async def create(session: Session, /, name: str, **flags: Any) -> None:
     """Define a target. URL is /DIRECTORY, sftp://USER@HOST[:PORT]/DIRECTORY or s3:https://HOST/BUCKET[/PREFIX].
 
+    By default, the swarm's state is backed up to it soon after each change, and daily with 14 days of retention.
+
     Keep the password outside the swarm, too: no backup can be read without it.
     """
+    from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP, parse_backup
     from flota.v1.backups_pb2 import BackupTarget
 
-    await _store(session, BackupTarget(name=name), **flags)
+    await _store(
+        session, BackupTarget(name=name, swarm=parse_backup(DEFAULT_SWARM_BACKUP), swarm_by_default=True), **flags
+    )
 
 
 @target.command("update", examples=["flota backup target update --credentials-secret s3-keys-2 offsite"])
@@ -108,6 +113,7 @@ async def _store(
             setattr(changed, field, text)
     if server_keys is not None:
         changed.server_keys = server_keys.read(_MAX_KEYS)
+    changed.swarm_by_default &= swarm_backup is None
     if swarm_backup in ("", "none"):
         changed.ClearField("swarm")
     elif swarm_backup is not None:

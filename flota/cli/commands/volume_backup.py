@@ -28,7 +28,7 @@ from flota.cli.volumes import backups
 from flota.client import lookup
 
 if TYPE_CHECKING:
-    from flota.v1.backups_pb2 import BackupLocation
+    from flota.v1.backups_pb2 import BackupLocation, RestoreVolumeResponse
 
 _volume = click.argument("volume", shell_complete=completion.volumes)
 _reader = click.option(
@@ -146,6 +146,7 @@ async def ls(
     "--set", "whole_set", is_flag=True, help="Also restore the volumes that were backed up together with VOLUME."
 )
 @click.option("--in-place", is_flag=True, help="Replace VOLUME's data and restart its tasks. The former data is kept.")
+@click.option("--undo", is_flag=True, help="Undo a restore in place. VOLUME is the one that keeps the former data.")
 @wait_limit_option
 @_volume
 @click.argument("name", required=False, default="", metavar="[NEW_VOLUME]")
@@ -159,17 +160,26 @@ async def restore(
     node: str,
     whole_set: bool,
     in_place: bool,
+    undo: bool,
     limit: float | None,
 ) -> None:
     """Restore a backup of VOLUME into a new volume, or with --in-place into VOLUME itself.
 
     Without NEW_VOLUME, the volume gets its old name, which must be unused: restore into another swarm, or remove the
     lost node first. Only --in-place changes an existing volume: its tasks stop once the backup is downloaded, the
-    former data becomes the volume VOLUME.replaced-TIME, and the tasks start again.
+    former data becomes the volume VOLUME.replaced-TIME, the tasks start again, and VOLUME is backed up.
     """
-    from flota.cli.interrupts import wait_limit
-    from flota.v1.backups_pb2 import RestoreVolumeRequest
+    from flota.cli.failures import BadFlag
+    from flota.v1.backups_pb2 import RestoreVolumeRequest, UndoRestoreRequest
 
+    if undo:
+        if name or target or id or node:
+            raise BadFlag("--undo cannot be combined with --from, --backup, --node or NEW_VOLUME")
+        answer = await session.backups.UndoRestore(UndoRestoreRequest(name=volume))
+        for restored in sorted(answer.kept):
+            click.echo(f"Volume {restored} on {answer.hostname} has the data that it had before the restore.")
+        await _finish_in_place(session, answer, limit)
+        return
     location = await _location(session, target, volume, node)
     request = RestoreVolumeRequest(
         location=location, snapshot_id=id, name=name or volume, whole_set=whole_set, in_place=in_place
@@ -177,17 +187,28 @@ async def restore(
     answer = await session.backups.RestoreVolume(request)
     for restored, snapshot in ((request.name, answer.snapshot), *sorted(answer.others.items())):
         click.echo(f"Volume {restored} restored on {answer.hostname} from backup {backups.described(snapshot)}.")
+        if snapshot.test_state == snapshot.TEST_STATE_FAILED:
+            click.echo(f"flota: warning: backup {snapshot.id[:8]} has failed its restore test", err=True)
     if left := [other for other in answer.snapshot.other_volumes if other not in answer.others]:
         click.echo(
             f"flota: warning: this backup was taken with {', '.join(left)}, and is consistent only with the backups "
             f"of set {answer.snapshot.set_id}, which `--set` restores and `volume backup ls --format json` shows",
             err=True,
         )
+    if answer.kept:
+        await _finish_in_place(session, answer, limit)
+
+
+async def _finish_in_place(session: Session, answer: RestoreVolumeResponse, limit: float | None) -> None:
+    from flota.cli.interrupts import wait_limit
+
     for restored, kept in sorted(answer.kept.items()):
         click.echo(f"The former data of {restored} is in volume {kept}.")
+    click.echo(f"To undo this, run: flota volume backup restore --undo {min(answer.kept.values())}")
     if answer.service_ids:
         async with wait_limit(limit, "the restart of the tasks", "flota service ls"):
             await _wait_for_restart(session, answer.service_ids)
+    await backups.wait_for_backups(session, answer.kept)
 
 
 async def _wait_for_restart(session: Session, service_ids: Sequence[str]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -33,6 +33,8 @@ SNAPSHOT_FILTERS = ("id", "node", "kind")
 STATUS_FILTERS = ("volume", "target", "node", "state")
 _SHORT_ID = 8
 _SNAPSHOT = ("ID", "Created", "Size", "Node", "Kind", "Origin")
+# Seconds for which a restore in place waits for the backups that follow it, and between its checks.
+_BACKUP_TIMEOUT, _POLL_INTERVAL = 60.0, 0.5
 _STATUS = ("Volume", "Target", "Node", "Schedule", "Last", "Next", "State", "Verified")
 
 
@@ -48,6 +50,9 @@ def _row(snapshot: BackupSnapshot) -> dict[str, str]:
         "Origin": snapshot.origin.partition(".")[0],
         "Swarm": snapshot.cluster_id,
         "Set": snapshot.set_id,
+        "Test": {snapshot.TEST_STATE_PASSED: "passed", snapshot.TEST_STATE_FAILED: "failed"}.get(
+            snapshot.test_state, ""
+        ),
     }
 
 
@@ -101,6 +106,25 @@ async def create(session: Session, request: BackUpRequest, form: str | None) -> 
         raise CommandFailed("; ".join(errors))
 
 
+async def wait_for_backups(session: Session, volumes: Collection[str]) -> None:
+    """Wait for the backups that follow a restore in place, and warn of those that fail or take long."""
+    import asyncio
+
+    from google.protobuf.empty_pb2 import Empty
+
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + _BACKUP_TIMEOUT
+    while True:
+        statuses = (await session.backups.ListBackupStatuses(Empty())).statuses
+        unsaved = [one for one in statuses if one.volume in volumes and one.unsaved_restore]
+        if all(one.failures for one in unsaved) or clock() >= deadline:
+            break
+        await asyncio.sleep(_POLL_INTERVAL)
+    for one in unsaved:
+        why = f"failed, and will be retried: {one.error}" if one.failures else "continues in the background"
+        click.echo(f"flota: warning: the backup of the restored volume {one.volume} to {one.target} {why}", err=True)
+
+
 async def remove(session: Session, location: BackupLocation, ids: Sequence[str]) -> None:
     """Delete backups and print their ids."""
     from flota.v1.backups_pb2 import RemoveBackupsRequest
@@ -111,8 +135,10 @@ async def remove(session: Session, location: BackupLocation, ids: Sequence[str])
 
 def print_snapshots(snapshots: Iterable[BackupSnapshot], form: str | None, quiet: bool, filters: Filters) -> None:
     """One row for each backup."""
-    columns = [Column(field, field.upper()) for field in _SNAPSHOT]
-    print_rows(columns, filters.rows(map(_row, snapshots)), form, quiet, {"Swarm": "SWARM", "Set": "SET"})
+    rows = list(filters.rows(map(_row, snapshots)))
+    fields = (*_SNAPSHOT, "Test") if any(row["Test"] for row in rows) else _SNAPSHOT
+    columns = [Column(field, field.upper()) for field in fields]
+    print_rows(columns, rows, form, quiet, {"Swarm": "SWARM", "Set": "SET", "Test": "TEST"})
 
 
 async def print_statuses(
@@ -141,6 +167,8 @@ async def print_statuses(
         }
         for one in (await session.backups.ListBackupStatuses(Empty())).statuses
         if target in ("", one.target) and node_id in ("", one.only_node_id or one.node_id) and (one.volume or not quiet)
+        # Scripts that have asked for no backup of the swarm expect only volumes.
+        if not (one.by_default and form)
     ]
     print_rows(
         [Column(field, field.upper()) for field in (*_STATUS, "Error")], filters.rows(rows), form, quiet, key="Volume"

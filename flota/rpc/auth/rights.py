@@ -46,7 +46,7 @@ VolumeCopies/PromoteVolume
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
 Control/RebootNodes Control/CancelReboots
 NodeDisks/PruneImages NodeDisks/PruneBuildCache NodeDisks/BuildImage
-Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume
+Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume Backups/UndoRestore
 Recoveries/PlanRecovery Recoveries/RecoverVolume Recoveries/StartRecoveredServices
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
 NodeUpgrades/GetPackage NodeUpgrades/PutPackage NodeUpgrades/CopyPackage

@@ -10,6 +10,7 @@ from flota.specs.syntax.pairs import read_pairs
 from flota.specs.syntax.units import duration_message, format_duration, nanoseconds_of, parse_duration
 from flota.v1.specs_pb2 import BackupPlan
 
+DEFAULT_SWARM_BACKUP = "schedule=@daily,keep-daily=14"
 MAX_KEPT = 100_000
 PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 _KEYS = tuple(field.name.replace("_", "-") for field in BackupPlan.DESCRIPTOR.fields)

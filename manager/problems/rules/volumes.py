@@ -3,6 +3,7 @@
 from flota.manager.problems.model import (
     ADVICE,
     CRITICAL,
+    SWARM,
     WARNING,
     AsyncFindings,
     Code,
@@ -15,12 +16,14 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.problems.rules.stalls import STALL_TIMEOUT
+from flota.manager.volumes.backups.verification import open_failure
 from flota.manager.volumes.copies.plan import is_wanted_copied
 from flota.manager.volumes.homes import awaited_copies
 from flota.manager.volumes.moves.groups import is_wanted
 from flota.specs.node_names import node_name
 from flota.specs.volumes import backup_status
 from flota.specs.volumes.backup_rules import are_one_set
+from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import lasting_volumes, may_be_local, written_alone
 from flota.v1.objects_pb2 import Service, VolumeHome, VolumeMove
@@ -58,7 +61,8 @@ BACKUP_FAILED = Code(
     "backup-failed",
     "backup",
     CRITICAL,
-    meaning="The last backup of a volume or of the swarm has failed, or its repository is not at the target.",
+    meaning="The last backup of a volume or of the swarm has failed, or its repository is not at the target. It is a "
+    "warning if only a backup after a change has failed, or if the default backup of the swarm has never worked.",
     remedy="Remove the cause that the problem names, and make a backup with the command that it prints.",
     short_id=True,
 )
@@ -79,7 +83,7 @@ BACKUP_TEST_FAILED = Code(
     meaning="The last restore test of a volume's backup has failed, or no node could run it. The service may not come "
     "back from its backups.",
     remedy="Remove the cause that the problem names, make a new backup if the data was at fault, and run the test with "
-    "the command that the problem prints. Only a test that passes clears the problem.",
+    "the command that the problem prints. A [weaker test](backups.md#test-results) does not clear the problem.",
 )
 COPY_TEST_FAILED = Code(
     "volume-copy-test-failed",
@@ -121,6 +125,15 @@ BACKUP_WARNING = Code(
     ADVICE,
     meaning="The last backup has a warning, for example because it is empty or files changed while they were read.",
     remedy="`flota volume backup ls` shows all backups. The problem clears with the next backup that has no warning.",
+)
+SWARM_BACKUP_MISSING = Code(
+    "swarm-backup-missing",
+    "backup",
+    WARNING,
+    meaning="Volumes are backed up, but no target has a backup of the swarm's own state, or a plan for one. "
+    "`flota recover` needs that backup.",
+    remedy="Give a target a plan with `flota backup target update --swarm-backup`. If you save the state in another "
+    "way, acknowledge this problem.",
 )
 UNPROTECTED = Code(
     "volume-unprotected",
@@ -204,11 +217,27 @@ async def backups(view: View) -> AsyncFindings:
             code = BACKUP_DAMAGED if status.damage else BACKUP_FAILED if status.error else BACKUP_OVERDUE
             if status.damage:
                 fix = fix.replace(" --to ", " --new-repository --to ", 1)
-            yield code.problem(subject, text, f"{_BEFORE_BACKUP[code]}, then: {fix}")
+            is_extra = status.failed_after_change or (status.by_default and not status.HasField("last"))
+            severity = WARNING if code is BACKUP_FAILED and is_extra else code.severity
+            yield code.problem(subject, text, f"{_BEFORE_BACKUP[code]}, then: {fix}", severity=severity)
         elif status.HasField("before_shrinking"):
             yield BACKUP_SHRUNK.problem(subject, warning, f"check the data; if the size is right: {fix}")
         else:
             yield BACKUP_WARNING.problem(subject, warning, "flota volume backup ls")
+
+
+@whole_swarm("backup_status", "backup_target")
+def swarm_backup(view: View) -> Findings:
+    store = view.store
+    if any(target.swarm.schedule for target in store.backup_targets):
+        return
+    saved = [one for one in store.backup_statuses if one.HasField("last") or (one.volume and one.schedule)]
+    # The state in a swarm's first backup does not list that backup.
+    recovered_from = store.backup_targets.by_name(store.cluster.recovery.target) if store.cluster else None
+    if saved and all(one.volume for one in saved) and recovered_from is None:
+        text = "the swarm has backups of volumes but no backup of its own, which `flota recover` needs"
+        fix = f"flota backup target update --swarm-backup {DEFAULT_SWARM_BACKUP} {min(one.target for one in saved)}"
+        yield SWARM_BACKUP_MISSING.problem(SWARM, text, fix)
 
 
 @whole_swarm("backup_status", "service")
@@ -221,7 +250,9 @@ async def restore_tests(view: View) -> AsyncFindings:
                 f"the restore test of volume {status.volume} from {status.target} failed: {status.restore_test.error}"
             )
             place = f" --node {node_name(node)}" if node is not None else ""
-            fix = f"remove the cause, then: flota volume backup verify --from {status.target}{place} {status.volume}"
+            failure = open_failure(status)
+            options = f"--from {status.target}{place}{' --command COMMAND' if failure and failure.custom else ''}"
+            fix = f"remove the cause, then: flota volume backup verify {options} {status.volume}"
             subject = Subject("volume", status.volume, status.id, owner.stack, owner.muted)
             yield BACKUP_TEST_FAILED.problem(subject, text, fix)
 

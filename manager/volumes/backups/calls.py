@@ -17,7 +17,7 @@ from flota.manager.store import ReadTables, Transaction, WatchClosed
 from flota.manager.volumes import homes, lineages
 from flota.manager.volumes.backups import in_place, ownership
 from flota.manager.volumes.backups.finder import Finder, not_found, restore_request, services_of
-from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
+from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs, Cause
 from flota.manager.volumes.backups.restore_tests import RestoreTests, copied_group
 from flota.manager.volumes.backups.series import on_request, planned, running_task
 from flota.manager.volumes.copies.plan import is_ready, may_run
@@ -43,6 +43,7 @@ from flota.v1.backups_pb2 import (
     RestoreVolumeRequest,
     RestoreVolumeResponse,
     SetBackupTargetRequest,
+    UndoRestoreRequest,
     VerifyRequest,
     VerifyResponse,
 )
@@ -98,7 +99,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
             if running_task(series, self._store) is None:
                 raise FailedPrecondition(f"no task runs with volume {location.volume}, so no command can be run")
         series = replace(series, plan=_with_options(series.plan, options))
-        made = await self._jobs.back_up(series, scheduled=False, new_repository=request.new_repository)
+        made = await self._jobs.back_up(series, Cause.REQUEST, request.new_repository)
         made.target = target.name
         return made
 
@@ -154,6 +155,12 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
             await self._until_reported(new_name, node)
         await self._store.update(lambda tx: _take_homes(tx, names, node))
         return answer
+
+    async def UndoRestore(self, request: UndoRestoreRequest, context: Any) -> RestoreVolumeResponse:
+        """Raises InvalidArgument, NotFound, FailedPrecondition."""
+        _check_name(request.name)
+        await self._store.catch_up()
+        return await in_place.undo(self._jobs, request.name)
 
     async def restore_on_node(self, location: BackupLocation, snapshot_id: str, name: str) -> BackupSnapshot:
         """Restore and return one backup, ignoring volumes on other nodes. Raises the same errors as RestoreVolume."""

@@ -8,6 +8,7 @@ from flota.base.restic.repository import choose
 from flota.manager.operations.backup_targets import repository_of
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
+from flota.manager.volumes.backups import verification
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.users import services_naming
 from flota.rpc.errors import FailedPrecondition, NotFound
@@ -24,9 +25,14 @@ class Finder:
         self._jobs = jobs
 
     async def list(self, node: Node, target: BackupTarget, volume: str) -> Sequence[BackupSnapshot]:
-        """Return the volume's backups, oldest first."""
+        """Return the volume's backups, oldest first, with the results of their restore tests."""
         repository = repository_of(self._jobs.store, target, volume)
         answer = await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ListSnapshots", repository, ListBackupsResponse)
+        results = [
+            one for status in self._jobs.store.backup_statuses if status.volume == volume for one in status.test_results
+        ]
+        for snapshot in answer.snapshots:
+            snapshot.test_state = verification.state_of(snapshot.id, results)
         return answer.snapshots
 
     @asynccontextmanager

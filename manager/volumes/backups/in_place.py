@@ -1,6 +1,6 @@
 """Restores volumes in place (docs/internals/volumes.md).
 
-    download into NAME.restored-ID ──► VolumeHome.restore is active ──► tasks stop ──► swap ──► tasks start
+    download into NAME.restored-ID ──► VolumeHome.restore is active ──► tasks stop ──► swap ──► tasks start, backup
 
 The RPC downloads while the tasks still run, and a repeated RPC reuses complete downloads. All later steps are recorded
 in the store, so the leader's loop finishes them even if the caller, the leader or the worker fails.
@@ -23,10 +23,11 @@ from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.moves.groups import Group, groups_on, is_wanted
 from flota.manager.volumes.moves.readers import is_global_reader, replace_readers
 from flota.manager.volumes.moves.writes import replace_tasks
-from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.specs.node_names import node_name
+from flota.specs.recovery import is_isolated
 from flota.v1 import features
-from flota.v1.backups_pb2 import BackupSnapshot, BackupTarget, RestoreVolumeRequest, RestoreVolumeResponse
+from flota.v1.backups_pb2 import BackupTarget, RestoreVolumeRequest, RestoreVolumeResponse
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Node, VolumeHome, VolumeRestore
 from flota.v1.task_states import is_terminal
@@ -34,6 +35,7 @@ from flota.v1.volume_moves import is_unfinished
 
 # Seconds between checks whether the tasks have stopped.
 _POLL_INTERVAL = 0.2
+_KEPT = ".replaced-"
 
 
 async def restore(jobs: BackupJobs, target: BackupTarget, request: RestoreVolumeRequest) -> RestoreVolumeResponse:
@@ -50,7 +52,8 @@ async def restore(jobs: BackupJobs, target: BackupTarget, request: RestoreVolume
         if not request.snapshot_id:
             for name, backup in found.items():
                 ownership.check_readers({name: backup}, services_of(name, store), store, ownership.FOR_RESTORE)
-        wanted = _plan(found, node, jobs.clock.now())
+        downloads = {name: f"{name}.restored-{backup.id[:8]}" for name, backup in found.items()}
+        wanted = _plan(downloads, node, jobs.clock.now())
         if active is not None and [one.restored for one in active.swaps] == [one.restored for one in wanted.swaps]:
             # The command was interrupted, and is run again.
             wanted = active
@@ -62,20 +65,52 @@ async def restore(jobs: BackupJobs, target: BackupTarget, request: RestoreVolume
                     await jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", download, Empty)
             await store.update(lambda tx: _begin(tx, wanted, node))
     await _until_finished(wanted, store)
+    answer = _response(wanted, node, store)
+    answer.MergeFrom(RestoreVolumeResponse(snapshot=found.pop(volume), others=found))
+    return answer
+
+
+async def undo(jobs: BackupJobs, kept: str) -> RestoreVolumeResponse:
+    """Put back the data in `kept`, and in the other volumes of its restore. Raises FlotaError, StoreError."""
+    store, (volume, _, suffix) = jobs.store, kept.rpartition(_KEPT)
+    if not volume:
+        raise InvalidArgument.of("volume", kept, f"the name VOLUME{_KEPT}TIME that the restore has printed is needed")
+    if (node := next(iter(store.nodes.by("volume", kept)), None)) is None:
+        raise NotFound(f"no such volume: {kept}")
+    if not features.supports(store.cluster, features.UNDONE_RESTORES):
+        raise FailedPrecondition(features.refusal(store.cluster, features.UNDONE_RESTORES))
+    if not features.supports(node, features.UNDONE_RESTORES):
+        raise FailedPrecondition(features.node_refusal(node, features.UNDONE_RESTORES))
+    if lineages.reported(node, volume) is None:
+        raise FailedPrecondition(f"volume {volume} is not on {node_name(node)}, which has {kept}: first move it there")
+    names = {one.name for one in node.description.volumes if one.name.endswith(_KEPT + suffix)}
+    swaps = (swap for home in store.volume_homes.by("name", volume) for swap in home.restore.swaps)
+    if missing := [one.kept for one in swaps if one.kept.endswith(_KEPT + suffix) and one.kept not in names]:
+        raise FailedPrecondition(f"volume {kept} is consistent only with {missing[0]}, which is missing")
+    for name in sorted(names):
+        for service in services_of(name, store):
+            raise FailedPrecondition(f"volume {name} is in use by service {service.spec.annotations.name}")
+    sources = {name.removesuffix(_KEPT + suffix): name for name in sorted(names)}
+    wanted = _plan(sources, node, jobs.clock.now(), is_undo=True)
+    await store.update(lambda tx: _begin(tx, wanted, node))
+    await _until_finished(wanted, store)
+    return _response(wanted, node, store)
+
+
+def _response(restore: VolumeRestore, node: Node, tables: ReadTables) -> RestoreVolumeResponse:
     return RestoreVolumeResponse(
-        snapshot=found.pop(volume),
-        others=found,
         hostname=node_name(node),
-        kept={swap.name: swap.kept for swap in wanted.swaps},
-        service_ids=sorted({one.id for swap in wanted.swaps for one in services_of(swap.name, store)}),
+        kept={swap.name: swap.kept for swap in restore.swaps},
+        service_ids=sorted({one.id for swap in restore.swaps for one in services_of(swap.name, tables)}),
     )
 
 
-def _plan(backups: Mapping[str, BackupSnapshot], node: Node, now: float) -> VolumeRestore:
+def _plan(sources: Mapping[str, str], node: Node, now: float, is_undo: bool = False) -> VolumeRestore:
+    """`sources` maps each volume to the volume whose data it gets."""
     restore = VolumeRestore(id=new_id(), active=True, node_id=node.id)
     suffix = f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(now))}-{restore.id[-4:]}"
-    for name, backup in backups.items():
-        restore.swaps.add(name=name, restored=f"{name}.restored-{backup.id[:8]}", kept=f"{name}.replaced-{suffix}")
+    for name, source in sources.items():
+        restore.swaps.add(name=name, restored=source, kept=f"{name}{_KEPT}{suffix}", undo=is_undo)
     return restore
 
 
@@ -145,7 +180,7 @@ async def _until_finished(restore: VolumeRestore, store: Store) -> None:
         raise Unavailable("the volume was removed or restored again meanwhile: see `flota volume ls`")
     if error := stored[0].restore.error:
         restored = ", ".join(swap.restored for swap in restore.swaps)
-        raise FailedPrecondition(f"the restore was abandoned: {error}; the downloaded backup is left in {restored}")
+        raise FailedPrecondition(f"the restore was abandoned: {error}; its data is left in {restored}")
 
 
 class InPlaceRestores(KeyedController[str]):
@@ -212,4 +247,17 @@ def _finish(tx: Transaction, restore: VolumeRestore, error: str, now: float) -> 
             # Raise the epoch, so that copies of the former data rank as older than copies of the restored data.
             changed.epoch += 1
             replace_readers(tx, home.node_id, [home.name], f"volume {home.name} was restored", now)
+            _request_backups(tx, home)
         tx.update(changed)
+
+
+def _request_backups(tx: Transaction, home: VolumeHome) -> None:
+    """Have the volume backed up to all its targets, whose newest backups hold the data that the user has replaced."""
+    if any(map(is_isolated, tx.clusters)):
+        return
+    for stored in list(tx.backup_statuses):
+        is_used = stored.HasField("last") or stored.service
+        if stored.volume == home.name and stored.only_node_id in ("", home.node_id) and is_used:
+            status = copy.deepcopy(stored)
+            status.unsaved_restore, status.failures = home.restore.id, 0
+            tx.update(status)

@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
+from enum import Enum, auto
+from functools import partial
 from weakref import WeakValueDictionary
 
 import structlog
@@ -21,19 +23,35 @@ from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations.backup_targets import find_target, repository_of
 from flota.manager.store import Store, StoreError, Transaction, WatchClosed
 from flota.manager.volumes import lineages
-from flota.manager.volumes.backups import statuses
+from flota.manager.volumes.backups import statuses, verification
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.series import Series, planned, running_task, same_set
+from flota.manager.volumes.backups.state_digest import StateDigest
 from flota.manager.volumes.users import services_naming
 from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.v1 import features
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupUsers, SaveVolumeRequest
 from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.objects_pb2 import VolumeMove
+from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import NodeState
 
 NODE_SERVICE = "/flota.v1.NodeBackups/"
 _HANDOVER = (VolumeMove.PHASE_STOPPING, VolumeMove.PHASE_ARRIVED)
 _log = structlog.get_logger("backups")
+# The swarm's backups after changes have a retention of their own, so that they never displace scheduled ones.
+_CHANGES_PLAN, _KEPT_CHANGES = "changes", 5
+# Seconds for which the backup after a restore waits for a task that can run the plan's commands.
+_TASK_TIMEOUT = 30.0
+
+
+class Cause(Enum):
+    """Why a backup is made."""
+
+    REQUEST = auto()
+    SCHEDULE = auto()
+    # The swarm's state has changed, or the volume was restored in place.
+    CHANGE = auto()
 
 
 class BackupJobs:
@@ -52,6 +70,15 @@ class BackupJobs:
         self._swarm_file, self._images = swarm_file, images
         self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
         self._running: Counter[str] = Counter()
+        self._digest = StateDigest(store)
+        # The ids of the backups whose restore tests are running. Retention keeps them, since they may pass.
+        self.under_test: list[str] = []
+
+    async def state_digest(self) -> str:
+        """The digest of the swarm's state; empty if its changes are not backed up."""
+        is_planned = any(target.swarm.schedule for target in self.store.backup_targets)
+        is_supported = features.supports(self.store.cluster, features.BACKUPS_AFTER_CHANGES)
+        return await self._digest.current() if is_planned and is_supported else ""
 
     def is_running(self, id: str) -> bool:
         """Whether a job of this series runs, or waits for its repository."""
@@ -69,7 +96,7 @@ class BackupJobs:
                 await stack.enter_async_context(self.turn(target, volume))
             yield
 
-    async def back_up(self, series: Series, scheduled: bool, new_repository: bool = False) -> BackUpResponse:
+    async def back_up(self, series: Series, cause: Cause, new_repository: bool = False) -> BackUpResponse:
         """Back up the series together with the rest of its set.
 
         A FlotaError is recorded in the status and then raised.
@@ -80,25 +107,66 @@ class BackupJobs:
         running = Counter(one.id for one in members)
         self._running += running
         try:
+            if cause is not Cause.REQUEST and await self._yields_target(series):
+                return BackUpResponse()
+            if cause is Cause.CHANGE and any(one.plan.before or one.plan.after for one in members):
+                await self._wait_for_task(series)
             async with self.turns(series.plan.to, (one.volume for one in members)):
                 node_id = (await self._after_handover(series, home_id)).node_id
                 members = [replace(one, node_id=node_id) for one in members]
-                requests = [self._request(one, scheduled, new_repository) for one in members]
+                requests = [self._request(one, cause, new_repository) for one in members]
+                # Read these first: the backup may lack a change that is made while it runs.
+                changes = [await self._latest_change(one) for one in members]
                 made = await self._save(node_id, requests)
                 if missing := [one.volume for one in members[1:] if one.volume not in made.others]:
                     raise FailedPrecondition(f"the node cannot back up {missing[0]} under the same freeze: upgrade it")
-                for one, request in zip(members, requests, strict=True):
-                    await self._note_backup(one, request, made if one is members[0] else made.others[one.volume])
+                for one, request, change in zip(members, requests, changes, strict=True):
+                    own = made if one is members[0] else made.others[one.volume]
+                    await self._note_backup(one, request, own, cause, change)
                 return made
         except FlotaError as error:
             why = str(error)
             _log.warning("a backup failed", volume=series.volume, target=series.plan.to, reason=why)
             with suppress(StoreError, FlotaError):
                 for one in members:
-                    await self.note(one, lambda status, now: statuses.note_failure(status, why, now))
+                    await self.note(one, partial(_note_failure, why, cause))
             raise
         finally:
             self._running -= running
+
+    async def _yields_target(self, series: Series) -> bool:
+        """Remove a default plan if only other swarms have saved their state at its target. Returns whether it did.
+
+        Such a target was added to restore from it, and its own swarm's backups must remain the obvious ones to recover.
+        """
+        if not series.by_default or self._status(series).HasField("last") or (cluster := self.store.cluster) is None:
+            return False
+        target = find_target(self.store, series.plan.to)
+        try:
+            swarms = {one.cluster_id for one in await Repository(repository_of(self.store, target, "")).snapshots()}
+        except (ResticError, OSError) as error:
+            raise FailedPrecondition(str(error)) from None
+        if not swarms or cluster.id in swarms:
+            return False
+        changed = copy.deepcopy(target)
+        changed.ClearField("swarm")
+        changed.swarm_by_default = False
+        await self.store.update(lambda tx: tx.update(changed) if tx.backup_targets.get(target.id) == target else None)
+        _log.warning("the swarm is not backed up to a target of another swarm", target=target.name)
+        return True
+
+    async def _wait_for_task(self, series: Series) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_TASK_TIMEOUT):
+                while running_task(series, self.store) is None:
+                    with suppress(WatchClosed), self.store.watch("task") as changes:
+                        await changes.next()
+
+    def _status(self, series: Series) -> BackupStatus:
+        return self.store.backup_statuses.get(series.id) or BackupStatus()
+
+    async def _latest_change(self, series: Series) -> str:
+        return self._status(series).unsaved_restore if series.volume else await self.state_digest()
 
     async def _after_handover(self, series: Series, home_id: str) -> Series:
         """Wait for a move or restore that has stopped the tasks, and return the series on its volume's current home.
@@ -122,22 +190,33 @@ class BackupJobs:
 
         await self.store.update(write)
 
-    async def _note_backup(self, series: Series, request: SaveVolumeRequest, made: BackUpResponse) -> None:
+    async def _note_backup(
+        self, series: Series, request: SaveVolumeRequest, made: BackUpResponse, cause: Cause, saved_change: str
+    ) -> None:
         node_id, reported = series.node_id or self.own_node_id, copy.deepcopy(made)
 
         def change(status: BackupStatus, now: float) -> None:
             # A transaction may run more than once.
             made.CopyFrom(reported)
-            statuses.note_backup(status, made, node_id, request.repository.url, request.check, now)
+            statuses.note_backup(
+                status, made, node_id, request.repository.url, request.check, now, cause is Cause.CHANGE
+            )
+            status.by_default &= cause is not Cause.REQUEST
+            if not series.volume:
+                # After an error, such as a missing image, the backup is repeated.
+                status.state_digest = "" if reported.error else saved_change
+            elif status.unsaved_restore == saved_change:
+                status.unsaved_restore = ""
 
         await self.note(series, change)
 
-    def _request(self, series: Series, scheduled: bool, new_repository: bool) -> SaveVolumeRequest:
+    def _request(self, series: Series, cause: Cause, new_repository: bool) -> SaveVolumeRequest:
         assert self.store.cluster is not None
         lineages.check_storage(series.volume, series.node_id, self.store)
         target, now = find_target(self.store, series.plan.to), self.clock.now()
         status = statuses.current(self.store.backup_statuses.get(series.id), series, now)
-        task, full_check = running_task(series, self.store), statuses.needs_full_check(status, scheduled, now)
+        task, scheduled = running_task(series, self.store), cause is Cause.SCHEDULE
+        full_check = cause is not Cause.CHANGE and statuses.needs_full_check(status, scheduled, now)
         owner = series.service.spec.annotations.name if series.service is not None else "" if series.volume else "swarm"
         request = SaveVolumeRequest(
             repository=repository_of(self.store, target, series.volume),
@@ -148,17 +227,28 @@ class BackupJobs:
             check=full_check or (scheduled and statuses.needs_check(status, now)),
             full_check=full_check,
             lost_hosts=self._lost_hosts(status),
+            protected_ids=sorted({*verification.protected(status), *self.under_test}),
             users=BackupUsers(services=services_naming({series.volume}, self.store.services, None).get(series.volume)),
         )
-        if status.damage:
+        if cause is Cause.CHANGE and not series.volume:
+            request.scheduled_by = _CHANGES_PLAN
+            request.plan.CopyFrom(BackupPlan(keep_last=min(series.plan.keep_last or _KEPT_CHANGES, _KEPT_CHANGES)))
+        if status.damage or self._cannot_protect(status, series.node_id):
             # The older backups may be the only ones that can still be restored.
-            for field, _ in series.plan.ListFields():
+            for field, _ in request.plan.ListFields():
                 if field.name.startswith("keep_"):
                     request.plan.ClearField(field.name)  # type: ignore[arg-type]
         if not new_repository:
             node_id, known = series.node_id or self.own_node_id, self.store.backup_statuses
             request.expected.ids.update(statuses.expected_repositories(series, target, node_id, known))
         return request
+
+    def _cannot_protect(self, status: BackupStatus, node_id: str) -> bool:
+        """Whether tests fail, and an earlier release either ran the last one that passed or applies the retention."""
+        if not (status.restore_test.error and status.restore_test.HasField("passed_at")):
+            return False
+        node = self.store.nodes.get(node_id)
+        return not (verification.protected(status) and features.supports(node, features.PROTECTED_BACKUPS))
 
     def _lost_hosts(self, status: BackupStatus) -> list[str]:
         """Return the hostnames of the nodes that are down, and of the last backup's node if it was removed."""
@@ -200,3 +290,8 @@ class BackupJobs:
         if self._images is not None:
             await self._images.tend(request, made)
         return made
+
+
+def _note_failure(error: str, cause: Cause, status: BackupStatus, now: float) -> None:
+    statuses.note_failure(status, error, now, cause is Cause.CHANGE)
+    status.by_default &= cause is not Cause.REQUEST

@@ -1,10 +1,11 @@
-"""The leader's loops that start scheduled backups and restore tests, and keep a BackupStatus for each series.
+"""The leader's loops that start backups and restore tests, and keep a BackupStatus for each series.
 
 The status records the due times, so a new leader runs a missed or interrupted job once.
 """
 
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from weakref import WeakValueDictionary
 
 from flota.base.fairness import FairLimiter
@@ -12,9 +13,9 @@ from flota.manager.clock import seconds
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, StoreError, Transaction
 from flota.manager.volumes.backups import statuses
-from flota.manager.volumes.backups.jobs import BackupJobs
+from flota.manager.volumes.backups.jobs import BackupJobs, Cause
 from flota.manager.volumes.backups.restore_tests import RestoreTestFailed, RestoreTests
-from flota.manager.volumes.backups.series import Series, planned
+from flota.manager.volumes.backups.series import Series, on_request, planned
 from flota.rpc.errors import FlotaError
 from flota.v1.backups_pb2 import BackupStatus
 
@@ -40,6 +41,7 @@ class BackupLoop(KeyedController[str]):
         super().__init__(jobs.store, jobs.clock)
         self._jobs = jobs
         self._series: Mapping[str, Series] = {}
+        self._state_digest = ""
         # A node's limiter exists only while a job holds it or waits for it.
         self._limiters = WeakValueDictionary[str, FairLimiter]()
 
@@ -56,14 +58,14 @@ class BackupLoop(KeyedController[str]):
     async def _reconcile(self, key: str) -> float | None:
         if key == _PLANNING:
             return await self._plan()
-        if (series := self._series.get(key)) is None or not self._is_due(key):
+        if (series := self._series.get(key)) is None or self._cause(key) is None:
             return None
         limiter = self._limiters.setdefault(series.node_id, FairLimiter(_MAX_JOBS_PER_NODE))
         async with limiter.slot(series.owner):
             # The plan may have changed, or the volume may have moved, during the wait for a slot.
-            current = planned(self._store).get(key)
-            if current is not None and current.node_id == series.node_id and self._is_due(key):
-                await self._jobs.back_up(current, scheduled=True)
+            current = self._all_series().get(key)
+            if current is not None and current.node_id == series.node_id and (cause := self._cause(key)):
+                await self._jobs.back_up(current, cause)
         return None
 
     async def _plan(self) -> float | None:
@@ -72,21 +74,44 @@ class BackupLoop(KeyedController[str]):
         # Backups that are already due still start if the statuses cannot be written. The next poll writes them.
         with suppress(StoreError, FlotaError):
             await self._store.update(self._write_statuses)
-        self._series = planned(self._store)
+        self._state_digest = await self._jobs.state_digest()
+        self._series = self._all_series()
         now = self._clock.now()
         next_check = now + _POLL_INTERVAL
         for status in sorted(self._store.backup_statuses, key=lambda one: seconds(one.due_at)):
-            at = statuses.next_attempt(status)
+            at = min(self._attempts(status, now).values(), default=None)
             if at is not None and at > now:
                 next_check = min(next_check, at)
             elif at is not None:
                 self.enqueue(status.id)
         return next_check - now
 
-    def _is_due(self, id: str) -> bool:
-        status = self._store.backup_statuses.get(id)
-        at = statuses.next_attempt(status) if status is not None else None
-        return at is not None and at <= self._clock.now() and not self._jobs.is_running(id)
+    def _all_series(self) -> dict[str, Series]:
+        """The planned series, and those with only manual backups whose volume was restored in place."""
+        found = planned(self._store)
+        for status in self._store.backup_statuses:
+            if status.unsaved_restore and status.id not in found:
+                with suppress(FlotaError):
+                    series = on_request(self._store, status.target, status.volume, status.only_node_id)
+                    found[status.id] = replace(series, per_node=bool(status.only_node_id))
+        return found
+
+    def _attempts(self, status: BackupStatus, now: float) -> dict[Cause, float]:
+        times = {
+            Cause.SCHEDULE: statuses.next_attempt(status),
+            Cause.CHANGE: statuses.next_attempt_after_change(status, self._state_digest, now),
+        }
+        # While a scheduled backup is owed, it also saves the change.
+        if times[Cause.CHANGE] is not None and 0 < seconds(status.due_at) <= now:
+            return {Cause.SCHEDULE: min(at for at in times.values() if at is not None)}
+        return {cause: at for cause, at in times.items() if at is not None}
+
+    def _cause(self, id: str) -> Cause | None:
+        """Why a backup of the series must start now, or None."""
+        status, now = self._store.backup_statuses.get(id), self._clock.now()
+        if status is None or self._jobs.is_running(id):
+            return None
+        return next((cause for cause, at in self._attempts(status, now).items() if at <= now), None)
 
     def _write_statuses(self, tx: Transaction) -> None:
         now, wanted = self._clock.now(), planned(tx)

@@ -5,7 +5,7 @@ The node does the rest (worker/restore_tests). A test ends with its call, so a n
 
 import copy
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, ExitStack, aclosing
 from dataclasses import replace
 from functools import partial
 
@@ -15,7 +15,7 @@ from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import first_refusal
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes.backups import ownership, statuses
+from flota.manager.volumes.backups import ownership, statuses, verification
 from flota.manager.volumes.backups.finder import Finder, services_of
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.series import Series, planned
@@ -30,7 +30,14 @@ from flota.specs.services.task_templates import expand
 from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1 import features
-from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus, RunTestMessage, RunTestRequest, VerifyResponse
+from flota.v1.backups_pb2 import (
+    BackupSnapshot,
+    BackupStatus,
+    RestoreTestResult,
+    RunTestMessage,
+    RunTestRequest,
+    VerifyResponse,
+)
 from flota.v1.objects_pb2 import Node, RestoreTest, Service, Task
 
 _RUN_TEST = "/flota.v1.NodeRestoreTests/RunTest"
@@ -66,6 +73,12 @@ class RestoreTests:
     ) -> VerifyResponse:
         """Test the series' newest backup together with the rest of its set, on the given node or on any node."""
         self._check_feature()
+        with ExitStack() as protection:
+            return await self._of_backup(series, node_id, command, scheduled, protection)
+
+    async def _of_backup(
+        self, series: Series, node_id: str, command: str, scheduled: bool, protection: ExitStack
+    ) -> VerifyResponse:
         service = series.service or next(iter(services_of(series.volume, self._store)), None)
         if service is None:
             raise FailedPrecondition(f"no service mounts volume {series.volume}, so there is no image to test it with")
@@ -73,6 +86,7 @@ class RestoreTests:
         task, target = _task_with(series.volume, service, series.node_id, self._store), series.plan.to
         status = self._store.backup_statuses.get(series.id) or BackupStatus()
         found: dict[str, BackupSnapshot] = {}
+        commands: list[str] = []
 
         async def attempt(node: Node) -> RunTestMessage:
             nonlocal found
@@ -83,7 +97,10 @@ class RestoreTests:
                 ownership.check_readers(backups, [service], self._store, ownership.FOR_TEST)
                 found = backups
                 request = await self._request(service, task, found, command)
+                commands[:] = request.commands
                 for name, one in found.items():
+                    self._jobs.under_test.append(one.id)
+                    protection.callback(self._jobs.under_test.remove, one.id)
                     request.backups.add(repository=repository_of(self._store, where, name), snapshot=one, name=name)
                 return await self._run(node, request, repositories.aclose)
 
@@ -103,8 +120,14 @@ class RestoreTests:
         last.outcome.error = last.outcome.error[:_MAX_ERROR]
         others = (one for one in planned(self._store).values() if one.volume in found and one.volume != series.volume)
         for one in (series, *(one for one in others if (one.plan.to, one.node_id) == (target, series.node_id))):
-            await self._jobs.note(one, partial(_note_outcome, last, has_run))
+            tested = (found[one.volume].id, commands, bool(command)) if has_run else ("", [], False)
+            await self._jobs.note(
+                one, partial(_note_outcome, last, verification.result_of(*tested, last.outcome.error))
+            )
         _raise_failure(last.outcome, f"volume {series.volume} from {target}")
+        if failure := verification.open_failure(self._store.backup_statuses.get(series.id) or BackupStatus()):
+            which = "an earlier test with --command" if failure.custom else "the plan's test"
+            last.outcome.warning = f"the backups still count as failed, because {which} has failed: {failure.error}"
         name = service.spec.annotations.name
         return VerifyResponse(test=last.outcome, service=name, volumes=found, snapshot=found[series.volume])
 
@@ -233,8 +256,8 @@ def _task_with(volume: str, service: Service, node_id: str, tables: ReadTables) 
     return task
 
 
-def _note_outcome(last: RunTestMessage, has_run: bool, status: BackupStatus, now: float) -> None:
-    statuses.note_test(status.restore_test, last.outcome, now, has_run)
+def _note_outcome(last: RunTestMessage, result: RestoreTestResult, status: BackupStatus, now: float) -> None:
+    verification.record(status, result, last.outcome, now)
     if status.volume in last.damage:
         statuses.note_damage(status, last.damage[status.volume], now)
 

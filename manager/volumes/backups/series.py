@@ -36,6 +36,8 @@ class Series:
     slot: str = ""
     # For a manual backup to a target without a plan: the planned series whose commands and set it inherits.
     model: "Series | None" = None
+    # Whether the plan is a target's default for the swarm.
+    by_default: bool = False
 
     @property
     def id(self) -> str:
@@ -56,7 +58,7 @@ def planned(tables: ReadTables) -> dict[str, Series]:
         if target.swarm.schedule:
             plan = BackupPlan(to=target.name)
             plan.MergeFrom(target.swarm)
-            found[Series(plan).id] = Series(plan)
+            found[Series(plan).id] = Series(plan, by_default=target.swarm_by_default)
         services = tables.services.by("backup_target", target.name)
         for service in sorted(services, key=lambda one: one.spec.annotations.name):
             for plan in service.spec.backups:

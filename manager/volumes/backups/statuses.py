@@ -21,6 +21,8 @@ _CHECK_INTERVAL = 7 * 86400.0
 # A full check downloads the whole repository, so schedules repeat it only this often.
 _FULL_CHECK_INTERVAL = 86400.0
 _MAX_EXPECTED_REPOSITORIES = 3
+# Seconds from one backup of the swarm to the next that a change causes, and between its retries at most.
+_CHANGE_INTERVAL, _MAX_CHANGE_RETRY = 30.0, 300.0
 
 
 def current(stored: BackupStatus | None, series: Series, now: float) -> BackupStatus:
@@ -28,6 +30,7 @@ def current(stored: BackupStatus | None, series: Series, now: float) -> BackupSt
     status = copy.deepcopy(stored) if stored is not None else BackupStatus(id=series.id)
     plan = series.plan
     status.target, status.volume = plan.to, series.volume
+    status.by_default = series.by_default and (stored is None or stored.by_default)
     status.only_node_id = series.node_id if series.per_node else ""
     status.service = series.service.spec.annotations.name if series.service is not None else ""
     _schedule_tests(status, _in_zone(plan.verify, plan.time_zone), now)
@@ -67,10 +70,11 @@ def _schedule_tests(status: BackupStatus, schedule: str, now: float) -> None:
     latest = parse_cron(schedule).next_after(now + MAX_SKEW) if schedule else None
     if schedule != status.restore_test.schedule or seconds(status.restore_test.due_at) > (latest or math.inf):
         status.restore_test.schedule = schedule
-        _plan_next_test(status.restore_test, now)
+        plan_next_test(status.restore_test, now)
 
 
-def _plan_next_test(test: RestoreTest, now: float, latest: float = math.inf) -> None:
+def plan_next_test(test: RestoreTest, now: float, latest: float = math.inf) -> None:
+    """Set the due time of the next scheduled test."""
     if test.schedule and (due := parse_cron(test.schedule).next_after(now)) is not None:
         test.due_at.CopyFrom(timestamp(min(due, latest)))
     else:
@@ -88,7 +92,7 @@ def note_test(test: RestoreTest, outcome: RestoreTest, now: float, has_run: bool
         test.ClearField("failed_at")
         test.duration.CopyFrom(outcome.duration)
         test.passed_at.CopyFrom(timestamp(now))
-    _plan_next_test(test, now, now + retry)
+    plan_next_test(test, now, now + retry)
 
 
 def note_damage(status: BackupStatus, damage: str, now: float) -> None:
@@ -134,6 +138,26 @@ def next_attempt(status: BackupStatus) -> float | None:
     return min(retry, _next(status, failed) or retry)
 
 
+def next_attempt_after_change(status: BackupStatus, state_digest: str, now: float) -> float | None:
+    """Return when a restored volume or a changed state is backed up, or None if the target needs no such backup."""
+    if not (status.unsaved_restore if status.volume else _lacks_state(status, state_digest)):
+        return None
+    if status.failures and status.error != status.damage:
+        longest = _MAX_RETRY if status.volume else _MAX_CHANGE_RETRY
+        return seconds(status.failed_at) + doubled(_FIRST_RETRY, longest, status.failures - 1)
+    last = seconds(status.last.time)
+    # A backup in the future was made before the clock was set back.
+    return now if status.volume or last > now else last + _CHANGE_INTERVAL
+
+
+def _lacks_state(status: BackupStatus, state_digest: str) -> bool:
+    if not status.schedule or state_digest in ("", status.state_digest):
+        return False
+    # A schedule that is as frequent needs no backups in between.
+    due = seconds(status.due_at)
+    return (_next(status, due) or math.inf) - due > _CHANGE_INTERVAL
+
+
 def needs_check(status: BackupStatus, now: float) -> bool:
     """Whether a scheduled job also reads back a part of an intact repository."""
     return not status.damage and now - seconds(status.checked_at) >= _CHECK_INTERVAL
@@ -157,18 +181,30 @@ def expected_repositories(
         return {own.volume: own.repository_id}
     # A directory target may be node-local, so only the same node's backups show what it should contain.
     visible = (one for one in written if one.node_id == node_id or not target.url.startswith("/"))
-    newest = sorted((one for one in visible if one.volume != series.volume), key=lambda one: -seconds(one.last.time))
+    newest = sorted(
+        (one for one in visible if one.volume != series.volume and not one.by_default),
+        key=lambda one: -seconds(one.last.time),
+    )
     return {one.volume: one.repository_id for one in newest[:_MAX_EXPECTED_REPOSITORIES]}
 
 
-def note_failure(status: BackupStatus, error: str, now: float) -> None:
+def note_failure(status: BackupStatus, error: str, now: float, after_change: bool = False) -> None:
     """Record a failed job in `status`."""
+    status.failed_after_change = after_change and (status.failed_after_change or not status.error)
     status.error = error
     status.failures += 1
     status.failed_at.CopyFrom(timestamp(now))
 
 
-def note_backup(status: BackupStatus, made: BackUpResponse, node_id: str, url: str, checked: bool, now: float) -> None:
+def note_backup(
+    status: BackupStatus,
+    made: BackUpResponse,
+    node_id: str,
+    url: str,
+    checked: bool,
+    now: float,
+    after_change: bool = False,
+) -> None:
     """Record a finished backup in `status`.
 
     Also add to `made` any warning or error that follows from earlier backups.
@@ -184,12 +220,13 @@ def note_backup(status: BackupStatus, made: BackUpResponse, node_id: str, url: s
     status.last.CopyFrom(made.snapshot)
     status.node_id, status.warning = node_id, made.warning
     status.repository_id, status.repository_url = made.repository_id, url
-    if _is_owed(status, now):
+    # A backup after a change has another retention, so it does not replace a scheduled one.
+    if _is_owed(status, now) and not after_change:
         _plan_next(status, now)
     if made.error:
-        note_failure(status, made.error, now)
+        note_failure(status, made.error, now, after_change)
         return
-    status.error, status.failures = "", 0
+    status.error, status.failures, status.failed_after_change = "", 0, False
     if checked:
         status.checked_at.CopyFrom(timestamp(now))
 

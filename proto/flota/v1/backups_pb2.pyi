@@ -15,6 +15,7 @@ from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -40,6 +41,7 @@ class BackupTarget(_message.Message):
     CREDENTIALS_SECRET_FIELD_NUMBER: _builtins.int
     SERVER_KEYS_FIELD_NUMBER: _builtins.int
     SWARM_FIELD_NUMBER: _builtins.int
+    SWARM_BY_DEFAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     url: _builtins.str
@@ -50,6 +52,8 @@ class BackupTarget(_message.Message):
     """Name of the secret with the private key (SFTP) or with AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=… (S3)."""
     server_keys: _builtins.str
     """The server's public keys (SFTP), or its CA certificates (S3; empty = the node's trusted CAs)."""
+    swarm_by_default: _builtins.bool
+    """`swarm` is the default of `backup target create`. It is removed if the target turns out to belong to another swarm."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -67,10 +71,11 @@ class BackupTarget(_message.Message):
         credentials_secret: _builtins.str = ...,
         server_keys: _builtins.str = ...,
         swarm: _specs_pb2.BackupPlan | None = ...,
+        swarm_by_default: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "swarm", b"swarm"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials_secret", b"credentials_secret", "id", b"id", "meta", b"meta", "name", b"name", "password_secret", b"password_secret", "server_keys", b"server_keys", "swarm", b"swarm", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials_secret", b"credentials_secret", "id", b"id", "meta", b"meta", "name", b"name", "password_secret", b"password_secret", "server_keys", b"server_keys", "swarm", b"swarm", "swarm_by_default", b"swarm_by_default", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -105,7 +110,12 @@ class BackupStatus(_message.Message):
     DAMAGE_FIELD_NUMBER: _builtins.int
     DAMAGED_AT_FIELD_NUMBER: _builtins.int
     BEFORE_SHRINKING_FIELD_NUMBER: _builtins.int
+    STATE_DIGEST_FIELD_NUMBER: _builtins.int
+    UNSAVED_RESTORE_FIELD_NUMBER: _builtins.int
+    FAILED_AFTER_CHANGE_FIELD_NUMBER: _builtins.int
+    BY_DEFAULT_FIELD_NUMBER: _builtins.int
     RESTORE_TEST_FIELD_NUMBER: _builtins.int
+    TEST_RESULTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     target: _builtins.str
     volume: _builtins.str
@@ -129,6 +139,14 @@ class BackupStatus(_message.Message):
     repository_url: _builtins.str
     damage: _builtins.str
     """How the repository failed its last check, and when. Only a full check that passes clears them."""
+    state_digest: _builtins.str
+    """For the swarm: a digest of the state in the newest backup. Another backup follows soon if the state differs."""
+    unsaved_restore: _builtins.str
+    """For a volume: the id of a restore in place whose data this target does not have yet."""
+    failed_after_change: _builtins.bool
+    """`error` is only about backups after a change or a restore. No scheduled or manual backup has failed."""
+    by_default: _builtins.bool
+    """The status exists only because of BackupTarget.swarm_by_default."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -155,6 +173,10 @@ class BackupStatus(_message.Message):
 
     @_builtins.property
     def restore_test(self) -> _objects_pb2.RestoreTest: ...
+    @_builtins.property
+    def test_results(self) -> _containers.RepeatedCompositeFieldContainer[Global___RestoreTestResult]:
+        """The recent restore tests, oldest first. Open failures and the tests of backups that retention keeps stay longer."""
+
     def __init__(
         self,
         *,
@@ -181,21 +203,80 @@ class BackupStatus(_message.Message):
         damage: _builtins.str = ...,
         damaged_at: _timestamp_pb2.Timestamp | None = ...,
         before_shrinking: Global___BackupSnapshot | None = ...,
+        state_digest: _builtins.str = ...,
+        unsaved_restore: _builtins.str = ...,
+        failed_after_change: _builtins.bool = ...,
+        by_default: _builtins.bool = ...,
         restore_test: _objects_pb2.RestoreTest | None = ...,
+        test_results: _abc.Iterable[Global___RestoreTestResult] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "checked_at", b"checked_at", "damaged_at", b"damaged_at", "due_at", b"due_at", "failed_at", b"failed_at", "last", b"last", "meta", b"meta", "overdue_at", b"overdue_at", "restore_test", b"restore_test"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "checked_at", b"checked_at", "damage", b"damage", "damaged_at", b"damaged_at", "due_at", b"due_at", "error", b"error", "failed_at", b"failed_at", "failures", b"failures", "id", b"id", "last", b"last", "meta", b"meta", "node_id", b"node_id", "only_node_id", b"only_node_id", "overdue", b"overdue", "overdue_at", b"overdue_at", "repository_id", b"repository_id", "repository_url", b"repository_url", "restore_test", b"restore_test", "running", b"running", "schedule", b"schedule", "service", b"service", "target", b"target", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "by_default", b"by_default", "checked_at", b"checked_at", "damage", b"damage", "damaged_at", b"damaged_at", "due_at", b"due_at", "error", b"error", "failed_after_change", b"failed_after_change", "failed_at", b"failed_at", "failures", b"failures", "id", b"id", "last", b"last", "meta", b"meta", "node_id", b"node_id", "only_node_id", b"only_node_id", "overdue", b"overdue", "overdue_at", b"overdue_at", "repository_id", b"repository_id", "repository_url", b"repository_url", "restore_test", b"restore_test", "running", b"running", "schedule", b"schedule", "service", b"service", "state_digest", b"state_digest", "target", b"target", "test_results", b"test_results", "unsaved_restore", b"unsaved_restore", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BackupStatus: _TypeAlias = BackupStatus  # noqa: Y015
 
 @_typing.final
+class RestoreTestResult(_message.Message):
+    """RestoreTestResult is the outcome of one restore test of one backup."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_ID_FIELD_NUMBER: _builtins.int
+    COMMANDS_FIELD_NUMBER: _builtins.int
+    CUSTOM_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    backup_id: _builtins.str
+    """Empty if no node could run the test."""
+    custom: _builtins.bool
+    """VerifyRequest.command replaced the plan's commands."""
+    failed: _builtins.bool
+    error: _builtins.str
+    """Why the test failed. Empty once a later test has cleared or repeated the failure."""
+    @_builtins.property
+    def commands(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Digests of the test's commands, which may contain passwords."""
+
+    def __init__(
+        self,
+        *,
+        backup_id: _builtins.str = ...,
+        commands: _abc.Iterable[_builtins.str] | None = ...,
+        custom: _builtins.bool = ...,
+        failed: _builtins.bool = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "commands", b"commands", "custom", b"custom", "error", b"error", "failed", b"failed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreTestResult: _TypeAlias = RestoreTestResult  # noqa: Y015
+
+@_typing.final
 class BackupSnapshot(_message.Message):
     """BackupSnapshot is one backup in a repository."""
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    class _TestState:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _TestStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[BackupSnapshot._TestState.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        TEST_STATE_UNTESTED: BackupSnapshot._TestState.ValueType  # 0
+        TEST_STATE_PASSED: BackupSnapshot._TestState.ValueType  # 1
+        TEST_STATE_FAILED: BackupSnapshot._TestState.ValueType  # 2
+
+    class TestState(_TestState, metaclass=_TestStateEnumTypeWrapper): ...
+    TEST_STATE_UNTESTED: BackupSnapshot.TestState.ValueType  # 0
+    TEST_STATE_PASSED: BackupSnapshot.TestState.ValueType  # 1
+    TEST_STATE_FAILED: BackupSnapshot.TestState.ValueType  # 2
 
     @_typing.final
     class LabelsEntry(_message.Message):
@@ -253,6 +334,7 @@ class BackupSnapshot(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     HOLE_BYTES_FIELD_NUMBER: _builtins.int
     FORMER_ORIGINS_FIELD_NUMBER: _builtins.int
+    TEST_STATE_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """restic's snapshot id."""
@@ -276,6 +358,8 @@ class BackupSnapshot(_message.Message):
     generation: _builtins.int
     hole_bytes: _builtins.int
     """The part of `size_bytes` that is holes in sparse files, which take no disk space."""
+    test_state: Global___BackupSnapshot.TestState.ValueType
+    """Not stored: the leader sets it in responses, from BackupStatus.test_results."""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -317,11 +401,12 @@ class BackupSnapshot(_message.Message):
         generation: _builtins.int = ...,
         hole_bytes: _builtins.int = ...,
         former_origins: _abc.Iterable[_builtins.str] | None = ...,
+        test_state: Global___BackupSnapshot.TestState.ValueType = ...,
         users: Global___BackupUsers | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time", "users", b"users"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "former_origins", b"former_origins", "generation", b"generation", "hole_bytes", b"hole_bytes", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "time", b"time", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "former_origins", b"former_origins", "generation", b"generation", "hole_bytes", b"hole_bytes", "id", b"id", "images", b"images", "labels", b"labels", "node", b"node", "options", b"options", "origin", b"origin", "other_volumes", b"other_volumes", "scheduled", b"scheduled", "set_id", b"set_id", "size_bytes", b"size_bytes", "test_state", b"test_state", "time", b"time", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -641,6 +726,26 @@ class RestoreVolumeRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreVolumeRequest: _TypeAlias = RestoreVolumeRequest  # noqa: Y015
+
+@_typing.final
+class UndoRestoreRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """A volume in RestoreVolumeResponse.kept. The other volumes of that restore are put back with it."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UndoRestoreRequest: _TypeAlias = UndoRestoreRequest  # noqa: Y015
 
 @_typing.final
 class RestoreVolumeResponse(_message.Message):
@@ -1010,6 +1115,7 @@ class SaveVolumeRequest(_message.Message):
     EXPECTED_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
     LOST_HOSTS_FIELD_NUMBER: _builtins.int
+    PROTECTED_IDS_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     scheduled_by: _builtins.str
@@ -1037,6 +1143,10 @@ class SaveVolumeRequest(_message.Message):
         """Hostnames of nodes that are down or were removed. Their locks are removed once restic has stopped renewing them."""
 
     @_builtins.property
+    def protected_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Backups that retention must keep. Workers before 0.4.0 ignore it."""
+
+    @_builtins.property
     def users(self) -> Global___BackupUsers:
         """Recorded in the backup."""
 
@@ -1053,11 +1163,12 @@ class SaveVolumeRequest(_message.Message):
         expected: Global___ExpectedRepositories | None = ...,
         others: _abc.Iterable[Global___SaveVolumeRequest] | None = ...,
         lost_hosts: _abc.Iterable[_builtins.str] | None = ...,
+        protected_ids: _abc.Iterable[_builtins.str] | None = ...,
         users: Global___BackupUsers | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "plan", b"plan", "repository", b"repository", "users", b"users"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "cluster_id", b"cluster_id", "expected", b"expected", "full_check", b"full_check", "lost_hosts", b"lost_hosts", "others", b"others", "plan", b"plan", "repository", b"repository", "scheduled_by", b"scheduled_by", "task_id", b"task_id", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "cluster_id", b"cluster_id", "expected", b"expected", "full_check", b"full_check", "lost_hosts", b"lost_hosts", "others", b"others", "plan", b"plan", "protected_ids", b"protected_ids", "repository", b"repository", "scheduled_by", b"scheduled_by", "task_id", b"task_id", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

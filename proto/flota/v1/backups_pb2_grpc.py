@@ -79,6 +79,11 @@ class BackupsStub:
                 request_serializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.FromString,
                 _registered_method=True)
+        self.UndoRestore = channel.unary_unary(
+                '/flota.v1.Backups/UndoRestore',
+                request_serializer=flota_dot_v1_dot_backups__pb2.UndoRestoreRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.FromString,
+                _registered_method=True)
         self.VerifyBackup = channel.unary_unary(
                 '/flota.v1.Backups/VerifyBackup',
                 request_serializer=flota_dot_v1_dot_backups__pb2.VerifyRequest.SerializeToString,
@@ -145,6 +150,13 @@ class BackupsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def UndoRestore(self, request, context):
+        """Puts back the data that a restore in place has replaced. The response has no backups. Feature level 6.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def VerifyBackup(self, request, context):
         """Runs a restore test of the newest backup, or of a volume copy. FAILED_PRECONDITION says why the test failed.
         Cancelling the call aborts the test.
@@ -200,6 +212,11 @@ def add_BackupsServicer_to_server(servicer, server):
             'RestoreVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.RestoreVolume,
                     request_deserializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.SerializeToString,
+            ),
+            'UndoRestore': grpc.unary_unary_rpc_method_handler(
+                    servicer.UndoRestore,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.UndoRestoreRequest.FromString,
                     response_serializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.SerializeToString,
             ),
             'VerifyBackup': grpc.unary_unary_rpc_method_handler(
@@ -429,6 +446,33 @@ class Backups:
             target,
             '/flota.v1.Backups/RestoreVolume',
             flota_dot_v1_dot_backups__pb2.RestoreVolumeRequest.SerializeToString,
+            flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UndoRestore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Backups/UndoRestore',
+            flota_dot_v1_dot_backups__pb2.UndoRestoreRequest.SerializeToString,
             flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.FromString,
             options,
             channel_credentials,

@@ -49,6 +49,8 @@ class BackupsStub:
     RemoveBackups: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RemoveBackupsRequest, _empty_pb2.Empty]
     RestoreVolume: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestoreVolumeRequest, _backups_pb2.RestoreVolumeResponse]
     """Returns when the new volume has been reported to the managers."""
+    UndoRestore: _grpc.UnaryUnaryMultiCallable[_backups_pb2.UndoRestoreRequest, _backups_pb2.RestoreVolumeResponse]
+    """Puts back the data that a restore in place has replaced. The response has no backups. Feature level 6."""
     VerifyBackup: _grpc.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]
     """Runs a restore test of the newest backup, or of a volume copy. FAILED_PRECONDITION says why the test failed.
     Cancelling the call aborts the test.
@@ -70,6 +72,8 @@ class BackupsAsyncStub(BackupsStub):
     RemoveBackups: _aio.UnaryUnaryMultiCallable[_backups_pb2.RemoveBackupsRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     RestoreVolume: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestoreVolumeRequest, _backups_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
     """Returns when the new volume has been reported to the managers."""
+    UndoRestore: _aio.UnaryUnaryMultiCallable[_backups_pb2.UndoRestoreRequest, _backups_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
+    """Puts back the data that a restore in place has replaced. The response has no backups. Feature level 6."""
     VerifyBackup: _aio.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]  # type: ignore[assignment]
     """Runs a restore test of the newest backup, or of a volume copy. FAILED_PRECONDITION says why the test failed.
     Cancelling the call aborts the test.
@@ -136,6 +140,14 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.RestoreVolumeResponse, _abc.Awaitable[_backups_pb2.RestoreVolumeResponse]]:
         """Returns when the new volume has been reported to the managers."""
+
+    @_abc_1.abstractmethod
+    def UndoRestore(
+        self,
+        request: _backups_pb2.UndoRestoreRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.RestoreVolumeResponse, _abc.Awaitable[_backups_pb2.RestoreVolumeResponse]]:
+        """Puts back the data that a restore in place has replaced. The response has no backups. Feature level 6."""
 
     @_abc_1.abstractmethod
     def VerifyBackup(

@@ -91,6 +91,9 @@ ASSIGNED_MACS = Feature(5, "a MAC that the leader assigns to a node")
 IPV6_AT_ANY_MTU = Feature(5, "a network that has IPv6 at any MTU")
 PROBLEM_LIST = Feature(5, "the list of problems")
 LOG_SEARCH = Feature(6, "a search with several texts, a pattern or context lines, or in an access log")
+BACKUPS_AFTER_CHANGES = Feature(6, "a backup after a change")
+PROTECTED_BACKUPS = Feature(6, "a backup that retention keeps")
+UNDONE_RESTORES = Feature(6, "undoing a restore")
 ROLLOUTS = Feature(6, "the stored result of a change")
 
 

@@ -2761,21 +2761,25 @@ class VolumeSwap(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
+    UNDO_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     restored: _builtins.str
     """The volume into which the backup was restored. The swap removes it."""
     kept: _builtins.str
     """The new volume that gets the former data."""
+    undo: _builtins.bool
+    """`restored` is the `kept` volume of an earlier swap. Feature level 6."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         restored: _builtins.str = ...,
         kept: _builtins.str = ...,
+        undo: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kept", b"kept", "name", b"name", "restored", b"restored"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kept", b"kept", "name", b"name", "restored", b"restored", "undo", b"undo"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

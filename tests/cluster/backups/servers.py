@@ -19,6 +19,8 @@ def secret(manager: LabNode, name: str, content: str) -> None:
 
 
 def target(manager: LabNode, name: str, url: str, *flags: str, credentials: str = "") -> None:
+    """Create a target. It has no backups of the swarm unless `flags` ask for them."""
+    flags = ("--swarm-backup", "none", *flags)
     secret(manager, f"{name}-password", PASSWORD)
     if credentials:
         secret(manager, f"{name}-credentials", credentials)

@@ -214,8 +214,14 @@ def test_the_volumes_of_a_task_are_backed_up_and_restored_as_a_set(lab: Lab, tmp
 
 def test_the_swarms_own_backup_is_fetched_without_a_swarm(lab: Lab, tmp_path: Path) -> None:
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
-    target(m1, "own", str(tmp_path))
+    servers.secret(m1, "own-password", PASSWORD)
+    m1.flota("backup", "target", "create", "--password-secret", "own-password", "own", str(tmp_path))
+    listing = ("volume", "backup", "ls", "--from", "own")
+    wait_until(lambda: " ok" in m1.flota(*listing), "the default backup of the swarm", limit=180, step=2)
+    assert not rows(m1, *listing)
     m1.flota("backup", "create", "--to", "own")
+    assert [row["Volume"] for row in rows(m1, *listing)] == ["(swarm)"]
+    m1.flota("backup", "target", "update", "--swarm-backup", "none", "own")
     (tmp_path / "password").write_text(PASSWORD + "\n")
     nowhere = ("--host", "unix:///run/no.sock")
     w1.flota(*nowhere, "backup", "fetch", "--password-file", f"{tmp_path}/password", str(tmp_path), f"{tmp_path}/got")

@@ -44,6 +44,17 @@ async def test_retention_removes_only_old_backups_of_the_same_swarm_plan_and_ori
     assert [one.id[:8] for one in left] == [one.id[:8] for one in (*unrelated, *newest)]
 
 
+async def test_retention_keeps_a_protected_backup(repository, tmp_path):
+    snapshot = BackupSnapshot(cluster_id="ours")
+    for _ in range(3):
+        await repository.save(tmp_path / "data", snapshot, "db")
+    tested, _, newest = await repository.snapshots()
+    await repository.tend(
+        BackupPlan(keep_last=1), BackUpResponse(snapshot=snapshot), "db", False, protected=[tested.id]
+    )
+    assert await repository.snapshots() == [tested, newest]
+
+
 async def test_retention_removes_nothing_from_a_damaged_repository(repository, tmp_path):
     snapshot = BackupSnapshot(cluster_id="ours")
     for _ in range(2):

@@ -82,6 +82,9 @@ def test_a_restore_test_is_isolated_and_a_restore_in_place_keeps_the_former_data
     assert m1.flota("exec", "app", "cat", "/data/rows").strip() == "first"
     assert (data_of(w1, re.search(r"is in volume (\S+)\.", said)[1]) / "rows").read_text() == "second\n"
     assert not list(w1.disk.glob("flota/volumes/app.restored-*"))
+    assert m1.flota("volume", "backup", "ls", "--format", "[{{.Test}}]", "app").split() == ["[passed]", "[]"]
+    m1.flota(*re.search(r"run: flota (.*)", said)[1].split())
+    assert m1.flota("exec", "app", "cat", "/data/rows").strip() == "second"
     wait_until(lambda: "backup-restore-failed" not in problems(m1), "the problem's end", limit=120, step=1)
 
 

@@ -47,13 +47,13 @@ def test_backups_survive_clock_steps(seed):
     run(storm(seed))
 
 
-async def _none_is_later(*_):
+def _none_is_later(*_):
     return 0
 
 
 BUGS = {
     "a backup was skipped": (statuses, "MAX_SKEW", 1000 * 86400),
-    "retention removed too much": (repository.Repository, "_count_later", _none_is_later),
+    "retention removed too much": (repository, "_count_later", _none_is_later),
     "an older backup": (repository, "in_order", lambda found: sorted(found, key=lambda one: one.time.seconds)),
 }
 

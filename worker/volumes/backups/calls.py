@@ -121,7 +121,9 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                         await self._save(job)
             for job in jobs:
                 asked = job.request
-                await job.repository.tend(asked.plan, job.made, asked.scheduled_by, asked.check, asked.full_check)
+                await job.repository.tend(
+                    asked.plan, job.made, asked.scheduled_by, asked.check, asked.full_check, asked.protected_ids
+                )
         for job in jobs[1:]:
             jobs[0].made.others[job.volume].CopyFrom(job.made)
         return jobs[0].made

@@ -48,7 +48,7 @@ def _check(copies: Copies, one: VolumeSwap) -> None:
             raise FailedPrecondition(f"volume {name} is missing")
         if obstacle := copies.obstacle(volume):
             raise FailedPrecondition(obstacle)
-    if (copies.volumes.directory / one.restored / "users").exists():
+    if not one.undo and (copies.volumes.directory / one.restored / "users").exists():
         raise FailedPrecondition(f"volume {one.restored} was mounted, and may differ from the backup: remove it")
 
 

@@ -102,6 +102,16 @@ def volume_that_lost_its_files(scene):
     stop_scheduled_backups(scene, "emptied")
 
 
+# No other row of this lab backs up the swarm before the last stage.
+@row("swarm-backup-missing", "controllers", "swarm", "no backup of its own", stage=8)
+def only_volumes_are_backed_up(scene):
+    backed_up_volume(scene, "alone")
+    scene.run_fix((yield))
+    scene.flota("service", "rm", "alone")
+    scene.flota("backup", "target", "rm", "alone")
+    wait_until(lambda: scene.flota("volume", "rm", "alone", check=False), "the volume is removed", step=1)
+
+
 @row("volume-unprotected", "advice", "db", "volume db of service db has neither")
 def neither_copy_nor_backup(scene):
     new_target(scene, "nas")

@@ -92,7 +92,14 @@ class Swarm(Cluster):
         return await self.calls.BackUp(BackUpRequest(location={"volume": volume}, **request), None)
 
     async def problems(self) -> list[str]:
-        return [one.code for one in await found(self.store, self.clock.now()) if one.topic == "backup"]
+        """The problems of the volumes' backups."""
+        listed = await found(self.store, self.clock.now())
+        return [one.code for one in listed if one.topic == "backup" and one.kind != "swarm"]
+
+    async def upgrade(self, hostname: str) -> None:
+        node = copy.deepcopy(self.node(hostname))
+        node.description.engine.version = "0.4.0"
+        await self.put(node)
 
     async def holder(self, hostname: str, *volumes: str) -> None:
         await self.add_node(hostname)

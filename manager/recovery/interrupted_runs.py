@@ -1,0 +1,53 @@
+"""Ends the runs that were active in a swarm's backup. They may have finished before the swarm was lost. Pure."""
+
+from flota.manager.clock import timestamp
+from flota.manager.operations import runs
+from flota.specs.errors import BadValue
+from flota.specs.services.service_tasks import is_job, is_scheduled
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.schedules_pb2 import JobRun
+from flota.v1.store_pb2 import StoreSnapshot
+from flota.v1.task_states import RELEASE_SLOT, is_one_off, is_terminal
+from flota.v1.types_pb2 import RestartPolicy, TaskState
+
+_UNKNOWN = "outcome unknown: it was active in the backup from which the swarm was recovered"
+_UNKNOWN_START = "outcome unknown: it may have run after the backup from which the swarm was recovered"
+
+
+def end_interrupted_runs(state: StoreSnapshot, now: float) -> None:
+    """Change `state` in place. The restart policy then decides whether a task that was ended is replaced."""
+    services = {one.service.id: one.service for one in state.objects if one.HasField("service")}
+    for task in (one.task for one in state.objects if one.HasField("task")):
+        service = services.get(task.service_id)
+        if service is not None and (is_job(service) or is_one_off(task) or task.slot == RELEASE_SLOT):
+            _end_task(task, now)
+    for service in filter(is_scheduled, services.values()):
+        status = service.schedule_status
+        began_with = status.active_spec if status.HasField("active_spec") else service.spec
+        if status.HasField("active") and began_with.task.restart.condition == RestartPolicy.CONDITION_NONE:
+            runs.end_run(status, JobRun.STATE_FAILED, now, _UNKNOWN)
+        if service.spec.task.restart.condition == RestartPolicy.CONDITION_NONE:
+            _skip_due_runs(service, now)
+
+
+def _end_task(task: Task, now: float) -> None:
+    if is_terminal(task):
+        return
+    task.desired_state = max(task.desired_state, TaskState.TASK_STATE_SHUTDOWN)
+    task.ClearField("set_aside")
+    status = task.status
+    status.state, status.lost, status.error = TaskState.TASK_STATE_FAILED, True, _UNKNOWN
+    for stamp in (status.timestamp, status.applied_at):
+        stamp.CopyFrom(timestamp(now))
+
+
+def _skip_due_runs(service: Service, now: float) -> None:
+    """Do not catch up on the times since the backup, which the lost swarm may have served."""
+    status = service.schedule_status
+    if 0 < (due := status.queued.seconds or status.next_at.seconds) <= now:
+        runs.pass_over(status, JobRun.STATE_MISSED, due, _UNKNOWN_START)
+        try:
+            runs.plan_from(service, now)
+        except BadValue:
+            # This machine lacks the time zone, which the schedule's controller reports.
+            status.planned_until.CopyFrom(timestamp(now))

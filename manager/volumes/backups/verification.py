@@ -1,0 +1,87 @@
+"""Records restore tests, and decides which failures a test clears and which backups it protects. Pure."""
+
+import hashlib
+from collections.abc import Iterable
+
+from flota.manager.volumes.backups import statuses
+from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus, RestoreTestResult
+from flota.v1.objects_pb2 import RestoreTest
+
+# The limit for open failures, and for other results.
+_MAX_RESULTS = 20
+
+
+def result_of(backup_id: str, commands: Iterable[str], is_custom: bool, error: str) -> RestoreTestResult:
+    """Describe a finished test. `backup_id` is empty if no node could run it."""
+    digests = sorted(hashlib.sha256(one.encode()).hexdigest()[:16] for one in commands)
+    return RestoreTestResult(backup_id=backup_id, commands=digests, custom=is_custom, failed=bool(error), error=error)
+
+
+def record(status: BackupStatus, result: RestoreTestResult, outcome: RestoreTest, now: float) -> None:
+    """Add a result to `status`. The backups count as failed for as long as any failure is open."""
+    results, test = status.test_results, status.restore_test
+    if test.error and not open_failure(status):
+        # Release 0.3.0 did not record the commands. Assume that they were the plan's.
+        results.add(commands=["unknown"], failed=True, error=test.error)
+    for earlier in results:
+        is_repeated = (earlier.commands, earlier.custom) == (result.commands, result.custom)
+        if is_repeated or (not result.failed and _clears(result, earlier)):
+            earlier.error = ""
+    results.append(result)
+    _trim(status)
+    if not result.failed and (failure := open_failure(status)):
+        test.error = failure.error
+        if not result.custom:
+            statuses.plan_next_test(test, now)
+    else:
+        statuses.note_test(test, outcome, now, has_run=bool(result.backup_id))
+
+
+def _clears(passed: RestoreTestResult, failure: RestoreTestResult) -> bool:
+    """Whether a test that passed is at least as strong as one that failed."""
+    if set(failure.commands) <= set(passed.commands):
+        return True
+    is_other_backup = passed.backup_id != failure.backup_id
+    if failure.custom:
+        # Commands cannot be compared, and a mistyped one never passes.
+        return is_other_backup and bool(passed.commands)
+    # The plan defines the test, and its commands may have been changed or removed since.
+    return not passed.custom and (is_other_backup or bool(passed.commands))
+
+
+def open_failure(status: BackupStatus) -> RestoreTestResult | None:
+    """The newest failure that no test has cleared."""
+    return next((one for one in reversed(status.test_results) if one.error), None)
+
+
+def state_of(backup_id: str, results: Iterable[RestoreTestResult]) -> "BackupSnapshot.TestState.ValueType":
+    """Whether a backup has passed its own tests. The tests of other backups do not count."""
+    own = [one for one in results if one.backup_id == backup_id]
+    for index, result in enumerate(own):
+        if result.failed and not any(not later.failed and _clears(later, result) for later in own[index:]):
+            return BackupSnapshot.TEST_STATE_FAILED
+    return BackupSnapshot.TEST_STATE_PASSED if own else BackupSnapshot.TEST_STATE_UNTESTED
+
+
+def protected(status: BackupStatus) -> set[str]:
+    """The ids of the backups that retention keeps: the last that passed each kind of test.
+
+    A backup that has also failed a test does not displace one that has not.
+    """
+    results = status.test_results
+    passed = [one for one in results if not one.failed]
+    good = [one for one in passed if state_of(one.backup_id, results) == BackupSnapshot.TEST_STATE_PASSED]
+    return set({(one.custom, bool(one.commands)): one.backup_id for one in (*passed, *good)}.values())
+
+
+def _trim(status: BackupStatus) -> None:
+    results, kept = status.test_results, protected(status)
+    last_passes = {
+        (one.backup_id, one.custom, bool(one.commands)): index
+        for index, one in enumerate(results)
+        if one.backup_id in kept and not one.failed
+    }
+    failures = [index for index, one in enumerate(results) if one.error]
+    others = [index for index, one in enumerate(results) if not one.error and index not in last_passes.values()]
+    for index in sorted([*failures[:-_MAX_RESULTS], *others[:-_MAX_RESULTS]], reverse=True):
+        del results[index]

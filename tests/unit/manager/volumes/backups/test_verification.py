@@ -1,0 +1,78 @@
+"""Which restore tests clear a failure, and which backups they protect."""
+
+import asyncio
+
+import pytest
+
+from flota.manager.volumes.backups import verification
+from flota.rpc.errors import FailedPrecondition
+from flota.v1.backups_pb2 import BackupLocation, BackupSnapshot, BackupStatus, VerifyRequest
+from flota.v1.objects_pb2 import RestoreTest
+from tests.unit.manager.volumes.backups.test_backups import Restores, in_virtual_time
+
+
+def after(tests):
+    """Each test is "BACKUP passes|fails [COMMAND]". Commands of `--command` begin with two dashes."""
+    status = BackupStatus()
+    for backup, verb, *commands in map(str.split, tests.split(",")):
+        error, is_custom = "bad" * (verb == "fails"), any(one.startswith("--") for one in commands)
+        result = verification.result_of(backup, [one.lstrip("-") for one in commands], is_custom, error)
+        verification.record(status, result, RestoreTest(error=error), 1.0)
+    return status
+
+
+@pytest.mark.parametrize(
+    ("tests", "is_failed"),
+    [
+        ("a fails, a passes --true", False),
+        ("a fails count, a passes --count", False),
+        ("a fails count, a passes corrected", False),
+        ("a fails count, b passes", False),
+        ("a fails --typo, b passes --count", False),
+        ("a fails count, a passes", True),
+        ("a fails count, b passes --true", True),
+        ("a fails --count, a passes --true", True),
+        ("a fails --count, b passes", True),
+        ("a fails --count, a fails, a passes", True),
+        ("a fails --count" + ", b passes" * 50, True),
+    ],
+    ids=lambda value: str(value)[:40],
+)
+def test_a_weaker_test_does_not_clear_a_failure(tests, is_failed):
+    assert bool(after(tests).restore_test.error) == is_failed
+
+
+def test_the_last_backup_that_passed_stays_protected():
+    status = after("a passes count, b passes count, c passes --true" + "".join(f",{n} fails count" for n in range(99)))
+    assert verification.protected(status) == {"b", "c"}
+    assert len(status.test_results) < 30
+    assert verification.protected(after("a passes, b passes, b fails --count")) == {"a"}
+
+
+@in_virtual_time
+async def test_a_result_belongs_to_its_backup_and_reaches_the_retention(swarm):
+    nodes, request = Restores(swarm), VerifyRequest(location={"volume": "data"})
+
+    async def retention():
+        await swarm.back_up()
+        return swarm.asked[-1][2].plan.keep_last, swarm.asked[-1][2].protected_ids
+
+    await swarm.holder("w1", "data")
+    await swarm.create(plan="to=nas,schedule=@daily,keep-last=1,verify-command=count")
+    running = asyncio.create_task(swarm.calls.VerifyBackup(request, None))
+    await asyncio.sleep(1)
+    assert await retention() == (1, ["newest"])
+    await running
+    nodes.snapshots.append({"id": "corrupt"})
+    nodes.last.outcome.error = "no rows"
+    with pytest.raises(FailedPrecondition, match="no rows"):
+        await swarm.calls.VerifyBackup(request, None)
+    # A worker of 0.3.0 cannot protect a backup.
+    assert await retention() == (0, ["newest"])
+    await swarm.upgrade("w1")
+    assert await retention() == (1, ["newest"])
+    nodes.last.outcome.error, request.command = "", "true"
+    assert "still count as failed" in (await swarm.calls.VerifyBackup(request, None)).test.warning
+    listed = (await swarm.calls.ListBackups(BackupLocation(volume="data"), None)).snapshots
+    states = [BackupSnapshot.TestState.Name(one.test_state).removeprefix("TEST_STATE_") for one in listed]
+    assert (states, await swarm.problems()) == (["UNTESTED", "PASSED", "FAILED"], ["backup-restore-failed"])
