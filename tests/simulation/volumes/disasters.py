@@ -136,6 +136,7 @@ class Machine(world.Machine):
 
 class World(world.World):
     machine_kind, promises_kind = Machine, Promises
+    swarm_file = None
 
     @asynccontextmanager
     async def alive(self, nodes=3):
@@ -163,7 +164,7 @@ class World(world.World):
                 yield self
 
     def more_loops(self, calls):
-        jobs = BackupJobs(self.store, self.clock, calls, "", None)
+        jobs = BackupJobs(self.store, self.clock, calls, "", self.swarm_file)
         self.backups = BackupCalls(jobs, Operations(self.store, self.clock, self.rng))
         self.volume_calls = VolumeCalls(self.store, calls)
         return [BackupLoop(jobs), InPlaceRestores(jobs, self.rng), BackupSearches(self.store, self.clock, calls)]

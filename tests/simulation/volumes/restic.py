@@ -6,6 +6,7 @@
 import asyncio
 import json
 import os
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -35,13 +36,23 @@ class Snapshot:
 class Restic:
     def __init__(self, world):
         self._world = world
-        self.is_reachable = True
+        self.is_reachable = self._has_delays = True
         # By volume, in the order of their creation: the snapshots that exist, and all that were ever made.
         self.kept: dict[str, list[Snapshot]] = {}
         self.made: dict[str, list[Snapshot]] = {}
 
-    async def run(self, command, environment, *, cwd=None, stdout=-1, **_):
-        await asyncio.sleep(self._world.rng.uniform(0.05, 0.8))
+    @contextmanager
+    def without_delays(self):
+        """Commands in this block do not yield, so they all see one moment."""
+        self._has_delays = False
+        try:
+            yield
+        finally:
+            self._has_delays = True
+
+    async def run(self, command, environment, *, cwd=None, stdin=-1, stdout=-1, **_):
+        if self._has_delays:
+            await asyncio.sleep(self._world.rng.uniform(0.05, 0.8))
         if not self.is_reachable:
             raise ResticError("the target does not answer")
         if command[0] != "restic":
@@ -50,7 +61,7 @@ class Restic:
         volume = _option(command, "--repo").rpartition("/")[2]
         if volume not in self.kept and name not in ("init", "version"):
             raise ResticError("unable to open config file: no such file or directory")
-        output = json.dumps(getattr(self, f"_{name}")(volume, command, cwd)).encode()
+        output = json.dumps(getattr(self, f"_{name}")(volume, command, cwd or stdin)).encode()
         if stdout >= 0:
             os.write(stdout, output)
         return output
@@ -73,15 +84,20 @@ class Restic:
     def _list(self, *_):
         raise ResticError("there are no locks")
 
-    def _backup(self, volume, command, cwd):
-        source = cwd / command[-1]
+    def _backup(self, volume, command, source):
+        if "--stdin" in command:
+            files, attributes = {"stdin": os.read(source, os.fstat(source).st_size)}, {}
+        else:
+            data = source / command[-1]
+            files = {path.name: path.read_bytes() for path in data.iterdir()}
+            attributes = {name: os.getxattr(data, name) for name in os.listxattr(data)}
         snapshot = Snapshot(
             id=f"{self._world.rng.getrandbits(64):016x}",
             time=datetime.fromtimestamp(self._world.clock.now(), UTC),
             host=_option(command, "--host"),
             tags=_option(command, "--tag").split(","),
-            files={path.name: path.read_bytes() for path in source.iterdir()},
-            attributes={name: os.getxattr(source, name) for name in os.listxattr(source)},
+            files=files,
+            attributes=attributes,
             made_at=asyncio.get_running_loop().time(),
         )
         self.kept[volume].append(snapshot)
