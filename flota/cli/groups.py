@@ -78,17 +78,10 @@ def _plain_flags(command: click.Command, ctx: click.Context, args: list[str]) ->
 
 
 def _warn_of_repeats(command: click.Command, ctx: click.Context, args: list[str]) -> None:
-    """Warn of each option that has one value and was given several. As in Docker, the last one applies."""
-    if ctx.resilient_parsing:
-        return
-    given = command.make_parser(ctx).parse_args(list(args))[2]
-    for option in dict.fromkeys(given):
-        if not isinstance(option, click.Option) or option.multiple or given.count(option) < 2:
-            continue
-        if not option.is_flag or any(name in args for name in option.secondary_opts):
-            # Do not quote the values: one may be a password.
-            name = "/".join(name for name in (*option.opts, *option.secondary_opts) if name.startswith("--"))
-            click.echo(f"Warning: {name} is given {given.count(option)} times; only the last one applies", err=True)
+    if sum(arg.startswith("-") for arg in args) > 1:
+        from flota.base.repeated_options import warn_of_repeats
+
+        warn_of_repeats(command, ctx, args)
 
 
 class Group(click.Group):

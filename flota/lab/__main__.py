@@ -9,13 +9,23 @@ from pathlib import Path
 
 import click
 
+from flota.base.repeated_options import warn_of_repeats
 from flota.lab import Lab, LabError, NoSuchLab, layout, machine
 
 _NAME = click.option("--name", default="lab", show_default=True, help="The lab.")
 
 
+class _Command(click.Command):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        rest = super().parse_args(ctx, list(args))
+        warn_of_repeats(self, ctx, args)
+        return rest
+
+
 class _InOrder(click.Group):
     """A group that lists its commands in the order of their definition."""
+
+    command_class = _Command
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.commands)

@@ -26,6 +26,8 @@ def test_each_line_is_archived_once_across_updates_removal_and_a_reboot(make_lab
         wait_until(lambda number=number: search() == lines[: number + 1], f"line {number}", step=0.3)
     assert search("shop_web.1") == lines
     assert m1.flota("logs", "--raw", "shop_web.1").splitlines() == [lines[-1], "noise"]
+    found = m1.flota("stack", "logs", "--raw", "-iE", "--grep", "^LINE [0]$", "--grep", "e 7", "-A", "1", "shop")
+    assert found.splitlines() == ["line 0", "noise", "line 7", "noise"]
     m1.flota("service", "scale", "-d", "shop_web=0")
     wait_until(lambda: not list(w1.disk.glob("flota/tasks/*")), "all tasks are removed")
     assert search("shop_web") == search("shop_web.1") == lines

@@ -1,6 +1,7 @@
 """`flota service logs`: line prefixes, partial lines, and reconnects."""
 
 import asyncio
+import json
 import os
 import signal
 import subprocess
@@ -20,6 +21,7 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.logs_pb2 import (
     ListenSubscriptionsRequest,
     LogMessage,
+    LogSearch,
     LogStream,
     PublishLogsMessage,
     SubscribeLogsMessage,
@@ -313,3 +315,25 @@ def test_grep_is_refused_below_feature_level_5(swarm: Daemon, tasks: list[Task],
 def test_bad_searches_and_purges_are_refused(swarm: Daemon, flota: Flota, flags: list[str]) -> None:
     done = flota("logs", *flags, "web")
     assert (done.status, done.err.count("\n"), swarm.logs.requests) == (125, 1, [])
+
+
+@pytest.mark.parametrize("command", ["logs web", "service logs web", "task logs web.1", "stack logs shop"])
+def test_all_log_commands_search_alike(swarm: Daemon, tasks: list[Task], flota: Flota, command: str) -> None:
+    flota("service", "update", "-d", "--label-add", "com.docker.stack.namespace=shop", "web")
+    swarm.logs.answers = [[message(tasks[0], "oh no\n", stream=ERR)]]
+    words = f"{command} --grep a --grep b -iE -C 2 -A 5 --format json".split()
+    line = json.loads(flota(*words).out)
+    assert [line[key] for key in ("Service", "Slot", "Node", "Stream", "Message")] == [
+        "web",
+        "1",
+        "m1",
+        "stderr",
+        "oh no",
+    ]
+    options = swarm.logs.requests[0].options
+    assert (options.search, options.ignore_case) == (LogSearch(texts=["a", "b"], regex=True, before=2, after=5), True)
+    for flags in ("-A 1", "--purge --grep a", "--purge --tail 0", "--purge --since 0", "--purge --access"):
+        assert flota(*command.split(), *flags.split()).status == 125
+    swarm.set_level(5)
+    assert "needs feature level 6" in flota(*words).err
+    assert flota(*command.split(), "-i", "--grep", "a").status == 0

@@ -16,6 +16,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, No
 from flota.v1.logs_pb2 import (
     ListenSubscriptionsRequest,
     LogMessage,
+    LogSearch,
     LogStream,
     PublishLogsMessage,
     SubscribeLogsMessage,
@@ -169,6 +170,8 @@ class Scene:
         for name, value in options.items():
             if name == "streams":
                 request.options.streams.extend(value)
+            elif name == "search":
+                request.options.search.CopyFrom(LogSearch(**value))
             elif name == "until":
                 request.options.until.FromNanoseconds(int(value * 1e9))
             else:
@@ -490,3 +493,15 @@ async def test_an_access_log_must_be_enabled_and_is_requested_from_all_nodes(sce
         await publication.finish()
     await subscriber.end()
     assert sorted(subscriber.lines) == ["w1\n", "w2\n"]
+
+
+async def test_invalid_and_oversized_searches_are_refused(scene: Scene) -> None:
+    for search, said in (
+        ({"texts": ["("], "regex": True}, "RE2's syntax"),
+        ({"texts": ["a"] * 21}, "1 to 20"),
+        ({"texts": ["a", ""]}, "a text without a newline"),
+        ({"texts": ["a"], "before": 1001}, "at most 1000 lines"),
+        ({"texts": ["a"], "after": 1000}, "at most 50 matches"),
+    ):
+        with pytest.raises(InvalidArgument, match=said):
+            await scene.subscribe(search=search, tail=100).end()

@@ -7,7 +7,7 @@ from typing import Any
 import grpc.aio
 
 from flota.rpc.channels import node_channel
-from flota.v1.logs_pb2 import SubscribeLogsMessage, SubscribeLogsRequest
+from flota.v1.logs_pb2 import LogOptions, SubscribeLogsMessage, SubscribeLogsRequest
 from flota.v1.logs_pb2_grpc import LogsStub
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import NodeState, TaskState
@@ -112,8 +112,7 @@ class Scene:
         if until := options.pop("until", 0):
             request.options.until.FromNanoseconds(until)
         request.options.streams.extend(options.pop("streams", []))
-        for name, value in options.items():
-            setattr(request.options, name, value)
+        request.options.MergeFrom(LogOptions(**options))
         return Subscriber(self.person, request, reads)
 
     async def close(self) -> None:

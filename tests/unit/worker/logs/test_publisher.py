@@ -305,3 +305,24 @@ async def test_quiet_tasks_resume_at_their_position_regardless_of_clocks(scene: 
     quiet.write(*["away"] * 5)
     empty.write("away, too")
     await Subscriber(scene.person, request(), True).until(*["away\n"] * 5, "away, too\n")
+
+
+async def test_context_lines_follow_as_they_are_written(scene: Scene) -> None:
+    log = await scene.task("t1")
+    log.write("error 1", "a", "b", "error 2")
+    follower = scene.subscribe(follow=True, tail=1, search={"texts": ["error"], "after": 1})
+    await follower.until("error 2\n")
+    log.write("c", "d", "error 3")
+    await follower.until("error 2\n", "c\n", "error 3\n")
+    follower.go()
+
+
+async def test_a_node_that_would_ignore_a_search_is_left_out_with_a_warning(scene: Scene) -> None:
+    (await scene.task("t1")).write("a", "b")
+    await scene.swarm.change("w1", lambda node: setattr(node.description.engine, "version", "0.3.0"), "nodes")
+    assert await scene.subscribe(text="a").end() == ["a\n"]
+    search, tail = scene.subscribe(search={"texts": ["a", "c"]}), scene.subscribe(tail=1, until=BEGIN)
+    assert await search.end() == []
+    assert "can only search a task's log for one text" in search.warnings[0]
+    await tail.end()
+    assert "applies --tail before --until" in tail.warnings[0]

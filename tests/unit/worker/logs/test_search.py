@@ -1,18 +1,23 @@
 """A search finds whole lines, however conmon has split them."""
 
+import os
 import random
 from pathlib import Path
 
 import pytest
 
+from flota.specs.log_cursor import Position
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs import files
+from flota.worker.logs.entries import AccessParser, Parser
 from flota.worker.logs.merging import Reader, TaskLog, merged
-from tests.unit.worker.logs.conmon import Conmon
+from tests.unit.worker.logs.conmon import BEGIN, Conmon
 
 
-def search(path: Path, text: str, **options) -> list[str]:
-    reader = Reader(TaskLog("t1", "web", path, ended=True), LogOptions(text=text, **options))
+def search(path: Path, text: str = "", after: Position | None = None, parser=Parser, **options) -> list[str]:
+    reader = Reader(
+        TaskLog("t1", "web", path, ended=True, parser=parser), LogOptions(text=text, **options), after=after
+    )
     reader.end()
     lines = []
     while not reader.finished:
@@ -60,3 +65,63 @@ def test_lines_split_at_random_are_found_whole(tmp_path: Path, monkeypatch: pyte
     expected = [line for line in (*lines, *unfinished.values()) if "abc" in line]
     assert expected
     assert sorted(search(log.path, "abc")) == sorted(expected)
+    assert sorted(search(log.path, search={"texts": ["ab[c]"], "regex": True})) == sorted(expected)
+
+
+@pytest.mark.parametrize(
+    ("texts", "regex", "ignore_case", "found"),
+    [
+        (["a.b", "503"], False, False, ["a.b", "status 503"]),
+        (["^a.b$"], True, False, ["axb", "a.b"]),
+        (["^A.B$", r"5\d\d$"], True, True, ["axb", "a.b", "status 503"]),
+        (["échec", "A.B"], False, True, ["a.b", "ÉCHEC"]),
+        (["stdout", "^(a+)+$"], True, False, []),
+    ],
+)
+def test_several_texts_and_patterns(
+    tmp_path: Path, texts: list[str], regex: bool, ignore_case: bool, found: list[str]
+) -> None:
+    log = Conmon(tmp_path / "log")
+    log.write("axb", "a.b", "status 503\r", "ÉCHEC", "a" * 100 + "!")
+    lines = search(log.path, search={"texts": texts, "regex": regex}, ignore_case=ignore_case)
+    assert [line.strip() for line in lines] == found
+
+
+def test_an_access_log_is_searched_within_its_service(tmp_path: Path) -> None:
+    (tmp_path / "log").write_text("1 web GET 200\n2 other GET 503\n3 web PUT 503\n")
+    found = search(tmp_path / "log", parser=lambda: AccessParser(["web"]), access=True, search={"texts": ["503"]})
+    assert found == ["PUT 503\n"]
+
+
+def time_of(number: int) -> dict[str, int]:
+    return {"seconds": BEGIN // 10**9, "nanos": number * 10**6}
+
+
+def test_the_order_is_time_range_search_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng, log = random.Random(0), Conmon(tmp_path / "log")
+    monkeypatch.setattr(files, "CHUNK", 300)
+    lines = [f"{rng.choice(['hit', *['miss'] * 4])} {number}" for number in range(150)]
+    for number, line in enumerate(lines):
+        if number in (50, 100):
+            os.link(log.path, tmp_path / f"log.{number // 50}")
+            log.rotate()
+        log.write(line)
+    for _ in range(300):
+        first, last = sorted(rng.sample(range(150), 2))
+        tail, text = rng.choice([None, 0, 1, 3, 70]), rng.choice(["", "hit", "hit"])
+        before, after = (rng.choice([0, 1, 4]) if text else 0 for _ in range(2))
+        hits = [number for number in range(last, first - 1, -1) if text in lines[number]][:tail]
+        expected = [f"{lines[n]}\n" for n in range(first, last + 1) if any(-before <= n - hit <= after for hit in hits)]
+        wanted = {"texts": [text], "before": before, "after": after} if text else None
+        assert search(log.path, search=wanted, since=time_of(first), until=time_of(last), tail=tail) == expected
+
+
+def test_a_resumed_search_continues_within_the_context(tmp_path: Path) -> None:
+    log = Conmon(tmp_path / "log")
+    log.write(*(f"{number} {'hit' * (number in (3, 5, 14))}" for number in range(20)))
+    wanted = {"texts": ["hit"], "before": 2, "after": 3}
+    whole = search(log.path, search=wanted)
+    assert len(whole) == 14
+    for count, line in enumerate(whole, 1):
+        position = Position(BEGIN + int(line.split()[0]) * 10**6, 1)
+        assert search(log.path, after=position, search=wanted) == whole[count:]
