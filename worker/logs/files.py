@@ -35,7 +35,7 @@ class LogFile:
         since: int = 0,
         until: int | None = None,
         first: int | None = None,
-        look_back: int = 0,
+        earlier_lines: int = 0,
         streams: Collection["LogStream.ValueType"] = (),
         parser: Parser | None = None,
         line_filter: WholeLines | None = None,
@@ -47,7 +47,7 @@ class LogFile:
         - `since`: the earliest timestamp, in nanoseconds.
         - `until`: the tail is counted back from this timestamp. The caller stops reading there.
         - `first`: overrides `since`. Start at the lines with this timestamp, or at later ones if those are gone.
-        - `look_back`: the number of lines before `first` to put into `earlier`.
+        - `earlier_lines`: the number of lines before `first` to put into `earlier`.
         - `streams`: the streams to return (empty = all).
         - `parser`: for logs that are not in conmon's format.
         - `line_filter`: return only the lines that it finds.
@@ -55,7 +55,7 @@ class LogFile:
         """
         self.path = path
         self._tail, self._until = tail, until
-        self._look_back = look_back
+        self._earlier_lines = earlier_lines
         self.earlier: list[LogEntry] = []
         self.since = since if first is None else first + 1
         self._first = first
@@ -128,7 +128,7 @@ class LogFile:
         begin = (0, 0)
         if self._first is not None and (found := self._place_of_first([path for _, path in there])):
             begin, self.since = found, 0
-            self.earlier = self._lines_before([path for _, path in there], begin) if self._look_back else []
+            self.earlier = self._lines_before([path for _, path in there], begin) if self._earlier_lines else []
         elif self.since:
             begin = self._place_since([path for _, path in there], self.since)
         if self._tail is not None:
@@ -232,7 +232,7 @@ class LogFile:
         entries, lines, size = [], 0, 0
         for entry, _ in self._entries_before(paths[: place[0] + 1], place[1]):
             lines, size = lines + entry.ends, size + len(entry.data)
-            if lines > self._look_back or size > _LONGEST:
+            if lines > self._earlier_lines or size > _LONGEST:
                 break
             entries.append(entry)
         return WholeLines(self._parser).join(reversed(entries))

@@ -87,7 +87,7 @@ class Reader:
             since=since,
             until=self._until if options.HasField("until") else None,
             first=after.time if after else None,
-            look_back=options.search.after,
+            earlier_lines=options.search.after,
             streams=options.streams,
             parser=parser,
             line_filter=matches.source if matches else None,

@@ -78,8 +78,8 @@ class LogFlags(NamedTuple):
 
     def request(self) -> LogOptions:
         """Return the options that select the lines. Raises BadFlag."""
+        from flota.cli.arguments.times import parse_since
         from flota.cli.service.scalars import read_flag
-        from flota.cli.streams.logs import parse_since
         from flota.v1.logs_pb2 import LogOptions
 
         options = LogOptions(follow=self.follow, access=self.access, ignore_case=self.ignore_case)

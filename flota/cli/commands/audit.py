@@ -44,8 +44,8 @@ async def audit(
 
     "root" is a client of a machine's local socket. The machine's address is shown unless it is the leader.
     """
+    from flota.cli.arguments.times import parse_since
     from flota.cli.service.scalars import read_flag
-    from flota.cli.streams.logs import parse_since
     from flota.client.formatting import change_text
     from flota.v1.audit_pb2 import ListAuditRequest
 

@@ -54,9 +54,9 @@ async def events(
     events from before their start.
     """
     from flota.cli.arguments.filters import Filters
+    from flota.cli.arguments.times import parse_since
     from flota.cli.service.scalars import read_flag
     from flota.cli.streams.events import EventPrinter, follow
-    from flota.cli.streams.logs import parse_since
     from flota.v1.control_pb2 import EventsRequest
 
     wanted = Filters(filters, _FILTERS)

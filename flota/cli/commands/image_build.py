@@ -86,7 +86,7 @@ def _secrets(given: tuple[str, ...]) -> dict[str, bytes]:
     "contexts",
     multiple=True,
     metavar="NAME=VALUE",
-    help="Additional context for FROM and --from: a directory, docker-image://IMAGE or a URL.",
+    help="Additional context for FROM and COPY --from: a directory, docker-image://IMAGE or a URL.",
 )
 @click.option("--network", default="", metavar="default|host|none", help="Network of RUN instructions.")
 @click.option("-q", "--quiet", is_flag=True, help="Print the image's ID only.")

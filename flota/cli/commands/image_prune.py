@@ -6,7 +6,6 @@ import click
 
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import confirmed, filter_option, force_option
-from flota.cli.arguments.times import moment
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
@@ -41,6 +40,7 @@ async def prune(
     Images that a service uses or can be rolled back to are kept, unless a registry has them. With --filter until=168h,
     only images that were pulled and last used more than 168 hours ago are removed.
     """
+    from flota.cli.arguments.times import moment
     from flota.cli.swarm.all_nodes import Answers, ask_all
     from flota.client.formatting import decimal_size
     from flota.v1.disks_pb2 import NodeDiskRequest, PruneNodeImagesRequest

@@ -8,7 +8,6 @@ from __future__ import annotations
 import datetime
 import itertools
 import json
-import re
 import sys
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -17,8 +16,6 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.client.formatting import short_id
 from flota.client.logs import LineSink
-from flota.specs.errors import BadValue
-from flota.specs.syntax.units import NANO, parse_duration
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream
 from flota.v1.task_states import slot_name
 
@@ -28,36 +25,6 @@ if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Task
 
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
-SINCE_FORM = "a duration such as 10m, a time such as 2026-01-31T13:45:00Z, or seconds since 1970 are needed"
-_UNIX = re.compile(r"(\d{1,11})(?:\.(\d{1,9}))?", re.ASCII)
-_TIME = re.compile(
-    r"(\d{4}-\d{2}-\d{2}(?:[Tt ]\d{2}:\d{2}(?::\d{2})?)?)(?:\.(\d{1,9}))?([Zz]|[+-]\d{2}:\d{2})?", re.ASCII
-)
-
-
-def parse_since(text: str, now: float) -> Timestamp:
-    """Parse a duration before `now`, an RFC 3339 time (local unless it has a zone), or Unix seconds.
-
-    Raises BadValue.
-    """
-    text = text.strip()
-    if match := _UNIX.fullmatch(text):
-        return Timestamp(seconds=int(match[1]), nanos=_nanos(match[2]))
-    if match := _TIME.fullmatch(text):
-        try:
-            moment = datetime.datetime.fromisoformat(match[1].upper() + (match[3] or "").upper())
-            return Timestamp(seconds=int(moment.astimezone(datetime.UTC).timestamp()), nanos=_nanos(match[2]))
-        except (ValueError, OverflowError, OSError):
-            raise BadValue(text, SINCE_FORM) from None
-    try:
-        before = int(now * NANO) - parse_duration(text)
-    except BadValue:
-        raise BadValue(text, SINCE_FORM) from None
-    return Timestamp(seconds=max(0, before) // NANO, nanos=max(0, before) % NANO)
-
-
-def _nanos(fraction: str | None) -> int:
-    return int((fraction or "0").ljust(9, "0"))
 
 
 @dataclass(frozen=True)

@@ -148,11 +148,12 @@ def test_every_parameter_that_names_an_object_completes() -> None:
 
 def test_every_flag_in_a_help_text_exists() -> None:
     """A flag is the command's own, or belongs to a command or kind of object that the text names."""
+    owners = {"service": "service create", "network": "network create", "swarm's": "swarm update", "daemon": "daemon"}
     missing = []
     for name, command in COMMANDS.items():
-        text = texts(command)
+        text = re.sub(r"(RUN|COPY) --\w+", "", texts(command))
         named = [name, *(other for other in COMMANDS if f"flota {other}" in text or (" " in other and other in text))]
-        named += ["service create"] * ("service" in text.lower()) + ["swarm update"] * ("swarm's" in text)
+        named += [other for word, other in owners.items() if word in text.lower()]
         known = {flag for other in named for flag in options(COMMANDS[other])}
         missing += [f"{name} {flag}" for flag in FLAG.findall(text) if flag not in known]
     assert not missing, ", ".join(missing)

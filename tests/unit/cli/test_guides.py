@@ -4,6 +4,7 @@ All are parsed. Those that need only a manager also run, in the page's order. Co
 never run here.
 """
 
+import copy
 import re
 import shlex
 from collections.abc import Iterator
@@ -81,6 +82,9 @@ def test_a_manager_accepts_the_commands(
 def _create_what_the_page_assumes(swarm: Daemon, flota: Flota, commands: list[list[str]]) -> None:
     text = "\n".join(map(" ".join, commands))
     swarm.run(swarm.cluster.add_node("w1"))
+    node = copy.deepcopy(swarm.cluster.node("w1"))
+    node.description.subnets.append("10.0.0.0/24")
+    swarm.run(swarm.cluster.put(node))
     swarm.run(swarm.cluster.put(BackupTarget(id="nas", name="nas", url="/mnt/nas")))
     for kind, name in set(re.findall(r"--(secret|config)\S* source=([\w-]+)", text)):
         flota(kind, "create", name, __file__)

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from flota.cli.streams.logs import parse_since
+from flota.cli.arguments.times import parse_since
 from flota.manager.clock import timestamp
 from flota.manager.logbroker.broker import LogBroker
 from flota.rpc.auth.callers import Caller, set_caller
