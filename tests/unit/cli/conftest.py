@@ -33,6 +33,12 @@ class Ran:
 Flota = Callable[..., Ran]
 
 
+def with_defaults(defaults: tuple[str, ...], *argv: str) -> list[str]:
+    """Put those pairs of flag and value before `argv` that it lacks. A repeated flag would cause a warning."""
+    pairs = zip(defaults[::2], defaults[1::2], strict=True)
+    return [*(word for pair in pairs if pair[0] not in argv for word in pair), *argv]
+
+
 def on_terminal(daemon: Daemon, *argv: str, **env: str) -> tuple[int, str, str]:
     """Run a command with a terminal as standard output. Return the exit status, terminal output and standard error."""
     ours, theirs = pty.openpty()

@@ -11,6 +11,7 @@ from flota.v1.control_pb2 import ListProblemsRequest, ListProblemsResponse
 from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.types_pb2 import NodePressure
 from flota.v1.users_pb2 import UserRole
+from tests.unit.cli.conftest import with_defaults
 
 ACK = ("problem", "ack", "--for", "2d", "--reason", "disk ordered")
 
@@ -70,7 +71,7 @@ def test_an_acknowledged_problem_stays_listed_until_it_is_withdrawn(swarm, flota
 )
 def test_an_invalid_acknowledgement_is_a_one_line_error(swarm, flota, words, said):
     fill_disk(swarm)
-    done = flota(*ACK, *words)
+    done = flota(*ACK[:2], *with_defaults(ACK[2:], *words))
     assert (bool(done.status), done.err.count("\n"), said in done.err) == (True, 1, True), done.err
     assert not len(swarm.cluster.store.problems)
 

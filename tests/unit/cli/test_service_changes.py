@@ -11,14 +11,14 @@ import pytest
 
 from flota.v1.control_pb2 import RemoveServiceRequest
 from flota.v1.objects_pb2 import Service
-from tests.unit.cli.conftest import Flota, Ran, on_terminal
+from tests.unit.cli.conftest import Flota, Ran, on_terminal, with_defaults
 from tests.unit.cli.daemon import Daemon
 
 QUICK = ("--update-monitor", "10ms", "--rollback-monitor", "10ms", "--restart-delay", "0s", "--stop-grace-period", "0s")
 
 
 def create(flota: Flota, *argv: str) -> Ran:
-    return flota("service", "create", *QUICK, *argv)
+    return flota("service", "create", *with_defaults(QUICK, *argv))
 
 
 def spec_of(daemon: Daemon, name: str) -> Service:
