@@ -6,7 +6,7 @@ from collections import Counter
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store
 from flota.rpc.errors import FlotaError
-from flota.specs.networks.policy import policy_warnings
+from flota.specs.networks.policy import enforced_allow_from, policy_warnings
 from flota.v1.checks_pb2 import ListRefusalsRequest, ListRefusalsResponse
 from flota.v1.objects_pb2 import Service
 from flota.v1.task_states import task_name
@@ -21,7 +21,9 @@ _MAX_LISTED = 20
 async def refusals_of(service: Service, store: Store, nodes: NodeCalls) -> ListRefusalsResponse:
     """The sums over all running tasks, canaries included. The warnings name tasks that do not enforce the list."""
     answer = ListRefusalsResponse(warnings=policy_warnings(service.spec, store.services, store.nodes))
-    if not service.spec.allow_from:
+    if set(enforced := enforced_allow_from(service)) != set(service.spec.allow_from):
+        answer.warnings.append("the previous version's senders stay allowed until the rolling update begins")
+    if not enforced:
         return answer
     # A debug task is behind the filter of its target.
     tasks = (one for one in store.tasks.by("service", service.id) if not one.one_off.target_id)

@@ -1,10 +1,12 @@
 """Who may connect to a service: the rules for `allow_from`, and for `allow` of its published ports. Pure."""
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from ipaddress import ip_address, ip_network
 
 from flota.specs.errors import SpecError
 from flota.specs.ownership import STACK
 from flota.v1.network_policy import FORM, has_net_admin, parse_entry
+from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeState, PortConfig
@@ -22,6 +24,15 @@ def check_allow_from(spec: ServiceSpec) -> None:
     if spec.allow_from and has_net_admin(spec.task.container):
         allowed = "a container that is privileged or has NET_ADMIN could remove the rules that enforce it"
         raise SpecError.of(("allow_from", 0), "allowed sender", spec.allow_from[0], allowed)
+
+
+def enforced_allow_from(service: Service) -> Sequence[str]:
+    """The list that nodes enforce. Until a new version has passed its gate, the replicas keep their clients too."""
+    new, old = service.spec.allow_from, service.previous_spec.allow_from
+    if not (service.gate.stage and service.HasField("previous_spec")):
+        return new
+    # An empty list allows everybody.
+    return list(dict.fromkeys([*old, *new])) if old and new else []
 
 
 def needs_enforcement(task: Task) -> bool:
@@ -47,13 +58,28 @@ def inherit_allow(ports: Iterable[PortConfig], replaced: Collection[PortConfig])
 
 
 def policy_warnings(spec: ServiceSpec, services: Iterable[Service], nodes: Iterable[Node]) -> Iterator[str]:
-    """Warn of `allow_from` entries that match no service, and of nodes where a port with `allow` stays closed."""
+    """Warn of `allow_from` lists that match nothing or can be bypassed, and of ports with `allow` that stay closed."""
+    nodes = list(nodes)
     if spec.allow_from:
         yield from _unmatched(spec, [one.spec for one in services])
+        yield from _bypasses(spec, nodes)
     if any(port.allow and port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in spec.endpoint.ports):
         up = (node for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN)
         if old := sorted(one.description.hostname for one in up if not one.description.enforces_policy):
             yield f"ports with allow= are closed on {', '.join(old)}: upgrade flota there, or see `flota doctor` there"
+
+
+def _bypasses(spec: ServiceSpec, nodes: Collection[Node]) -> Iterator[str]:
+    """A task that connects to a published port has the address of its node."""
+    for port in (one for one in spec.endpoint.ports if one.allow):
+        networks = [ip_network(text, strict=False) for text in port.allow]
+        reported = {text for node in nodes for text in (node.status.address, node.description.data_path_address)}
+        addresses = [ip_address(text) for text in reported if node_address(text)]
+        if found := next((one for one in networks if any(address in one for address in addresses)), None):
+            yield (
+                f"allow={found} of port {port.published_port or port.target_port} contains nodes of the swarm, so "
+                "their tasks can bypass allow_from through that port: allow only the clients' addresses"
+            )
 
 
 def _unmatched(spec: ServiceSpec, others: Collection[ServiceSpec]) -> Iterator[str]:

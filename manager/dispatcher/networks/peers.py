@@ -7,6 +7,7 @@ from typing import NamedTuple
 from flota.manager.confirmations import is_asked
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.specs.networks.packet_filters import can_filter
+from flota.specs.networks.policy import enforced_allow_from
 from flota.specs.ownership import STACK
 from flota.specs.services.task_templates import expand
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
@@ -146,7 +147,7 @@ def services_of(service: Service, ingress: str) -> Iterator[NetworkService]:
             canary_percent=service.gate.percent if network_id == ingress else 0,
             answers_probes=answers_probes,
             stack=service.spec.annotations.labels.get(STACK, ""),
-            allow_from=service.spec.allow_from,
+            allow_from=enforced_allow_from(service),
             name_claims=_claims(service, network_id, aliases[network_id]) if network_id in aliases else None,
         )
 

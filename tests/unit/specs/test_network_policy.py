@@ -3,6 +3,7 @@
 import pytest
 
 from flota.cli.failures import BadFlag
+from flota.manager.dispatcher.networks.peers import services_of
 from flota.specs.docker_json import keep_allow_lists
 from flota.specs.networks.policy import policy_warnings
 from flota.specs.services.service_tasks import is_outdated
@@ -10,6 +11,7 @@ from flota.specs.syntax.ports import parse_port
 from flota.stacks.translation.stack import translate
 from flota.v1.network_policy import parse_entry
 from flota.v1.objects_pb2 import Node, NodeDescription, Service, Task
+from flota.v1.releases_pb2 import Gate
 from tests.unit.cli.service_flags import created, updated
 from tests.unit.stacks.helpers import project, refusal, spec, stack
 
@@ -138,3 +140,30 @@ def test_a_new_allow_list_replaces_only_tasks_whose_node_may_not_enforce_it():
     service.spec_version.index = 2
     task = Task(spec=service.spec.task)
     assert [is_outdated(service, task, node) for node in (NEW, OLD, None)] == [False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("senders", "address", "count"),
+    [(["db"], "10.0.5.7", 1), (["db"], "10.0.6.7", 0), (["db"], "fd00::1", 0), ([], "10.0.5.7", 0)],
+)
+def test_an_allowed_network_that_contains_a_node_bypasses_allow_from(senders, address, count):
+    db = created("--name", "db", "--publish", PORT)
+    db.allow_from[:] = senders
+    warnings = policy_warnings(db, [], [Node(status={"address": address})])
+    assert sum("allow=10.0.5.0/24 of port 5432 contains nodes" in line for line in warnings) == count
+
+
+@pytest.mark.parametrize(
+    ("stage", "old", "sent"),
+    [
+        (Gate.STAGE_CANARY, {"allow_from": ["old"]}, ["old", "new"]),
+        (Gate.STAGE_RELEASE, {"allow_from": ["old"]}, ["old", "new"]),
+        (Gate.STAGE_CANARY, {"allow_from": []}, []),
+        (Gate.STAGE_RELEASE, None, ["new"]),
+        (Gate.STAGE_OPEN, {"allow_from": ["old"]}, ["new"]),
+    ],
+)
+def test_a_version_that_has_not_passed_its_gate_cuts_off_no_client(stage, old, sent):
+    service = Service(spec={"allow_from": ["new"]}, previous_spec=old, gate={"stage": stage})
+    service.endpoint.virtual_ips.add(network_id="n1", address="10.0.1.2/24")
+    assert [one.allow_from for one in services_of(service, "")] == [sent]
