@@ -78,7 +78,7 @@ storm: setup ## real programs on 3 + 3 nodes under a seeded series of faults: ma
 
 storm-bugs: setup ## short storms with seeded bugs; prints which rows of the storm's table caught each bug
 	@tools/setup/packages.sh tools/setup/debian-packages-year.txt
-	@failed=0; for name in releases failover outage volumes week year; do $(PYTHON) -m tests.storm --bugs $$name || failed=1; done; \
+	@failed=0; for name in releases failover outage alarms volumes week year; do $(PYTHON) -m tests.storm --bugs $$name || failed=1; done; \
 	  cat build/storm/bugs-*/caught; exit $$failed
 
 deb: ## flota as a package for Debian 12 and 13 and Ubuntu 24.04, in build/, without root (VERSION=1.2.0+1, ARCHITECTURE=arm64)

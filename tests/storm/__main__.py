@@ -106,8 +106,8 @@ def _keep_evidence(storm, folder):
     lines += [(event.ended, f"over: {event.what}") for event in record.events]
     lines += [(one.began, f"  a request to {one.node} fails: {one.error}") for one in record.requests if one.error]
     for before, reading in itertools.pairwise(record.readings):
-        lines += [(reading.at, f"  status lists: {one.text}") for one in reading.problems if one not in before.problems]
-        lines += [(reading.at, f"  status drops: {one.text}") for one in before.problems if one not in reading.problems]
+        lines += [(reading.at, f"  status lists: {one}") for one in reading.problems if one not in before.problems]
+        lines += [(reading.at, f"  status drops: {one}") for one in before.problems if one not in reading.problems]
     for run in record.runs.values():
         lines += [(run.started, f"  {run} starts"), (run.told, f"  {run} gets its stop signal")]
         lines.append((run.ended, f"  {run} {'is killed' if run.status is None else f'exits with {run.status}'}"))

@@ -89,13 +89,21 @@ _FAILOVER = (
         'changed = _in_state(service, UpdateStatus.STATE_UPDATING, f"update rolled back'),
     Bug("a problem is never dropped from the list", "problems listed", "seeded", "cli.commands.status",
         '"Attention": list(map(problem_data, problems))',
-        '"Attention": [{"Code": "", "Kind": "service", "Name": "gone", "What": "a seeded problem"}]'),
+        '"Attention": [{"Code": "", "Kind": "service", "Name": "gone", "What": "a seeded problem", "State": "active"}]'),
 )  # fmt: skip
 _OUTAGE = (
     Bug("new tasks of an update get no traffic", "requests failed|services and nodes", "a request to|every node answers", "manager.dispatcher.networks.peers",
         *_before("    return runs and task.desired_state", "    runs = runs and 'VERSION=v1' not in task.spec.container.env\n")),
     Bug("status lists no problem", "failures of over a minute", "named no cause", "cli.commands.status",
         '"Attention": list(map(problem_data, problems))', '"Attention": []'),
+)  # fmt: skip
+_ALARMS = (
+    _OUTAGE[0],
+    Bug("only failed updates raise an alarm", "outages of over a minute", "without an alarm", "manager.problems.tracker",
+        *_before("            if (record := records.get(id)) is not None", "            problem.pending = problem.code != 'update-failed'\n")),
+    Bug("an update that goes well raises an alarm", "alarms without", "single is being updated", "manager.problems.rules.deploys",
+        "    elif is_under_way(service):\n        yield UPDATE_FAILED.undecided(service)",
+        "    elif is_under_way(service):\n        yield UPDATE_FAILED.problem(service, f'{name} is being updated', 'wait')"),
 )  # fmt: skip
 _VOLUMES = (
     Bug("a lease never ends on its node", "moments with two writers", "started while", "worker.volumes.leases",
@@ -151,6 +159,7 @@ STORMS = {
         _FAILOVER,
     ),
     "outage": Seeded("services", (_update("web", "v1"),), _OUTAGE, timeout=40),
+    "alarms": Seeded("services", (_update("web", "v1"), _update("single", "v2")), _ALARMS, timeout=80),
     "volumes": Seeded("volumes", (volumes.long_cut,), _VOLUMES),
     "week": Seeded("releases", (week.commits_during_a_repair, week.upgrade_beside_a_mistake), _WEEK),
     "year": Seeded("year", (), _YEAR),

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from tests.storm.following import commits_doubled
 from tests.storm.releases import calm_steps, calm_versions, canaries_misjudged, load_not_followed, releases_bypassed
 from tests.storm.schedules import notices_repeated, scheduled_times_lost_or_doubled
-from tests.storm.status import failures_unreported, problems_lingering
+from tests.storm.status import alarms_without_harm, failures_unreported, outages_without_alarm, problems_lingering
 from tests.storm.workloads import LOST_AFTER, WEB, WORKLOADS
 
 # Seconds after a fault begins or ends in which requests may fail: 3 s to notice it, and as much for a busy machine.
@@ -212,6 +212,8 @@ ROWS = (
     Row("replicas that did not follow the load", load_not_followed, lambda record: len(calm_steps(record))),
     Row("requests failed outside the seconds of a fault", requests_failed, lambda record: len(record.requests)),
     Row("failures of over a minute that status missed", failures_unreported, lambda record: len(record.readings)),
+    Row("outages of over a minute without an alarm", outages_without_alarm, lambda record: len(record.requests)),
+    Row("alarms without an outage or a fault", alarms_without_harm, lambda record: len(record.readings)),
     Row("problems listed two minutes after all was well", problems_lingering),
     Row("updates without a true verdict", updates_without_verdict, lambda record: len(record.deploys)),
     FEATURES,

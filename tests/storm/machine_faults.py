@@ -81,7 +81,7 @@ def unkillable_task(storm):
     def running():
         return storm.swarm.running(name, storm.manager())
 
-    with storm.event(f"a task on {node} cannot be killed"):
+    with storm.event(f"a task on {node} cannot be killed", alarms=True):
         server = storm.lab.nodes[node].exec([sys.executable, "-c", HANGING_SHARE, str(share)]).stdout.strip()
         try:
             storm.flota(

@@ -67,6 +67,8 @@ class Event:
     broken: tuple[str, ...] = ()
     # Seconds by which a node's wall clock is ahead meanwhile.
     clock_ahead: float = 0.0
+    # Whether it may raise an alarm, although it excuses no failure.
+    alarms: bool = False
 
     @property
     def is_fault(self):

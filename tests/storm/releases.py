@@ -9,7 +9,7 @@ import itertools
 import math
 import string
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 
 import grpc
@@ -64,6 +64,8 @@ class Released:
     versions: list[Version] = field(default_factory=list)
     steps: list[Step] = field(default_factory=list)
     max_replicas: int = 0
+    # Time, service and node.
+    failed_requests: list[tuple[float, str, str]] = field(default_factory=list)
 
 
 def begin(storm):
@@ -105,9 +107,14 @@ class Driver:
     def ask(self, clients):
         away = self._away()
         if (node := next(self._nodes)).name not in away:
-            clients.submit(_request, node.address, "gated.test")
+            clients.submit(self._request, node, "gated")
             if self._seen.steps and self._seen.steps[-1].replicas == MAX_REPLICAS:
-                clients.submit(_request, node.address, "elastic.test")
+                clients.submit(self._request, node, "elastic")
+
+    def _request(self, node, service):
+        began = self._now()
+        if not _answers(node.address, f"{service}.test"):
+            self._seen.failed_requests.append((began, service, node.name))
 
     def poll(self):
         with suppress(grpc.RpcError):
@@ -168,12 +175,15 @@ def _starts(folder):
     return [(float(moment), version, what) for moment, version, what in map(str.split, lines)]
 
 
-def _request(address, host):
+def _answers(address, host):
+    """Whether a task answers. Status 500 comes from a canary that is broken on purpose."""
     connection = http.client.HTTPConnection(address, timeout=2)
-    with suppress(OSError, http.client.HTTPException):
+    with closing(connection), suppress(OSError, http.client.HTTPException):
         connection.request("GET", "/", headers={"Host": host})
-        connection.getresponse().read()
-    connection.close()
+        answer = connection.getresponse()
+        answer.read()
+        return answer.status in (200, 500)
+    return False
 
 
 def releases_bypassed(record):

@@ -5,12 +5,17 @@ import json
 from dataclasses import dataclass
 
 from flota.lab import LabError
+from tests.storm.workloads import FAULTY
 
 # Seconds for which clients may fail before `status` must name a problem, and for which it may outlast its cause.
 REPORT_WITHIN, CLEAR_WITHIN = 60.0, 120.0
 # Failures that are less than this many seconds apart are one outage: a path may lose only some of its requests.
 _MAX_GAP = 15.0
 POLL_INTERVAL = 5.0
+# A problem is pending for a minute after the leader has noticed it, and the next reading shows its alarm.
+_ALARM_WITHIN = REPORT_WITHIN + 2 * POLL_INTERVAL
+# The stack and the service to which following.py pushes broken versions throughout the storm.
+_PUSHED = ("pushed", "tagged")
 _ROLLED_BACK = "update-failed"
 
 
@@ -22,6 +27,10 @@ class Listed:
     kind: str
     name: str
     text: str
+    is_alarm: bool = True
+
+    def __str__(self):
+        return self.text if self.is_alarm else f"{self.text} (pending)"
 
 
 @dataclass(frozen=True)
@@ -40,19 +49,58 @@ def read(node, now):
         return Reading(now(), (Listed("", "swarm", "", f"flota status fails: {done.stderr.strip()}"),))
     attention = json.loads(done.stdout)["Attention"]
     fields = ("Code", "Kind", "Name", "What")
-    return Reading(now(), tuple(Listed(*(one[field] for field in fields)) for one in attention))
+    return Reading(
+        now(), tuple(Listed(*(one[field] for field in fields), one["State"] == "active") for one in attention)
+    )
 
 
 def failures_unreported(record):
     """Outages in which a client failed for over a minute, and `status` named no possible cause in that minute."""
-    for (client, services), failures in _failures(record).items():
-        reported = [one.at for one in record.readings if any(_explains(problem, services) for problem in one.problems)]
+    for first, client in _unexplained(record, _failures(record), REPORT_WITHIN, _explains):
+        yield first, f"{client} failed for over {REPORT_WITHIN:.0f} s, and flota status named no cause"
+
+
+def outages_without_alarm(record):
+    """The same for all load generators, where a problem that is only pending is no excuse."""
+
+    def alarms(problem, services):
+        return problem.is_alarm and _explains(problem, services)
+
+    for first, client in _unexplained(record, _all_failures(record), _ALARM_WITHIN, alarms):
+        yield first, f"{client} failed for over {_ALARM_WITHIN:.0f} s without an alarm"
+
+
+def alarms_without_harm(record):
+    """Alarms that began although nothing was broken on purpose, and no client of their object had failed."""
+    failures, before = _all_failures(record), {}
+    for reading in record.readings:
+        alarms = {(one.code, one.name): one for one in reading.problems if one.is_alarm}
+        start, end = reading.at - CLEAR_WITHIN, reading.at
+        for alarm in (one for key, one in alarms.items() if key not in before):
+            failed = (at for (_, services), times in failures.items() if _explains(alarm, services) for at in times)
+            if not _was_provoked(record, alarm, start, end) and not any(start <= at <= end for at in failed):
+                yield reading.at, f"an alarm without harm: {alarm.text}"
+        before = alarms
+
+
+def _was_provoked(record, alarm, start, end):
+    """Whether a fault, or a broken version of the alarm's service, overlaps this time."""
+    causes = [event for event in record.events if event.is_fault or event.alarms]
+    causes += [deploy for deploy in record.deploys if deploy.broken and deploy.service == alarm.name]
+    causes += [one for one in record.released.versions if alarm.name == "gated" and not one.name.startswith("good")]
+    return alarm.name.startswith((FAULTY, *_PUSHED)) or any(one.began <= end and start <= one.ended for one in causes)
+
+
+def _unexplained(record, failures_by_client, limit, explains):
+    """The start and the client of each outage that lasted over `limit` seconds without an explaining problem."""
+    for (client, services), failures in failures_by_client.items():
+        reported = [one.at for one in record.readings if any(explains(problem, services) for problem in one.problems)]
         first = last = None
         for moment in sorted(failures):
             if first is None or moment - last > _MAX_GAP or any(last <= at <= moment for at in reported):
                 first = moment
-            if last is not None and last - first <= REPORT_WITHIN < moment - first:
-                yield first, f"{client} failed for over {REPORT_WITHIN:.0f} s, and flota status named no cause"
+            if last is not None and last - first <= limit < moment - first:
+                yield first, client
             last = moment
 
 
@@ -71,6 +119,13 @@ def _failures(record):
     failures["writes to the database", ("db", "client")] = [
         before + second for before, after in itertools.pairwise(written) for second in range(2, int(after - before))
     ]
+    return failures
+
+
+def _all_failures(record):
+    failures = _failures(record)
+    for moment, service, node in record.released.failed_requests:
+        failures.setdefault((f"requests for {service} to {node}", (service,)), []).append(moment)
     return failures
 
 

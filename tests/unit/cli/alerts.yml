@@ -8,6 +8,7 @@ tests:
       - {series: 'flota_problems{instance="m1",code="node-down",severity="critical",state="active",kind="node",name="w1"}', values: 1x5 stale}
       - {series: 'flota_problems{instance="m2",code="node-down",severity="critical",state="active",kind="node",name="w1"}', values: _x6 1x4 stale}
       - {series: 'flota_problems{instance="m2",code="node-down",severity="critical",state="acknowledged",kind="node",name="w2"}', values: 1x30}
+      - {series: 'flota_problems{instance="m2",code="service-replicas",severity="critical",state="active",kind="service",name="db",cause="node-down"}', values: 1x30}
       - {series: 'flota_problems{instance="m2",code="node-down",severity="critical",state="pending",kind="node",name="w3"}', values: 1x30}
       - {series: 'flota_problems{instance="m2",code="no-notifier",severity="advice",state="active",kind="swarm",name="swarm"}', values: 1x30}
       - {series: 'swarm_manager_leader{instance="m2"}', values: 1x30}

@@ -2,11 +2,13 @@
 
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
 from tests.storm import logs, status
-from tests.storm.record import Deploy, Record, Request
+from tests.storm.record import Deploy, Event, Record, Request
+from tests.storm.releases import Released, Version
 from tests.storm.status import Listed, Reading
 
 NODE_DOWN = Listed("node-down", "node", "w1", "node w1 is lost")
@@ -85,6 +87,41 @@ def test_a_problem_counts_if_it_is_still_listed_two_minutes_after_recovery(count
 def test_the_storm_waits_until_the_list_is_empty_or_two_minutes_have_passed(cleared, listed_until, read_until):
     record = Record(well_at=100.0, readings=readings((0, listed_until), until=read_until))
     assert status.has_cleared(record) == cleared
+
+
+@pytest.mark.parametrize(
+    ("count", "until", "problem"),
+    [(0, 200, NODE_DOWN), (1, 200, replace(NODE_DOWN, is_alarm=False)), (1, 200, ROLLED_BACK), (0, 70, ROLLED_BACK)],
+)
+def test_an_outage_of_any_load_generator_needs_an_alarm(count, until, problem):
+    routed = Released(failed_requests=[(at, "elastic", "w1") for at in range(10, until)])
+    for failed in ({"requests": failing(10, until)}, {"released": routed}):
+        record = Record(began=0.0, readings=readings((75, 300), problem=problem), **failed)
+        assert len(list(status.outages_without_alarm(record))) == count
+
+
+SHORT = Listed("service-replicas", "service", "web", "service web has 0 of 4 replicas")
+
+
+@pytest.mark.parametrize(
+    ("count", "problem", "happened"),
+    [
+        (1, SHORT, {}),
+        (0, replace(SHORT, is_alarm=False), {}),
+        (0, SHORT, {"requests": failing(150, 200)}),
+        (1, replace(SHORT, name="single"), {"requests": failing(150, 200)}),
+        (0, SHORT, {"events": [Event("cut", 130, 150, silent=("w1",))]}),
+        (1, SHORT, {"events": [Event("cut", 10, 30, silent=("w1",)), Event("crash", 210, 211, disturbs=True)]}),
+        (1, SHORT, {"events": [Event("update", 150, 151)], "deploys": [Deploy("web", "v1", False, 150)]}),
+        (0, ROLLED_BACK, {"deploys": [Deploy("web", "broken1", True, 190, 199)]}),
+        (1, ROLLED_BACK, {"deploys": [Deploy("db", "broken1", True, 190, 199)]}),
+        (0, replace(ROLLED_BACK, name="gated"), {"released": Released(versions=[Version("errors2", 180)])}),
+        (1, replace(ROLLED_BACK, name="gated"), {"released": Released(versions=[Version("good1", 180)])}),
+    ],
+)
+def test_an_alarm_needs_a_recent_outage_or_fault(count, problem, happened):
+    record = Record(began=0.0, readings=readings((200, 300), problem=problem), **happened)
+    assert len(list(status.alarms_without_harm(record))) == count
 
 
 _LOGGING = """
