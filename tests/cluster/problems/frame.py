@@ -192,7 +192,7 @@ class Scene:
             steps.close()
         if problem.commands:
             self.run_fix(problem)
-        elif row.shows:
+        else:
             self._wait_until_cleared(row)
         print(f"{row.code}: cleared after {time.monotonic() - began:.0f} s")
 
@@ -209,7 +209,7 @@ class Scene:
         problem = self._wait(active, f"{row.code} is in status")[0]
         if row.code != NO_LEADER_CODE:
             self._wait(measured, f"{row.code} is in the metric")
-        if row.is_notified:
+        if row.is_notified and problem["Severity"] != "advice":
             self._wait(notified, f"{row.code} reaches the receiver")
         return Seen(problem, row, self.nodes)
 

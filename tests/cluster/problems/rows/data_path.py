@@ -29,6 +29,12 @@ def wrong_port_in_host_mode(scene):
     scene.flota("service", "update", "--args", f"sh -c '{SERVER.format(81)}'", "direct")
 
 
+@row("port-no-backend", "services", "vacant", "service vacant is scaled to zero")
+def port_of_a_service_without_replicas(scene):
+    scene.service("vacant", "--replicas", "0", "-p", "8099:80", script=SERVER.format(80))
+    yield
+
+
 def only_w2_runs_the_proxy(scene):
     wait_until(
         lambda: scene.flota("swarm", "update", "--front-door-constraint", "node.hostname==w2", check=False), "an update"

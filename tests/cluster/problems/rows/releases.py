@@ -13,6 +13,13 @@ def held_release(scene):
     scene.run_fix((yield), choose="promote")
 
 
+@row("release-held", "services", "idle", "the release of stack idle is held", shows="idle .*held")
+def held_release_that_is_aborted(scene):
+    canary = QUIET_CANARY.replace("quiet", "idle")
+    follow(scene, "idle", 9433, more=canary).commit({"compose.yml": STACK.format(more=f"init: true, {canary}")})
+    scene.run_fix((yield), choose="abort")
+
+
 @row("rollback-failed", "services", "doomed", "the rollback of stack doomed has failed", shows="non-zero exit")
 def failed_rollback(scene):
     def deploy(version):

@@ -30,6 +30,15 @@ def missing_middleware(scene):
     scene.flota("service", "update", "--label-rm", f"{router}.middlewares", "closed")
 
 
+@row("route-misconfigured", "advice", "usurper", "no route answers on port 80: service usurper")
+def published_port_of_the_proxy(scene):
+    flags = ("--constraint", "node.hostname==m1")
+    scene.service("usurper", *flags, "-p", "80:8000", script=SERVER.format(port=8000))
+    scene.service("hidden", *flags, "--route", "hidden.test", script=SERVER.format(port=80))
+    scene.run_fix((yield))
+    scene.flota("service", "rm", "usurper", "hidden")
+
+
 @row("proxy-down", "nodes", "swarm", "no node answers routes", stage=1)
 def no_proxy(scene):
     scene.service("routed", "--constraint", "node.hostname==m1", "--route", "a.test", script=SERVER.format(port=80))

@@ -55,12 +55,29 @@ def failed_job(scene):
     works.touch()
 
 
+@row("job-failed", "services", "nightly", "of job nightly failed", shows="oops")
+def failed_run(scene):
+    works, mount = switch(scene, "nightly")
+    flags = ("--mode", "replicated-job", "--schedule", "0 3 29 2 *", "--restart-condition", "none", *mount)
+    scene.flota("service", "create", "--name", "nightly", *flags, "busybox", "sh", "-c", "echo oops; ls /switch/on")
+    scene.flota("service", "run", "nightly", check=False)
+    yield
+    works.touch()
+
+
 @row("update-failed", "services", "failing", "service failing was rolled back", shows="failure:")
 def failed_update(scene):
     scene.service("failing", "--update-failure-action", "rollback")
     scene.flota("service", "update", "--update-monitor", "60s", "--args", "false", "failing", check=False)
     yield
     scene.flota("service", "update", "--env-add", "VERSION=2", "failing")
+
+
+@row("update-failed", "services", "halted", "service halted has failed and is paused", shows="failure:")
+def failed_update_that_is_paused(scene):
+    scene.service("halted", "--rollback-monitor", "1s")
+    scene.flota("service", "update", "--update-monitor", "60s", "--args", "false", "halted", check=False)
+    yield
 
 
 @row("update-paused", "services", "paused", "service paused is paused")
