@@ -18,7 +18,7 @@ TOOLS: dict[str, Path | str] = {
     "buildx": CACHE / "buildx/bin/docker-buildx",
     "caddy": CACHE / "caddy/caddy",
     "canaille": CACHE / "canaille/bin/canaille",
-    "chromium": "chromium",
+    "chromium": "chromium-headless-shell",
     "compose-1": "docker-compose",
     "compose-newest": CACHE / "compose/bin/docker-compose",
     "docker": CACHE / "docker/docker",

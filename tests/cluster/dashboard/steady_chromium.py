@@ -26,7 +26,7 @@ def main() -> None:
     failed = seccomp.seccomp_rule_add_array(rules, _ERRNO | errno.EAFNOSUPPORT, call, 1, ctypes.byref(netlink))
     if failed or seccomp.seccomp_load(rules):
         sys.exit("cannot load the seccomp filter")
-    os.execvp("chromium", ["chromium", *sys.argv[1:]])
+    os.execvp("chromium-headless-shell", ["chromium-headless-shell", *sys.argv[1:]])
 
 
 if __name__ == "__main__":
