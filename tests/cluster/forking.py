@@ -7,6 +7,7 @@ The imports take half a second of CPU time, and tests start hundreds of daemons 
 """
 
 import asyncio
+import atexit
 import fcntl
 import gc
 import importlib
@@ -18,6 +19,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -178,6 +180,11 @@ def run(
         return subprocess.CompletedProcess(argv, code, stdout.read(), stderr.read())
 
 
+def flota(*arguments: str, input: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
+    """Run the command line outside any lab, with `variables` added to the environment."""
+    return run("flota.cli", ["flota", *arguments], input, 180, os.environ | variables, 0)
+
+
 def launch(module: str, arguments: Sequence[str], ends: Sequence[int]) -> tuple[IO[bytes], Callable[[], object]]:
     """Replace flota.lab.machine.Launcher.start, so that labs also start from the fork server."""
     stdin, ours = os.pipe()
@@ -296,8 +303,22 @@ def _run(module: str, arguments: list[str], env: dict[str, str]) -> NoReturn:
     for name in (f"{module}.__main__", module):
         if not hasattr(sys.modules.get(name), "__path__"):
             sys.modules.pop(name, None)
-    runpy.run_module(module, run_name="__main__", alter_sys=True)
+    try:
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
+    except SystemExit as ended:
+        if module == "flota.cli" and isinstance(ended.code, int):
+            _exit_without_teardown(ended.code)
+        raise
     sys.exit(0)
+
+
+def _exit_without_teardown(status: int) -> NoReturn:
+    """Exit as Python does, but free no modules: that copies their shared pages, and costs more than most commands."""
+    threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(status)
 
 
 if __name__ == "__main__":

@@ -7,9 +7,13 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def pause_after(elapsed: float) -> float:
-    """Return the seconds between two polls. The pause grows with the wait, because each poll costs CPU time."""
-    return min(max(0.02, elapsed / 10), 0.25)
+def pause_after(elapsed: float, poll_duration: float = 0) -> float:
+    """Return the seconds between two polls.
+
+    Polls take CPU time from the labs. The pause therefore grows with the wait: to a quarter of a second, or to a second
+    if a poll is slow, as one that runs a command is.
+    """
+    return min(max(0.02, elapsed / 5), max(0.25, 5 * poll_duration), 1)
 
 
 def wait_until(check: Callable[[], T], what: str, limit: float = 60, step: float | None = None) -> T:
@@ -19,10 +23,11 @@ def wait_until(check: Callable[[], T], what: str, limit: float = 60, step: float
     """
     started = time.monotonic()
     while True:
+        polled = time.monotonic()
         value = check()
         if value:
             return value
         elapsed = time.monotonic() - started
         if elapsed > limit:
             raise AssertionError(f"not within {limit:.0f} s: {what} (last seen: {value!r})")
-        time.sleep(pause_after(elapsed) if step is None else step)
+        time.sleep(pause_after(elapsed, time.monotonic() - polled) if step is None else step)

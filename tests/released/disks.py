@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from flota.lab import Lab, busybox
+from tests.cluster.labs import fork_commands
 from tests.needs import lacking
 
 HERE = Path(__file__).parent
@@ -53,7 +54,9 @@ def boot(name: str) -> Lab:
         for file in disks.glob(f"*/{BUSYBOX}"):
             file.write_bytes(program)
 
-    return Lab.up(name, managers, workers, subnet=subnet, furnish=furnish)
+    lab = Lab.up(name, managers, workers, subnet=subnet, furnish=furnish)
+    fork_commands(lab)
+    return lab
 
 
 def release(directory: Path, commit: str = FIRST) -> Path:

@@ -1,13 +1,13 @@
 """Commands that the tests of daemons share."""
 
 import asyncio
-import sys
 from dataclasses import dataclass
 
 from flota.v1.control_pb2 import CreateServiceRequest, ListServicesRequest
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.specs_pb2 import ServiceSpec
-from tests.cluster.daemon.daemons import ROOT, Daemon
+from tests.cluster import forking
+from tests.cluster.daemon.daemons import Daemon
 
 
 async def create_service(daemon: Daemon, name: str) -> None:
@@ -34,11 +34,7 @@ class Ran:
 
 async def flota(daemon: Daemon, *argv: str) -> Ran:
     """Run the CLI against the daemon's local socket."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "flota.cli", "-H", f"unix://{daemon.run}/flota.sock", *argv,
-        stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, cwd=ROOT,
-    )  # fmt: skip
-    out, err = await process.communicate()
+    done = await asyncio.to_thread(forking.flota, "-H", f"unix://{daemon.run}/flota.sock", *argv)
     # These daemons share the machine's hostname, and `node ls` warns of that.
-    said = [line for line in err.decode().splitlines(keepends=True) if not line.startswith("Warning: the hostname ")]
-    return Ran(process.returncode or 0, out.decode(), "".join(said))
+    said = [line for line in done.stderr.splitlines(keepends=True) if not line.startswith("Warning: the hostname ")]
+    return Ran(done.returncode, done.stdout, "".join(said))

@@ -13,6 +13,7 @@ from typing import Any, Literal
 from playwright.sync_api import Browser, ConsoleMessage, Page, sync_playwright
 
 from flota.lab import Lab
+from tests.cluster import forking
 from tests.needs import require
 
 SHOP = """name: shop
@@ -60,11 +61,10 @@ _ARGUMENTS = ("--disable-quic", "--disable-background-networking", "--disable-co
 
 def flota_at(host: str) -> Callable[..., None]:
     """Return a function that runs the CLI on this machine against `host`."""
-    environment = {**os.environ, "FLOTA_HOST": host}
 
     def run(*arguments: str) -> None:
-        command = [sys.executable, "-m", "flota.cli", *arguments]
-        subprocess.run(command, env=environment, check=True, timeout=60, stdout=subprocess.DEVNULL)
+        done = forking.flota(*arguments, FLOTA_HOST=host)
+        assert done.returncode == 0, done.stderr
 
     return run
 
@@ -100,11 +100,11 @@ def dashboard(host: str, **environment: str) -> Iterator[str]:
 
 @contextmanager
 def chromium(*arguments: str) -> Iterator[Browser]:
-    """Launch Debian's Chromium in headless mode."""
+    """Launch Debian's headless Chromium, which needs half the CPU time of the full browser."""
     require("chromium")
     path = Path(__file__).with_name("steady_chromium.py")
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=path, args=(*_ARGUMENTS, *arguments))
+        browser = playwright.chromium.launch(executable_path=path, args=("--disable-gpu", *_ARGUMENTS, *arguments))
         try:
             yield browser
         finally:

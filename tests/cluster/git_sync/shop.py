@@ -1,12 +1,11 @@
 """A stack that follows a git repository."""
 
-import os
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
 from flota.v1.following_pb2 import ListFollowedStacksRequest
+from tests.cluster import forking
 from tests.cluster.git_sync.repository import Repository
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
@@ -27,9 +26,8 @@ class Shop:
         return self.swarm.lab.nodes[self.via].flota(*arguments)
 
     def as_operator(self, *arguments: str, input: str = "", user: str = "ci") -> subprocess.CompletedProcess:
-        command = [sys.executable, "-m", "flota.cli", "-H", f"tcp://{self.swarm.lab.nodes[self.via].address}"]
-        environment = os.environ | {"FLOTA_CERT_PATH": str(self.folder / user)}
-        return subprocess.run([*command, *arguments], env=environment, input=input, capture_output=True, text=True)
+        host = f"tcp://{self.swarm.lab.nodes[self.via].address}"
+        return forking.flota("-H", host, *arguments, input=input, FLOTA_CERT_PATH=str(self.folder / user))
 
     def stack(self):
         return self.swarm.control(self.via).ListFollowedStacks(ListFollowedStacksRequest(), timeout=30).stacks[0]

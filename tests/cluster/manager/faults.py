@@ -4,8 +4,7 @@ import os
 from pathlib import Path
 from unittest.mock import patch
 
-from flota.lab import Lab
-from tests.cluster.labs import HEARTBEAT, lab_name
+from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
 
 
@@ -31,4 +30,4 @@ def lab_with_faults(managers, workers, folder):
     """A lab whose managers obey `LoopFaults(folder)`."""
     variables = {"FLOTA_TEST_FAULTS": str(folder), "PYTHONPATH": str(Path(__file__).with_name("injection"))}
     with patch.dict(os.environ, variables):
-        return Lab.up(lab_name(), managers, workers, heartbeat=HEARTBEAT)
+        return lab_up(managers, workers, forked=False)
