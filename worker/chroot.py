@@ -8,6 +8,9 @@ from importlib.machinery import BuiltinImporter, FrozenImporter
 from pathlib import Path
 
 _CLONE_NEWUSER = 0x10000000
+_CAPABILITY_VERSION_3 = 0x20080522
+# CHOWN, DAC_OVERRIDE, FOWNER, FSETID and MKNOD.
+_FILE_CAPABILITIES = sum(1 << number for number in (0, 1, 3, 4, 27))
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -28,6 +31,20 @@ def enter(root: str, users: str = "") -> None:
         _join(joined)
     # Python must not import modules from the container either.
     sys.meta_path[:] = [BuiltinImporter, FrozenImporter]
+
+
+def keep_only_file_capabilities() -> None:
+    """Drop all capabilities that copying files does not need. Raises OSError.
+
+    With CAP_SYS_PTRACE, a path through a container's /proc could lead to the files of a more privileged process.
+    """
+    # The effective, permitted and inheritable sets: first their low words, then their high words.
+    header, held = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)()
+    failed = _libc.capget(header, held)
+    kept = held[0] & _FILE_CAPABILITIES
+    if failed or _libc.capset(header, (ctypes.c_uint32 * 6)(kept, kept)):
+        number = ctypes.get_errno()
+        raise OSError(number, f"capset: {os.strerror(number)}")
 
 
 def _opened(namespace: str) -> int | None:

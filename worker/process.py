@@ -362,6 +362,7 @@ class Worker:
             self._history.record_task,
             lambda: self._enrolment.traffic if self._enrolment is not None else None,
             self._tasks.clients,
+            self._description.hostname,
         )
         add_TasksServicer_to_server(task_calls, server)
         containers = self._index

@@ -6,7 +6,8 @@ closed.
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
@@ -60,7 +61,12 @@ class Pipe(Generic[T]):
         while not self._closed:
             await self._wait()
 
-    async def __aiter__(self) -> AsyncIterator[T]:
+    async def get(self) -> T | None:
+        """Take one item, or None after the last. Raises the error that the writer passed to `end`."""
+        async with aclosing(self.__aiter__()) as items:
+            return await anext(items, None)
+
+    async def __aiter__(self) -> AsyncGenerator[T, None]:
         """Yield items until the writer ends. Raises the error that the writer passed to `end`."""
         while True:
             if self._items:

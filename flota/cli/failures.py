@@ -41,6 +41,13 @@ class BadFlag(CommandFailed, InvalidInput):
         super().__init__(message, USAGE)
 
 
+class ConnectionLost(CommandFailed):
+    """The connection to a program broke. As in Docker, status 125 tells flota's failure from the program's."""
+
+    def __init__(self, consequence: str, reason: str | None = None) -> None:
+        super().__init__(f"the connection to the task was lost{f' ({reason})' if reason else ''}: {consequence}", 125)
+
+
 def discard_output() -> None:
     """Redirect standard output to /dev/null after its reader has closed the pipe, so that the final flush succeeds."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

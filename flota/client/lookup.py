@@ -109,7 +109,7 @@ async def config(session: Session, wanted: str) -> Config:
 
 
 async def task(session: Session, wanted: str) -> Task:
-    """Find a task by id, whole name or prefix of an id. Raises Missing."""
+    """Find a task by any of its names. Raises Missing."""
     from flota.v1.control_pb2 import GetTaskRequest
 
     request = GetTaskRequest(task_id=wanted)
@@ -117,7 +117,7 @@ async def task(session: Session, wanted: str) -> Task:
 
 
 async def task_in_slot(session: Session, wanted: str) -> Task:
-    """Find a task, also by SERVICE.SLOT: the newest one in that slot. Raises Missing."""
+    """Like `task`, but SERVICE.SLOT also works with managers before 0.4.0. Raises Missing."""
     from flota.v1.control_pb2 import ListFilters, ListTasksRequest
     from flota.v1.task_states import is_wanted
 

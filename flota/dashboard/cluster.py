@@ -22,6 +22,7 @@ from flota.client.session import failure_of
 from flota.dashboard.polled_state import Storage, read_storage
 from flota.rpc.staleness import stale_reason
 from flota.specs.node_names import node_name
+from flota.specs.services.task_names import BadTaskName, TaskResolver
 from flota.v1.control_pb2 import (
     EventsRequest,
     GetClusterRequest,
@@ -90,6 +91,21 @@ class Tables:
         else:
             self.moved.pop(thing.id, None)
         getattr(self, f"{kind}s").pop(thing.id, None)
+
+    def task_named(self, name: str) -> Task | None:
+        """The task that commands would choose for this name; None if the name is unknown or ambiguous."""
+        services = {one.spec.annotations.name: one for one in self.services.values()} | self.services
+        resolver = TaskResolver(
+            self.tasks.values(),
+            self.tasks.get,
+            services.get,
+            lambda service_id: self.of_service.get(service_id, {}).values(),
+            self.nodes.get,
+        )
+        try:
+            return next(iter(resolver.resolve(name).tasks), None)
+        except BadTaskName:
+            return None
 
     def _forget(self, task: Task | None) -> None:
         if task is None:

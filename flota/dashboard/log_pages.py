@@ -138,7 +138,8 @@ def _subscription(request: web.Request) -> tuple[LogSelector, LogOptions]:
     elif not options.text:
         options.tail = _TAIL
     if query.get("task"):
-        return LogSelector(task_ids=[query["task"]]), options
+        task = request.app[CLUSTER].tables.task_named(query["task"])
+        return LogSelector(task_ids=[task.id if task else query["task"]]), options
     if (service := services.get(query.get("service", ""))) is not None:
         selector = LogSelector(service_ids=[service.id], service_name=service.spec.annotations.name)
     elif query.get("service"):

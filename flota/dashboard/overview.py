@@ -203,4 +203,6 @@ def find(words: list[str], tables: Tables, services: list[ServiceView], nodes: l
             ]
     matching = [one for one in all_of_them if all(word in f"{one.name} {one.note}".lower() for word in words)]
     first = words[0] if words else ""
+    if not matching and len(words) == 1 and (named := tables.task_named(first)):
+        return [Found("Task", display_name(named), named.id[:12], f"/tasks/{named.id}")]
     return sorted(matching, key=lambda one: not one.name.lower().startswith(first))

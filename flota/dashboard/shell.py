@@ -31,7 +31,7 @@ _MAX_ROWS, _MAX_COLUMNS = 1000, 2000
 
 def find(request: web.Request) -> Task:
     """The task in the URL. Raises HTTPNotFound."""
-    task = request.app[CLUSTER].tables.tasks.get(request.match_info["id"])
+    task = request.app[CLUSTER].tables.task_named(request.match_info["id"])
     if task is None:
         raise web.HTTPNotFound(text="This task is gone: its service may have a newer one in its place.")
     return task

@@ -16,6 +16,7 @@ from flota.v1.containers_pb2_grpc import ContainersStub
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.local_pb2_grpc import AgentStub, LocalStub
 from flota.v1.logs_pb2_grpc import LogsStub
+from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2_grpc import TasksStub
 
 if TYPE_CHECKING:
@@ -71,6 +72,10 @@ class Backend:
 
     async def permit(self, path: str, name: str = "") -> None:
         """Raise AioRpcError unless the user may call the gRPC method `path`. For endpoints that make no gRPC call."""
+
+    async def may_read_commands(self, task: Task) -> bool:
+        """Whether the user may see the command lines that users run in the container."""
+        return True
 
     def keep(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Keep running `work` in the background after the request has been answered. `close` cancels it."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import grpc
@@ -18,6 +19,8 @@ from flota.docker_api.translation.container import Local
 from flota.docker_api.translation.host_config import with_image
 from flota.docker_api.translation.machine import is_manager
 from flota.rpc.errors import InvalidArgument, NotFound
+from flota.specs.services.command_lines import without_command
+from flota.specs.services.task_names import BadTaskName, TaskResolver
 from flota.v1.containers_pb2 import (
     ContainerSizesRequest,
     ListBridgesRequest,
@@ -49,9 +52,14 @@ async def all_of(call: Call) -> list[Local]:
     others = await call.backend.containers.ListContainers(ListContainersRequest())
     removed = set(others.removed_tasks)
     tasks = (task for task in told.tasks if container.exists(task) and task.id not in removed)
-    return [_local(task, None, known[task.id]) for task in tasks] + [
+    return [_local(await _shown(call, task), None, known[task.id]) for task in tasks] + [
         _local(plain.task, plain, plain) for plain in others.containers
     ]
+
+
+async def _shown(call: Call, task: Task) -> Task:
+    is_hidden = task.HasField("one_off") and not await call.backend.may_read_commands(task)
+    return without_command(task) if is_hidden else task
 
 
 async def plain_ones(call: Call) -> list[Local]:
@@ -67,7 +75,23 @@ def _local(task: Task, plain: PlainContainer | None, known: LocalContainer | Pla
 
 async def find(call: Call, wanted: str) -> Local:
     """Find a container by id, name or id prefix. Raises NotFound, or InvalidArgument if several match."""
-    return pick(await all_of(call), wanted)
+    return await find_among(call, await all_of(call), wanted)
+
+
+async def find_among(call: Call, there: Sequence[Local], wanted: str) -> Local:
+    """Like `pick`, but a task's container is also found by names such as SERVICE.SLOT."""
+    try:
+        return pick(there, wanted)
+    except NotFound:
+        # `docker inspect` asks for a container first, so a service's name or a task's id must not find one.
+        if "." not in wanted:
+            raise
+        hostname = (await call.backend.local.Info(InfoRequest())).description.hostname
+        with suppress(BadTaskName):
+            match = TaskResolver.of_node((one.task for one in there), hostname).resolve(wanted)
+            if match.tasks and match.service != wanted:
+                return next(one for one in there if one.task.id == match.tasks[0].id)
+        raise
 
 
 def pick(there: Iterable[Local], wanted: str) -> Local:

@@ -24,13 +24,15 @@ from flota.rpc.auth.rights import RECORDED
 from flota.rpc.channels import local_channel, node_channel
 from flota.rpc.errors import PermissionDenied, Unavailable
 from flota.rpc.forward import on_behalf_of
+from flota.specs.ownership import STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import IssueServerCertificateRequest, IssueServerCertificateResponse
 from flota.v1.ca_pb2_grpc import NodeCaStub
 from flota.v1.containers_pb2 import CreateContainerRequest
 from flota.v1.ids import new_id
 from flota.v1.local_pb2 import InfoRequest
-from flota.v1.users_pb2 import HoldRightRequest
+from flota.v1.objects_pb2 import Task
+from flota.v1.users_pb2 import GetCallerRequest, HoldRightRequest, UserRole
 from flota.v1.users_pb2_grpc import UsersStub
 
 # Seconds that a stream continues while no manager answers. An election takes about one second.
@@ -111,6 +113,15 @@ class PersonBackend(Backend):
     async def permit(self, path: str, name: str = "") -> None:
         """Raises AioRpcError when the user may not call that method of this machine."""
         (await self._hold_right(path, name)).cancel()
+
+    async def may_read_commands(self, task: Task) -> bool:
+        """True for an admin, and for an operator of the task's stack. False while no manager answers."""
+        try:
+            user = (await self._users.GetCaller(GetCallerRequest(), timeout=_TIMEOUT)).user
+        except grpc.aio.AioRpcError:
+            return False
+        has_stack = not user.stacks or task.service_annotations.labels.get(STACK) in user.stacks
+        return user.role >= UserRole.USER_ROLE_OPERATOR and has_stack
 
     async def _hold_right(self, path: str, name: str, id: str = "", error: str = "") -> Any:
         """Open a stream that the manager keeps open while the user may call `path`. Raises AioRpcError."""

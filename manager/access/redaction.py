@@ -3,10 +3,11 @@
 Objects that hold nothing confidential are returned as they are, without a copy.
 """
 
-from flota.manager.access.permissions import may_read_secret
+from flota.manager.access.permissions import may_change, may_read_secret, stack_of
 from flota.manager.store.schema import StoreObject
 from flota.rpc.auth.callers import current_caller
 from flota.specs.ownership import FINGERPRINT
+from flota.specs.services.command_lines import without_command
 from flota.v1.objects_pb2 import Cluster, Secret, Service, ServiceHistory, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.users_pb2 import User
@@ -27,8 +28,15 @@ def shown(thing: StoreObject) -> StoreObject:
     return thing
 
 
+def may_read_commands(task: Task) -> bool:
+    """Whether the caller may see the command lines that users run in the task."""
+    return may_change(current_caller(), stack_of(task.service_annotations))
+
+
 def shown_task(task: Task) -> Task:
-    """Return the task without registry credentials."""
+    """Return the task without registry credentials, and without a command line that the caller may not see."""
+    if task.HasField("one_off") and not may_read_commands(task):
+        task = without_command(task)
     if not task.spec.container.registry_auth:
         return task
     copy = Task()

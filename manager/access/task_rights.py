@@ -1,4 +1,4 @@
-"""Authorizes access to a task by `exec`, `run`, `debug` or `forward`.
+"""Authorizes access to a task by `exec`, `run`, `debug`, `cp` or `forward`.
 
 Operators may access the tasks of their stacks that have no privileged settings (privileged_settings.py). The task's
 spec is checked rather than the service's, because an older task keeps the settings that it was created with.

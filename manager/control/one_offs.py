@@ -11,18 +11,19 @@ from flota.manager.access.image_rights import check_images, limit_images
 from flota.manager.access.permissions import check_stack, stack_of
 from flota.manager.access.redaction import shown_task
 from flota.manager.access.task_rights import check_entry
+from flota.manager.availability import availability
 from flota.manager.control.base import ControlBase
-from flota.manager.nodecalls.task_lookup import running_task
+from flota.manager.nodecalls.task_lookup import resolver_of, running_task
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation
 from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.registry_logins import login_for
-from flota.manager.operations.rules import check_image
+from flota.manager.operations.rules import check_container, check_image
 from flota.manager.operations.signatures import check_signed
 from flota.manager.orchestrator import one_offs
 from flota.manager.orchestrator.tasks import is_node_ready, make_command, new_task
-from flota.manager.store import Transaction
-from flota.manager.volumes.homes import mounting
+from flota.manager.store import Transaction, tasks_of
+from flota.manager.volumes.homes import follows_volumes, has_run, local_volumes, mounting
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unsupported
 from flota.specs.constraints import task_fits
 from flota.specs.services.replicas import max_replicas
@@ -30,11 +31,11 @@ from flota.specs.services.service_tasks import is_idle
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.writers import lasting_volumes, written_alone
 from flota.v1 import features, log_drivers
-from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest, CreateTaskResponse
+from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest, CreateTaskResponse, ProcessOptions
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec
-from flota.v1.task_states import DEBUG_SLOTS, RUN_SLOTS, is_terminal, task_name
-from flota.v1.types_pb2 import Driver, TaskState
+from flota.v1.task_states import DEBUG_SLOTS, REPLICAS, RUN_SLOTS, is_terminal, task_name
+from flota.v1.types_pb2 import Driver, NodeAvailability, TaskState
 
 # The limit on a service's concurrent tasks of each kind. It also bounds their history, which is kept by slot.
 MAX_AT_ONCE = 20
@@ -62,7 +63,7 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
     name = service.spec.annotations.name
     op.record("CreateRunTask", name)
     check_stack(caller, stack_of(service.spec.annotations), f"the service {name}")
-    if not request.command:
+    if not request.command and not request.process.entrypoint:
         raise InvalidArgument("no command: say what to run in the task")
     if request.detach and (request.tty or request.stdin):
         raise InvalidArgument("a detached task has neither a terminal nor input")
@@ -70,11 +71,13 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
         raise FailedPrecondition(f"service {name} waits for {service.recovery_hold.reason}")
     task = _new_task(tx, op, service, RUN_SLOTS, id, request.command, keeps_volumes=request.volumes)
     task.spec.container.tty, task.spec.container.open_stdin = request.tty, request.stdin
+    _apply(tx, request.process, task.spec.container)
     if not request.detach:
         _expect_client(task)
     check_entry(tx, caller, task, "run")
     if request.volumes:
         task.one_off.sole_volumes.extend(_sole_volumes(tx, service, task))
+        _place_with_data(tx, service, task)
     nodes = [node for node in tx.nodes if is_node_ready(node) and task_fits(task, node)]
     if nodes and not any(features.supports(node, features.ONE_OFF_TASKS) for node in nodes):
         raise Unsupported(features.node_refusal(nodes[0], features.ONE_OFF_TASKS))
@@ -93,8 +96,9 @@ def create_debug_task(tx: Transaction, op: Operation, request: CreateDebugTaskRe
         raise FailedPrecondition(f"task {task_name(target)} cannot be debugged: name a task of a service")
     if node is None or not is_node_ready(node):
         raise FailedPrecondition(f"the node of task {task_name(target)} does not answer")
-    if not features.supports(node, features.ONE_OFF_TASKS):
-        raise Unsupported(features.node_refusal(node, features.ONE_OFF_TASKS))
+    feature = features.PROCESS_OPTIONS if request.process.user else features.ONE_OFF_TASKS
+    if not features.supports(node, feature):
+        raise Unsupported(features.node_refusal(node, feature))
     check_image(request.image)
     tools = Service(id=service.id, spec=_debug_spec(service, target, request), spec_version=target.spec_version)
     check_registry_allowed(tx, tools.spec)
@@ -103,6 +107,7 @@ def create_debug_task(tx: Transaction, op: Operation, request: CreateDebugTaskRe
         check_images(tx, caller, tools.spec, None)
     limit_images(tx, caller, tools, None, goes_back=False)
     task = _new_task(tx, op, tools, DEBUG_SLOTS, id, request.command)
+    _apply(tx, request.process, task.spec.container)
     _expect_client(task)
     # A debug task needs neither addresses nor resources, so it skips the allocator and the scheduler.
     task.one_off.target_id, task.node_id = target.id, target.node_id
@@ -166,6 +171,37 @@ def _new_task(
     task.ClearField("job_iteration")
     make_command(task, command, keeps_volumes=keeps_volumes)
     return task
+
+
+def _apply(tx: Transaction, process: ProcessOptions, container: ContainerSpec) -> None:
+    """Write the user's options into a new task's container. Raises InvalidArgument."""
+    if not process.ListFields():
+        return
+    tx.check_feature(features.PROCESS_OPTIONS)
+    given = ContainerSpec(image=container.image, user=process.user, dir=process.dir, command=process.entrypoint)
+    for name, equals, value in (one.partition("=") for one in process.env):
+        # The node expands templates in a task's variables, but these are literal, as in an exec.
+        given.env.append(name + equals + value.replace("{{", '{{"{{"}}'))
+    check_container(given)
+    names = {one.partition("=")[0] for one in given.env}
+    container.env[:] = [one for one in container.env if one.partition("=")[0] not in names]
+    if given.command:
+        del container.command[:]
+    container.MergeFrom(given)
+
+
+def _place_with_data(tx: Transaction, service: Service, task: Task) -> None:
+    """Bind the task to a node that has its volumes, if they have no home. Elsewhere it would get new, empty ones."""
+    names = local_volumes(task, tx)
+    if not names or follows_volumes(task, tx):
+        return
+    replicas = resolver_of(tx).by_preference(filter(has_run, tasks_of(tx, service.id, REPLICAS)))
+    nodes = [tx.nodes.get(one.node_id) for name in names for one in mounting(name, replicas)]
+    nodes += [node for name in names for node in tx.nodes.by("volume", name)]
+    if holders := [node for node in nodes if node is not None and task_fits(task, node)]:
+        active = NodeAvailability.NODE_AVAILABILITY_ACTIVE
+        chosen = max(holders, key=lambda node: is_node_ready(node) and availability(node) == active)
+        task.spec.placement.constraints.append(f"node.id=={chosen.id}")
 
 
 def _expect_client(task: Task) -> None:

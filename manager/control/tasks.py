@@ -11,7 +11,8 @@ from typing import Any
 
 from flota.manager.access.redaction import shown_task
 from flota.manager.control.base import ControlBase
-from flota.manager.operations.lookup import find, matching
+from flota.manager.nodecalls.task_lookup import any_task
+from flota.manager.operations.lookup import matching
 from flota.manager.orchestrator.confirmation_requests import unconfirmed
 from flota.manager.orchestrator.lost_nodes.replacing import waiting_in_words
 from flota.manager.store import Store
@@ -36,9 +37,9 @@ class Tasks(ControlBase):
     """The calls about tasks."""
 
     async def GetTask(self, request: GetTaskRequest, context: Any) -> GetTaskResponse:
-        """One task by id or full name."""
+        """One task, by any of its names."""
         store = await self._fresh()
-        return GetTaskResponse(task=shown_with_node(find(store.tasks, "task", request.task_id), store))
+        return GetTaskResponse(task=shown_with_node(any_task(store, request.task_id), store))
 
     async def ListTasks(  # type: ignore[override]  # the stub knows no answers that are encoded
         self, request: ListTasksRequest, context: Any

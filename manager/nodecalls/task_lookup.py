@@ -1,92 +1,65 @@
-"""Finds the running task that a user names. Pure."""
+"""Finds the task that a user names in the store, or explains why there is none. Pure.
 
-from collections.abc import Iterable
+flota/specs/services/task_names.py has the forms of names, and the order of preference.
+"""
 
-from flota.manager.dispatcher.networks.peers import is_ready
-from flota.manager.operations.lookup import find
 from flota.manager.orchestrator.tasks import is_node_ready
-from flota.manager.store import ReadTables, tasks_of
+from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
-from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import (
-    REPLICAS,
-    is_replica,
-    is_terminal,
-    short_name,
-    slot_name,
-    task_name,
-)
-from flota.v1.types_pb2 import TaskState
+from flota.specs.services.task_names import BadTaskName, Match, TaskResolver
+from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import is_ready, is_running, short_name, task_name
 
-_STARTING = TaskState.TASK_STATE_STARTING
+
+def resolver_of(tables: ReadTables) -> TaskResolver:
+    """A resolver for all tasks of the swarm."""
+    return TaskResolver(
+        tables.tasks,
+        tables.tasks.get,
+        lambda name: tables.services.get(name) or tables.services.by_name(name),
+        lambda service_id: tables.tasks.by("service", service_id),
+        tables.nodes.get,
+    )
+
+
+def any_task(tables: ReadTables, wanted: str) -> Task:
+    """The task named `wanted`, in any state. Raises InvalidArgument, NotFound."""
+    if tasks := _resolve(tables, wanted).tasks:
+        return tasks[0]
+    raise NotFound(f"task {wanted} not found")
 
 
 def running_task(tables: ReadTables, wanted: str) -> Task:
-    """The running task named `wanted` (see tasks.proto). Raises InvalidArgument, NotFound, FailedPrecondition."""
-    if not wanted:
-        raise InvalidArgument("no task is named: give a task's id, SERVICE.SLOT, or a service's name")
-    task = tables.tasks.get(wanted)
-    if task is not None:
-        return _running(task)
-    service = _service(tables, wanted)
-    if service is not None:
-        return _first(tasks_of(tables, service.id, REPLICAS), f"service {wanted}")
-    name, _, place = wanted.rpartition(".")
-    service = _service(tables, name) if name else None
-    if service is not None:
-        nodes = {node.id for node in tables.nodes if place in (node.id, node.description.hostname)}
-        there = [
-            one
-            for one in tables.tasks.by("service", service.id)
-            if (slot_name(one.slot) == place if one.slot else one.node_id in nodes)
-        ]
-        if not there:
-            raise NotFound(f"service {name} has no task {place}")
-        return _first(there, f"task {wanted}")
-    try:
-        return _running(find(tables.tasks, "task", wanted))
-    except NotFound:
-        raise NotFound(f"no such task or service: {wanted}") from None
+    """The running task named `wanted`. Raises InvalidArgument, NotFound, FailedPrecondition."""
+    match = _resolve(tables, wanted)
+    if task := next(filter(is_running, match.tasks), None):
+        return task
+    if not match.tasks and not match.service:
+        raise NotFound(f"no such task or service: {wanted}")
+    if not match.tasks and match.slot:
+        raise NotFound(f"service {match.service} has no task {wanted.removeprefix(f'{match.service}.')}")
+    if not match.service:
+        raise FailedPrecondition(f"task {task_name(match.tasks[0])} is not running: {_state(match.tasks[0])}")
+    why = f": {_state(match.tasks[0])}" if match.tasks else ""
+    raise FailedPrecondition(f"{'task' if match.slot else 'service'} {wanted} has no running task{why}")
 
 
 def ready_task(tables: ReadTables, wanted: str) -> Task:
     """Like `running_task`, but a service name resolves to a replica that receives the service's traffic."""
-    service = _service(tables, wanted)
-    if service is None:
+    match = _resolve(tables, wanted)
+    if match.slot or not match.service:
         return running_task(tables, wanted)
-    ready = [
-        task
-        for task in tables.tasks.by("service", service.id)
-        if is_replica(task) and is_ready(task) and is_node_ready(tables.nodes.get(task.node_id))
-    ]
-    if not ready:
-        raise FailedPrecondition(f"service {wanted} has no ready task: see flota service ps {wanted}")
-    return _first(ready, f"service {wanted}")
+    for task in match.tasks:
+        if is_ready(task) and is_node_ready(tables.nodes.get(task.node_id)):
+            return task
+    raise FailedPrecondition(f"service {wanted} has no ready task: see flota service ps {match.service}")
 
 
-def _service(tables: ReadTables, wanted: str) -> Service | None:
-    return tables.services.get(wanted) or tables.services.by_name(wanted)
-
-
-def _first(tasks: Iterable[Task], what: str) -> Task:
-    """Return the running task in the lowest slot, and the newest within that slot. Raises FailedPrecondition."""
-    known = list(tasks)
-    running = [task for task in known if _runs(task)]
-    if running:
-        return min(running, key=lambda task: (task.slot, task.node_id, -task.meta.version.index))
-    newest = max(known, key=lambda task: task.meta.version.index, default=None)
-    why = f": {_state(newest)}" if newest is not None else ""
-    raise FailedPrecondition(f"{what} has no running task{why}")
-
-
-def _running(task: Task) -> Task:
-    if not _runs(task):
-        raise FailedPrecondition(f"task {task_name(task)} is not running: {_state(task)}")
-    return task
-
-
-def _runs(task: Task) -> bool:
-    return bool(task.node_id) and task.status.state >= _STARTING and not is_terminal(task)
+def _resolve(tables: ReadTables, wanted: str) -> Match:
+    try:
+        return resolver_of(tables).resolve(wanted)
+    except BadTaskName as error:
+        raise InvalidArgument(str(error)) from None
 
 
 def _state(task: Task) -> str:

@@ -7,19 +7,23 @@ from typing import Any, Protocol, TypeVar
 from google.protobuf.message import Message
 
 from flota.manager.access.permissions import is_admin, needs_role
+from flota.manager.access.redaction import may_read_commands
 from flota.manager.access.task_rights import check_entry, check_own_task
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.manager.nodecalls.task_lookup import ready_task, running_task
+from flota.manager.nodecalls.task_lookup import any_task, ready_task, running_task
 from flota.manager.nodecalls.task_stats import Rounds
 from flota.manager.store import ReadTables, Store
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import InvalidArgument, Unsupported
+from flota.rpc.errors import InvalidArgument, PermissionDenied, Unsupported
+from flota.specs.services.command_lines import PS_NAMES_ONLY, PS_REFUSAL, is_default_ps
 from flota.v1 import features, tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_one_off
 from flota.v1.tasks_pb2 import (
     AttachRequest,
     AttachResponse,
+    CopyRequest,
+    CopyResponse,
     ExecRequest,
     ExecResponse,
     ForwardRequest,
@@ -32,7 +36,7 @@ from flota.v1.tasks_pb2 import (
     TopResponse,
 )
 
-R = TypeVar("R", ExecRequest, AttachRequest, ForwardRequest)
+R = TypeVar("R", ExecRequest, AttachRequest, ForwardRequest, CopyRequest)
 _SERVICE = "/flota.v1.Tasks/"
 
 
@@ -63,7 +67,8 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
     async def Attach(self, requests: AsyncIterator[AttachRequest], context: Any) -> AsyncIterator[AttachResponse]:
         """Raises the same errors as Exec."""
         first, caller = await _first("an attach", requests), current_caller()
-        task = await self._named(first.start)
+        # A client that resumes may still miss the last output of a task that has ended.
+        task = await self._named(first.start, any_task if first.start.HasField("resume_at") else running_task)
         if not is_one_off(task) and not is_admin(caller):
             raise needs_role(caller, "attach")
         check_entry(self._store.trial(), caller, task, "attach")
@@ -76,12 +81,20 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         first = await _first("a forwarded connection", requests)
         task = await self._named(first.start, ready_task)
         check_entry(self._store.trial(), current_caller(), task, "forward")
-        node = self._store.nodes.get(task.node_id)
-        if node is not None and not features.supports(node, features.FORWARDED_PORTS):
-            raise Unsupported(features.node_refusal(node, features.FORWARDED_PORTS))
+        self._check_node(task, features.FORWARDED_PORTS)
         async with aclosing(self._converse(task, "Forward", first, requests)) as answers:
             async for answer in answers:
                 yield ForwardResponse.FromString(answer)
+
+    async def Copy(self, requests: AsyncIterator[CopyRequest], context: Any) -> AsyncIterator[CopyResponse]:
+        """Raises the same errors as Forward."""
+        first = await _first("a copy", requests)
+        task = await self._named(first.start)
+        check_entry(self._store.trial(), current_caller(), task, "cp")
+        self._check_node(task, features.TASK_COPIES)
+        async with aclosing(self._converse(task, "Copy", first, requests)) as answers:
+            async for answer in answers:
+                yield CopyResponse.FromString(answer)
 
     async def SignalTask(self, request: SignalTaskRequest, context: Any) -> SignalTaskResponse:
         """Raises the same errors as Exec."""
@@ -90,8 +103,12 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         return await self._nodes.ask(task.node_id, f"{_SERVICE}SignalTask", request, SignalTaskResponse)
 
     async def Top(self, request: TopRequest, context: Any) -> TopResponse:
-        """Raises InvalidArgument, NotFound, FailedPrecondition (task not running), Unavailable (node unreachable)."""
+        """Raises the same errors as Exec."""
         task = await self._named(request)
+        if not may_read_commands(task):
+            if not is_default_ps(request.ps_arguments):
+                raise PermissionDenied(PS_REFUSAL)
+            request.ps_arguments[:] = PS_NAMES_ONLY
         return await self._nodes.ask(task.node_id, f"{_SERVICE}Top", request, TopResponse)
 
     async def Stats(self, request: StatsRequest, context: Any) -> AsyncIterator[StatsResponse]:
@@ -109,6 +126,11 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         task = find(self._store, request.task)
         request.task = task.id
         return task
+
+    def _check_node(self, task: Task, feature: features.Feature) -> None:
+        node = self._store.nodes.get(task.node_id)
+        if node is not None and not features.supports(node, feature):
+            raise Unsupported(features.node_refusal(node, feature))
 
     def _converse(self, task: Task, method: str, first: R, rest: AsyncIterator[R]) -> AsyncGenerator[bytes, None]:
         """Forward a request stream to the task's node, and return its responses."""

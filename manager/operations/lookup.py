@@ -39,8 +39,6 @@ def find(table: Reader[M], word: str, reference: str) -> M:
 def _named(table: Reader[M], word: str, name: str) -> list[M]:
     if word == "node":
         return [node for node in table if name_of(node) == name]
-    if word == "task":
-        return [task for task in table if name_of(task) == name] if "." in name else []
     found = table.by_name(name)
     return [found] if found is not None else []
 

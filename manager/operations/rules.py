@@ -27,6 +27,7 @@ def _refusing(check: Callable[P, None]) -> Callable[P, None]:
 
 check_annotations = _refusing(names.check_annotations)
 check_cluster_spec = _refusing(cluster.check_cluster_spec)
+check_container = _refusing(container.check_container)
 check_file_head = _refusing(files.check_file_head)
 check_file_spec = _refusing(files.check_file_spec)
 check_files = _refusing(container.check_files)

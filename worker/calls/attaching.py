@@ -10,9 +10,12 @@ import os
 import signal
 import socket
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AsyncExitStack, ExitStack, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 from flota.base.background import cancel
 from flota.base.pipe import Pipe
@@ -26,6 +29,7 @@ from flota.v1.tasks_pb2 import (
     ExecExit,
     TerminalSize,
 )
+from flota.worker.calls.replay import REPLAY_LIMIT, Replay
 from flota.worker.runtime.container import ContainerError, signal_number
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.tasks.clients import Clients
@@ -40,6 +44,58 @@ _LAST_MESSAGES = 1024
 _ACCEPT_TIMEOUT, _ACCEPT_POLL_INTERVAL = 30.0, 0.005
 
 
+@dataclass
+class _Connection:
+    """A connection to a task's conmon."""
+
+    task: Task
+    socket: socket.socket
+    output: Replay
+    exit: asyncio.Task[ExecExit | None]
+    # Closes the socket, and cancels the asyncio tasks that serve it.
+    resources: AsyncExitStack
+    # Whether the program has waited for this connection.
+    from_start: bool = False
+
+
+class HeldConnections:
+    """The connections whose clients may resume, as after a change of leader. Each outlives its client by a minute."""
+
+    def __init__(self) -> None:
+        self._held: dict[str, tuple[_Connection, Clients]] = {}
+        self._closing: set[asyncio.Task[None]] = set()
+        self._opening: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    def task_to_resume(self, start: AttachStart) -> Task | None:
+        """The task whose held connection `start` asks for. It may have ended."""
+        held = self._held.get(start.task) if start.HasField("resume_at") else None
+        return held[0].task if held else None
+
+    @asynccontextmanager
+    async def use(self, task_id: str, connect: Callable[[], Awaitable[_Connection]]) -> AsyncIterator[_Connection]:
+        """Yield the task's connection, which `connect` opens for the first client."""
+        async with self._opening.setdefault(task_id, asyncio.Lock()):
+            if task_id not in self._held:
+                self._held[task_id] = await connect(), Clients(partial(self._release, task_id))
+        connection, clients = self._held[task_id]
+        with clients.attached():
+            clients.watch()
+            yield connection
+
+    async def close(self) -> None:
+        """Close all connections, because the worker stops."""
+        for task_id in list(self._held):
+            self._release(task_id)
+        await asyncio.gather(*self._closing)
+
+    def _release(self, task_id: str) -> None:
+        connection, clients = self._held.pop(task_id)
+        clients.close()
+        closing = asyncio.create_task(connection.resources.aclose(), name="attach: close")
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
+
+
 async def attach(
     runtime: Runtime,
     task: Task,
@@ -47,6 +103,7 @@ async def attach(
     start: AttachStart,
     requests: AsyncIterator[AttachRequest],
     clients: Clients | None = None,
+    held: HeldConnections | None = None,
 ) -> AsyncGenerator[AttachResponse, None]:
     """Relay stdio until the process exits or the caller cancels. Raises FailedPrecondition, InvalidArgument.
 
@@ -54,7 +111,37 @@ async def attach(
     """
     spec = task.spec.container
     if start.stdin and not spec.open_stdin:
-        raise FailedPrecondition("the task's program has no input: its service was not created with --interactive")
+        raise FailedPrecondition("the task's program has no input: its service was not created with --stdin")
+    async with AsyncExitStack() as stack:
+        if held is not None and task.one_off.attached and start.HasField("resume_at"):
+            connect = partial(_open, runtime, task, clients, REPLAY_LIMIT)
+            connection = await stack.enter_async_context(held.use(task.id, connect))
+        else:
+            connection = await _open(runtime, task, clients, 0)
+            stack.push_async_callback(connection.resources.aclose)
+        if spec.tty and start.HasField("size"):
+            _resize(runtime.control_fifo(task.id), start.size)
+        if clients is not None and stack.enter_context(clients.attached()):
+            connection.from_start = True
+        input_ended = asyncio.Event()
+        if clients is not None and start.stdin and not spec.tty:
+            stack.push_async_callback(_kill_unless, input_ended, runtime, task.id)
+        position = connection.output.nearest(start.resume_at)
+        started = AttachStarted(task_id=task.id, node_id=node_id, tty=spec.tty, position=position)
+        started.from_start = connection.from_start and position == start.resume_at
+        yield AttachResponse(started=started)
+        listening = asyncio.create_task(_listen(runtime, task.id, connection.socket, start, requests, input_ended))
+        stack.push_async_callback(cancel, listening)
+        async for data in connection.output.read(position):
+            yield AttachResponse(stdout=data[1:]) if data[0] == _STDOUT else AttachResponse(stderr=data[1:])
+        if (exit := await asyncio.shield(connection.exit)) is not None:
+            yield AttachResponse(exit=exit)
+            if clients is not None and start.stdin:
+                # A gRPC client that writes to a closed stream loses the responses that it has not read yet.
+                await listening
+
+
+async def _open(runtime: Runtime, task: Task, clients: Clients | None, replay_limit: int) -> _Connection:
     async with AsyncExitStack() as stack:
         # Start waiting for the exit now: the container may be removed before a slow client has read all output.
         ending = asyncio.create_task(_exit_of(runtime, task.id), name="attach: exit")
@@ -69,31 +156,12 @@ async def attach(
             reason = getattr(error, "strerror", None) or error
             raise FailedPrecondition(f"the task's program cannot be attached to: {reason}") from None
         stack.callback(connection.close)
-        if start.HasField("size"):
-            _resize(runtime.control_fifo(task.id), start.size)
-        from_start = clients is not None and stack.enter_context(clients.attached())
-        input_ended = asyncio.Event()
-        if clients is not None and start.stdin and not spec.tty:
-            stack.push_async_callback(_kill_unless, input_ended, runtime, task.id)
         output: Pipe[bytes] = Pipe()
         stack.push_async_callback(cancel, asyncio.create_task(_read_output(connection, output)))
         stack.push_async_callback(cancel, asyncio.create_task(_release_monitor(runtime, task.id, output)))
         if clients is not None:
             stack.push_async_callback(cancel, asyncio.create_task(_end_if_stuck(clients, output)))
-        started = AttachStarted(task_id=task.id, node_id=node_id, tty=spec.tty, from_start=from_start)
-        yield AttachResponse(started=started)
-        listening = asyncio.create_task(_listen(runtime, task.id, connection, start, requests, input_ended))
-        stack.push_async_callback(cancel, listening)
-        async for data in output:
-            if data[0] == _STDOUT:
-                yield AttachResponse(stdout=data[1:])
-            elif data[0] == _STDERR:
-                yield AttachResponse(stderr=data[1:])
-        if (exit := await ending) is not None:
-            yield AttachResponse(exit=exit)
-            if clients is not None and start.stdin:
-                # A gRPC client that writes to a closed stream loses the responses that it has not read yet.
-                await listening
+        return _Connection(task, connection, Replay(output, replay_limit), ending, stack.pop_all())
 
 
 async def _exit_of(runtime: Runtime, task_id: str) -> ExecExit | None:
@@ -116,7 +184,8 @@ async def _kill_unless(input_ended: asyncio.Event, runtime: Runtime, task_id: st
 async def _read_output(connection: socket.socket, output: Pipe[bytes]) -> None:
     try:
         while data := await _received(connection):
-            await output.put(data)
+            if data[0] in (_STDOUT, _STDERR):
+                await output.put(data)
     except OSError as error:
         output.end(error)
     finally:

@@ -1,21 +1,24 @@
-"""The Tasks service for the tasks of this node (tasks.proto): exec, attach, forward, signals, top, stats."""
+"""The Tasks service for the tasks of this node (tasks.proto): exec, attach, forward, copy, signals, top, stats."""
 
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
+from copy import deepcopy
 from typing import Any, Protocol
 
 from flota.base.background import cancel
 from flota.reverse_proxy.traffic import Traffic
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
-from flota.specs.sort_keys import creation_order
+from flota.specs.services.task_names import BadTaskName, TaskResolver
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import short_name, slot_name, task_name
+from flota.v1.task_states import is_running, short_name, task_name
 from flota.v1.tasks_pb2 import (
     AttachRequest,
     AttachResponse,
+    CopyRequest,
+    CopyResponse,
     ExecExit,
     ExecRequest,
     ExecResponse,
@@ -32,7 +35,8 @@ from flota.v1.tasks_pb2 import (
     TopResponse,
 )
 from flota.v1.types_pb2 import TaskState, TaskStatus
-from flota.worker.calls.attaching import attach
+from flota.worker.calls.attaching import HeldConnections, attach
+from flota.worker.calls.copying import copy
 from flota.worker.calls.forwarding import Connect, forward
 from flota.worker.runtime import processes
 from flota.worker.runtime.container import BadContainer, ContainerError, signal_number
@@ -71,9 +75,12 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         record_event: Callable[[str, Task, Mapping[str, str]], None],
         traffic: Callable[[], Traffic | None] = lambda: None,
         clients: Callable[[str], Clients | None] = lambda task_id: None,
+        hostname: str = "",
     ) -> None:
         """`tasks` returns None while the machine is not in a cluster. `record_event` receives container events."""
         self._connect = connect
+        self._hostname = hostname
+        self._held = HeldConnections()
         self._clients = clients
         self._record_event = record_event
         self._traffic = traffic
@@ -85,6 +92,7 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
     async def stop(self) -> None:
         """Stop monitoring the commands whose callers have disconnected."""
         await cancel(*self._left)
+        await self._held.close()
 
     # Commands.
 
@@ -152,8 +160,9 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         first = await anext(aiter(requests), None)
         if first is None or first.WhichOneof("part") != "start":
             raise InvalidArgument("the first message of an attach must be its start")
-        task = self.named(first.start.task)
-        attached = attach(self._runtime, task, self._node_id(), first.start, requests, self._clients(task.id))
+        start = first.start
+        task = self._held.task_to_resume(start) or self.named(start.task)
+        attached = attach(self._runtime, task, self._node_id(), start, requests, self._clients(task.id), self._held)
         async with aclosing(attached) as answers:
             async for answer in answers:
                 yield answer
@@ -164,6 +173,19 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         if first is None or not first.HasField("start"):
             raise InvalidArgument("the first message of a forwarded connection must be its start")
         async with aclosing(forward(self._connect, self.named(first.start.task), first.start, requests)) as answers:
+            async for answer in answers:
+                yield answer
+
+    async def Copy(self, requests: AsyncIterator[CopyRequest], context: Any) -> AsyncIterator[CopyResponse]:
+        """Raises InvalidArgument, NotFound, FailedPrecondition."""
+        first = await anext(aiter(requests), None)
+        if first is None or not first.HasField("start"):
+            raise InvalidArgument("the first message of a copy must be its start")
+        task = self.named(first.start.task)
+        root = self._runtime.roots.of_running(task.id)
+        if root is None:
+            raise FailedPrecondition(f"the program of task {task_name(task)} is not running")
+        async with aclosing(copy(root, task.id, first.start, requests)) as answers:
             async for answer in answers:
                 yield answer
 
@@ -201,7 +223,7 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
 
     def named(self, wanted: str) -> Task:
         """Return the running task with this name or ID. Raises InvalidArgument, NotFound, FailedPrecondition."""
-        return running_task(self._known(), wanted)
+        return running_task(self._known(), wanted, self._hostname)
 
     def _known(self) -> Iterable[tuple[Task, TaskStatus]]:
         tasks = self._tasks()
@@ -269,33 +291,31 @@ def _signal(name: str) -> int:
         raise InvalidArgument(f"{error}: a name such as TERM or SIGINT, or a number, is needed") from None
 
 
-def running_task(known: Iterable[tuple[Task, TaskStatus]], wanted: str) -> Task:
+def running_task(known: Iterable[tuple[Task, TaskStatus]], wanted: str, hostname: str = "") -> Task:
     """The task of this node named `wanted`. Raises InvalidArgument, NotFound, FailedPrecondition."""
-    if not wanted:
-        raise InvalidArgument("no task is named: give a task's id, SERVICE.SLOT, or a service's name")
-    tasks = list(known)
-    exact = [one for one in tasks if wanted in (one[0].id, task_name(one[0]))]
-    service = [one for one in tasks if wanted in (one[0].service_id, one[0].service_annotations.name, _place(one[0]))]
-    prefix = [one for one in tasks if one[0].id.startswith(wanted)]
-    candidates = exact or service or prefix
+    known = list(known)
+    # Managers name tasks by id, which needs no copies of the other tasks.
+    tasks = [_observed(*one) for one in [one for one in known if one[0].id == wanted] or known]
+    try:
+        candidates = TaskResolver.of_node(tasks, hostname).resolve(wanted).tasks
+    except BadTaskName as error:
+        raise InvalidArgument(str(error)) from None
     if not candidates:
         raise NotFound(f"no task {wanted} on this node: commands for tasks of other nodes are a manager's")
-    running = [task for task, status in candidates if runs(status)]
-    if not running:
-        _, status = max(candidates, key=lambda one: creation_order(one[0].meta))
-        raise FailedPrecondition(f"task {wanted} is not running: it is {short_name(status.state).lower()}")
-    if not exact and not service and len(running) > 1:
-        raise InvalidArgument(f"task {wanted!r} is ambiguous: {len(running)} tasks match; give more of the id")
-    return min(running, key=lambda task: task.slot)
+    if task := next(filter(is_running, candidates), None):
+        return task
+    raise FailedPrecondition(f"task {wanted} is not running: it is {short_name(candidates[0].status.state).lower()}")
+
+
+def _observed(task: Task, status: TaskStatus) -> Task:
+    observed = deepcopy(task)
+    observed.status.CopyFrom(status)
+    return observed
 
 
 def runs(status: TaskStatus) -> bool:
     """Whether the task's process is running, even if it is not healthy yet."""
     return status.state >= TaskState.TASK_STATE_STARTING and not is_over(status.state)
-
-
-def _place(task: Task) -> str:
-    return f"{task.service_annotations.name}.{slot_name(task.slot) or task.node_id}"
 
 
 async def _top(pids: set[int], arguments: Sequence[str]) -> TopResponse:

@@ -45,7 +45,10 @@ class Origin:
         if not selector.task_name:
             return False
         place, ids = f"{self.service_name}.{slot_name(self.slot)}", (self.task_id, self.task_id[:_SHORT_ID])
-        return selector.task_name in (place, *ids, *(f"{place}.{id}" for id in ids))
+        # The id decides in a full name, which ends with @NODE in the prefix of a log line.
+        rest, _, id = selector.task_name.partition("@")[0].rpartition(".")
+        is_of_service = not rest or rest.startswith((f"{self.service_name}.", f"{self.service_id}."))
+        return selector.task_name == place or (id in ids and is_of_service)
 
 
 @dataclass(frozen=True)

@@ -23,6 +23,16 @@ class BadContainer(ContainerError):
     """The spec or the image is invalid for this container, so a retry will not help."""
 
 
+class BadProgram(BadContainer):
+    """The container's program cannot be executed. `problem` says why, without the program's name."""
+
+    def __init__(self, message: str, problem: str, *, is_missing: bool = False) -> None:
+        super().__init__(message)
+        self.problem = problem
+        # The exit status that a shell would give.
+        self.code = 127 if is_missing else 126
+
+
 class WrongStorage(BadContainer):
     """A volume's device or directory is not the same storage as before. The task waits until the original is back."""
 

@@ -14,11 +14,12 @@ from flota.worker.runtime.rootfs import ContainerPaths
 
 def beside(container: Container, pid: int, target: ContainerPaths) -> Container:
     """Return `container` adjusted to join the target, whose main process is `pid`. Blocks. Raises OSError."""
-    # Use numeric IDs, because the debug image lacks the user names of the target's image.
-    user = json.loads(target.config.read_text())["process"]["user"]
     task = copy.deepcopy(container.task)
-    task.spec.container.user = f"{user['uid']}:{user['gid']}"
-    task.spec.container.groups[:] = map(str, user.get("additionalGids", ()))
+    if not task.spec.container.user:
+        # Use numeric IDs, because the debug image lacks the user names of the target's image.
+        user = json.loads(target.config.read_text())["process"]["user"]
+        task.spec.container.user = f"{user['uid']}:{user['gid']}"
+        task.spec.container.groups[:] = map(str, user.get("additionalGids", ()))
     resolv_conf, hosts = (
         rootfs.network_file(target, name).read_text(errors="replace") for name in ("resolv.conf", "hosts")
     )

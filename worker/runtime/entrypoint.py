@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from flota.worker.runtime import rootfs_paths
-from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.container import BadProgram
 
 _HEAD = 4096
 _BINFMT_MISC = Path("/proc/sys/fs/binfmt_misc")
@@ -25,7 +25,7 @@ _ALSO = {"x86_64": {"i386"}, "aarch64": {"arm"}}
 
 
 def check(root: Path, program: str, directory: str, search: Sequence[str], covered: Callable[[str], bool]) -> None:
-    """Resolve `program` with the working directory `directory` and PATH `search`, and check it. Raises BadContainer.
+    """Resolve `program` with the working directory `directory` and PATH `search`, and check it. Raises BadProgram.
 
     `covered` returns whether a container path is on a mount, and thus not in the image.
     """
@@ -35,31 +35,35 @@ def check(root: Path, program: str, directory: str, search: Sequence[str], cover
     found = next((place for place in places if rootfs_paths.is_there(root, place)), None)
     if found is None:
         where = "" if "/" in program else f" (PATH is {':'.join(search)})"
-        raise BadContainer(f"the program to run, {program!r}, is not in the image{where}")
+        raise _bad(program, f"is not in the image{where}", is_missing=True)
     file = rootfs_paths.resolve(root, found)
     mode = file.lstat().st_mode
     if not stat.S_ISREG(mode):
-        raise BadContainer(f"the program to run, {found!r}, is not a file")
+        raise _bad(found, "is not a file")
     if not mode & 0o111:
-        raise BadContainer(f"the program to run, {found!r}, is not executable: its mode is {stat.S_IMODE(mode):04o}")
+        raise _bad(found, f"is not executable: its mode is {stat.S_IMODE(mode):04o}")
     with file.open("rb") as content:
         head = content.read(_HEAD)
     needed = _needed(found, head)
     if needed and not covered(needed) and not rootfs_paths.is_there(root, needed):
-        raise BadContainer(f"the program to run, {found!r}, needs {needed!r}, which is not in the image")
+        raise _bad(found, f"needs {needed!r}, which is not in the image")
+
+
+def _bad(program: str, problem: str, *, is_missing: bool = False) -> BadProgram:
+    return BadProgram(f"the program to run, {program!r}, {problem}", problem, is_missing=is_missing)
 
 
 def _needed(program: str, head: bytes) -> str:
-    """The interpreter or loader that the program needs; empty for none. Raises BadContainer."""
+    """The interpreter or loader that the program needs; empty for none. Raises BadProgram."""
     if head.startswith(b"#!"):
         words = head[2:].split(b"\n", 1)[0].split()
         if not words:
-            raise BadContainer(f"the program to run, {program!r}, has an empty #! line")
+            raise _bad(program, "has an empty #! line")
         return os.fsdecode(words[0])
     if head.startswith(b"\x7fELF") and len(head) >= 64:
         return _loader(program, head)
     if not _other_formats():
-        raise BadContainer(f"the program to run, {program!r}, is neither a program nor a script with a #! line")
+        raise _bad(program, "is neither a program nor a script with a #! line")
     return ""
 
 
@@ -68,7 +72,7 @@ def _loader(program: str, head: bytes) -> str:
     machine = _MACHINES.get(struct.unpack_from(f"{order}H", head, 18)[0], "another architecture")
     here = platform.machine()
     if machine != here and machine not in _ALSO.get(here, ()) and not _other_formats():
-        raise BadContainer(f"the program to run, {program!r}, is made for {machine}; this node is {here}")
+        raise _bad(program, f"is made for {machine}; this node is {here}")
     for kind, offset, size in _segments(head, wide, order):
         if kind == _INTERPRETER and offset + size <= len(head):
             return os.fsdecode(head[offset : offset + size].rstrip(b"\0"))

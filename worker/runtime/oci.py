@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from flota.worker.runtime import exec, process_tree, processes
-from flota.worker.runtime.container import BadContainer, ContainerError
+from flota.worker.runtime.container import BadContainer, BadProgram, ContainerError
 from flota.worker.runtime.exec import Command, Files, Size
 from flota.worker.runtime.machine import RuntimeUnavailable, hybrid_cgroups
 from flota.worker.runtime.processes import Completed
@@ -190,7 +190,10 @@ def error_from(output: str) -> ContainerError:
     if text.startswith("open executable: Permission denied"):
         # Programs in the image were already checked (entrypoint.py), so this one is on a mount.
         text = "the file of the program to run has no permission to be executed (chmod +x), or its mount is noexec"
-    elif sysctl := re.match(r"open /proc/sys/(\S+): No such file", text):
+        return BadProgram(f"the container could not be created: {text}", "has no permission to be executed")
+    if re.search(r"executable file .*not found", text):
+        return BadProgram(f"the container could not be created: {text}", "was not found", is_missing=True)
+    if sysctl := re.match(r"open /proc/sys/(\S+): No such file", text):
         text = f"there is no sysctl {sysctl[1].replace('/', '.')} on this node"
     if any(word in text.lower() for word in _TEMPORARY):
         return ContainerError(f"the container could not be created: {text}")

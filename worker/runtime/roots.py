@@ -35,6 +35,12 @@ class Roots:
     _threads: Threads
     _mount_points: Path
 
+    def of_running(self, container_id: str) -> Path | None:
+        """The container's root directory as its processes see it; None unless its program runs."""
+        if self._containers.runs(container_id) and self._program.started(container_id):
+            return Path(f"/proc/{self._containers.require(container_id).record.pid}/root")
+        return None
+
     @asynccontextmanager
     async def root_of(
         self, container_id: str, layers: Sequence[str], wanted: Sequence[Mount] = ()
@@ -43,8 +49,8 @@ class Roots:
 
         For a stopped container, the image's `layers` and the `wanted` mounts are mounted until the block ends.
         """
-        if self._containers.runs(container_id) and self._program.started(container_id):
-            yield Path(f"/proc/{self._containers.require(container_id).record.pid}/root")
+        if (root := self.of_running(container_id)) is not None:
+            yield root
             return
         paths = self._directories.paths(container_id)
         place = self._mount_points / container_id

@@ -276,7 +276,7 @@ class Runtime:
                 await self._create(await self._in_thread(debug_target.beside, container, target.record.pid, paths))
             except (OSError, ContainerError) as error:
                 if target.is_alive:
-                    raise BadContainer(str(error)) from None
+                    raise error if isinstance(error, BadContainer) else BadContainer(str(error)) from None
         # Check again afterwards: if the target had exited, its PID could have led to another process's namespaces.
         if target is None or not target.is_alive:
             await self.remove(container.id)

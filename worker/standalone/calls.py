@@ -27,6 +27,7 @@ from flota.v1.tasks_pb2 import (
     TopRequest,
     TopResponse,
 )
+from flota.worker.calls import archives
 from flota.worker.calls.attaching import attach
 from flota.worker.calls.tasks import TaskServicer
 from flota.worker.images.committing import CommitOptions
@@ -37,7 +38,7 @@ from flota.worker.logs.merging import TaskLog
 from flota.worker.logs.streaming import follow
 from flota.worker.runtime.container import BadContainer, ContainerError, signal_number
 from flota.worker.runtime.runtime import Runtime
-from flota.worker.standalone import archives, diff
+from flota.worker.standalone import diff
 from flota.worker.standalone.container import KILL_LIMIT, StandaloneContainer
 from flota.worker.standalone.container_index import ContainerIndex
 from flota.worker.standalone.history import History

@@ -37,6 +37,7 @@ from flota.v1.types_pb2 import ContainerHealth, RestartPolicy, TaskState, TaskSt
 from flota.worker.images.errors import RateLimited
 from flota.worker.runtime.container import (
     BadContainer,
+    BadProgram,
     Container,
     ContainerError,
     ContainerState,
@@ -366,6 +367,9 @@ class Controller:
                 self._observe(self.status.state, _state_name(self.status.state), str(error), unhealthy=True)
                 return failed(str(error), await self._stop())
             except _FAULTS as error:
+                if isinstance(error, BadProgram) and self.task.HasField("one_off"):
+                    # Viewers read this error, and the program's name may be a whole command line in quotes.
+                    return failed(f"the program {error.problem}", Exit(error.code))
                 is_permanent = isinstance(error, _PERMANENT) and not isinstance(error, _TRANSIENT)
                 if isinstance(error, WrongStorage) and not self._parts.again:
                     pause = _STORAGE_POLL_INTERVAL
@@ -508,6 +512,8 @@ class Controller:
             status.container.listening_ports[:] = self._readiness.listening.ports
             self._restarts.describe(status)
             self._keep_start_times(known, status)
+        if self.prepared is not None and self.prepared.image_entrypoint:
+            status.container.image_entrypoint[:] = self.prepared.image_entrypoint
         if self.prepared is not None and self.prepared.ports and not is_over(state):
             status.ports.ports.extend(self.prepared.ports)
         if exit is not None:

@@ -66,6 +66,8 @@ async def prepare_with_steps(
     prepared = decide(task, image.id, image.config)
     prepared.image_warning = "; ".join(filter(None, warnings))
     prepared.hidden_volumes.extend(hidden_volumes(container.mounts, image.config.volumes))
+    if task.HasField("one_off") and not container.command:
+        prepared.image_entrypoint.extend(image.config.entrypoint)
     prepared.mounted_image_ids.extend(one.id for one in (*mounted.values(), *of_steps.values()))
     parts.images.hold(task.id, image.id, *prepared.mounted_image_ids)
     confidential = with_secrets(task, wanted, parts.node, parts.payloads)

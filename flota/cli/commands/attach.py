@@ -27,21 +27,16 @@ async def attach(session: Session, task: str, no_stdin: bool, detach_keys: str |
     """
     from flota.cli.streams import terminal
     from flota.cli.streams.exec_session import Conversation
-    from flota.client.errors import Missing
-    from flota.client.lookup import task as find_task
+    from flota.client.lookup import task_or_service
     from flota.specs.syntax.detach_keys import USUAL
+    from flota.v1.objects_pb2 import Task
     from flota.v1.tasks_pb2 import AttachStart
 
     keys = terminal.detach_keys(USUAL if detach_keys is None else detach_keys)
     has_input = False
     if not no_stdin:
-        try:
-            has_input = (await find_task(session, task)).spec.container.open_stdin
-        except Missing:
-            from flota.client.lookup import service as find_service
-
-            name = task.rpartition(".")[0] if task.rpartition(".")[2].isdigit() else task
-            has_input = (await find_service(session, name)).spec.task.container.open_stdin
+        found = await task_or_service(session, task)
+        has_input = (found.spec if isinstance(found, Task) else found.spec.task).container.open_stdin
     start = AttachStart(task=task, stdin=has_input)
     if has_input and not sys.stdin.isatty():
         keys = b""

@@ -3,25 +3,32 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.process import process_options, read_process
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 
 
 @click.command(
     cls=Command,
-    examples=["flota debug web.1 --image busybox", "flota debug web.1 --image busybox -- ls -l /proc/1/root/etc"],
+    examples=[
+        "flota debug web.1 --image busybox",
+        "flota debug web.1 --image busybox -- ls -l /proc/1/root/etc",
+        "flota debug web.1 --image busybox --user 0 -- ping db",
+    ],
 )
 @click.option(
     "--image", required=True, metavar="IMAGE", help="The image with the tools.", shell_complete=completion.images
 )
+@process_options
 @click.argument("task", metavar="TASK|SERVICE[.SLOT]", shell_complete=completion.tasks)
 @click.argument("command", nargs=-1, metavar="[-- COMMAND [ARG]...]")
 @talks
-async def debug(session: Session, task: str, image: str, command: tuple[str, ...]) -> None:
+async def debug(session: Session, /, task: str, image: str, command: tuple[str, ...], **options: Any) -> None:
     """Run a container in a task's network and process namespaces, with the task's user and capabilities.
 
     The task's own files are under /proc/1/root. Without COMMAND the image's command runs. It gets standard input, and a
@@ -31,6 +38,9 @@ async def debug(session: Session, task: str, image: str, command: tuple[str, ...
     from flota.v1.control_pb2 import CreateDebugTaskRequest
 
     tty = sys.stdin.isatty() and sys.stdout.isatty()
-    request = CreateDebugTaskRequest(task=task, image=image, command=command, tty=tty)
-    if status := await one_off.follow(session, (await session.control.CreateDebugTask(request)).task):
+    process = read_process(**options)
+    await one_off.check_supported(session, process)
+    request = CreateDebugTaskRequest(task=task, image=image, command=command, tty=tty, process=process)
+    started = await one_off.until_started(session, (await session.control.CreateDebugTask(request)).task)
+    if status := await one_off.follow(session, started):
         raise click.exceptions.Exit(status)

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
+import textwrap
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.process import process_options, read_command, read_process
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
+from flota.client import lookup
+
+if TYPE_CHECKING:
+    from flota.v1.objects_pb2 import Service, Task
 
 # Refused right after the service's name, where they would go to the image's entrypoint. `--` lets them through.
-_OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes")
+_OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes", "--entrypoint")
 
 
 @click.command(
@@ -21,6 +29,7 @@ _OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes")
     examples=[
         "flota run shop_web ./manage.py migrate",
         "flota run -it shop_web sh",
+        "flota run --entrypoint '' -u 0 -e DEBUG=1 shop_web ls /srv",
         "flota run --detach shop_web ./manage.py reindex",
         "flota run --volumes shop_db ls /var/lib/postgresql/data",
     ],
@@ -28,12 +37,23 @@ _OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes")
 @click.option("-i", "--interactive", is_flag=True, help="Send standard input to the command.")
 @click.option("-t", "--tty", is_flag=True, help="Allocate a terminal for the command.")
 @click.option("-d", "--detach", is_flag=True, help="Run in the background, and print the task's id.")
-@click.option("--volumes", is_flag=True, help="Mount the service's volumes.")
+@click.option("--volumes", is_flag=True, help="Mount the service's volumes, on the node that has them.")
+@click.option("--entrypoint", metavar="COMMAND", help="Replace the entrypoint; '' runs the command without one.")
+@process_options
 @click.argument("service", shell_complete=completion.services)
-@click.argument("command", nargs=-1, required=True, metavar="COMMAND [ARG]...")
+@click.argument("command", nargs=-1, metavar="[--] COMMAND [ARG]...")
 @talks
 async def run(
-    session: Session, service: str, command: tuple[str, ...], interactive: bool, tty: bool, detach: bool, volumes: bool
+    session: Session,
+    /,
+    service: str,
+    command: tuple[str, ...],
+    interactive: bool,
+    tty: bool,
+    detach: bool,
+    volumes: bool,
+    entrypoint: str | None,
+    **options: Any,
 ) -> None:
     """Run a command once in a new task with a service's image, variables, secrets and networks.
 
@@ -42,20 +62,58 @@ async def run(
     from flota.cli.streams import one_off
     from flota.v1.control_pb2 import CreateRunTaskRequest
 
-    if command[0] == "--":
-        command = command[1:]
-    elif command[0] in _OPTIONS:
+    if command and command[0] in _OPTIONS:
         raise BadFlag(f"options go before the service: flota run {command[0]} {service} COMMAND")
     if detach and (interactive or tty):
         raise BadFlag("--detach cannot be combined with --interactive or --tty")
     if tty and interactive and not sys.stdin.isatty():
         raise CommandFailed("--tty with --interactive needs a terminal as standard input: leave --tty out")
+    process, program = read_process(**options), _words(entrypoint or "")
+    arguments = read_command(command, required=not program)
+    if entrypoint is not None and not program:
+        program, arguments = list(arguments[:1]), arguments[1:]
+    process.entrypoint.extend(program)
+    await one_off.check_supported(session, process)
+    found = await lookup.service(session, service)
     request = CreateRunTaskRequest(
-        service_id=service, command=command, tty=tty, stdin=interactive, detach=detach, volumes=volumes
+        service_id=found.id,
+        command=arguments,
+        tty=tty,
+        stdin=interactive,
+        detach=detach,
+        volumes=volumes,
+        process=process,
     )
     task = (await session.control.CreateRunTask(request)).task
+    if not volumes:
+        _warn_of_volumes(session, found)
+    task = await one_off.until_started(session, task)
+    if entrypoint is None:
+        _warn_of_entrypoint(session, task)
     if detach:
-        await one_off.until_started(session, task)
         click.echo(task.id)
     elif status := await one_off.follow(session, task):
         raise click.exceptions.Exit(status)
+
+
+def _words(entrypoint: str) -> list[str]:
+    try:
+        return shlex.split(entrypoint)
+    except ValueError as error:
+        raise BadFlag(f"invalid --entrypoint {entrypoint!r}: {str(error).lower()}") from None
+
+
+def _warn_of_volumes(session: Session, service: Service) -> None:
+    from flota.v1.types_pb2 import Mount
+
+    for mount in service.spec.task.container.mounts:
+        if mount.type == Mount.TYPE_VOLUME:
+            name = f"volume {mount.source}" if mount.source else "the anonymous volume"
+            advice = "--volumes mounts it" if mount.source else "flota exec reaches a task's own"
+            session.warn(f"{name} is not mounted, so what the command writes to {mount.target} is lost: {advice}")
+
+
+def _warn_of_entrypoint(session: Session, task: Task) -> None:
+    if entrypoint := task.spec.container.command or task.status.container.image_entrypoint:
+        shown = textwrap.shorten(shlex.join(entrypoint), 100, placeholder=" ...")
+        session.warn(f"the entrypoint `{shown}` gets the command as arguments: --entrypoint '' runs it directly")

@@ -16,8 +16,12 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
 
-from flota.cli.failures import CommandFailed
+import grpc
+
+from flota.cli.failures import INTERRUPTED, OUTPUT_CLOSED, CommandFailed, ConnectionLost, discard_output
 from flota.cli.streams import terminal
+from flota.client.errors import status_of
+from flota.client.reconnect import is_stream_lost
 from flota.specs.syntax.detach_keys import Detaching
 from flota.v1.tasks_pb2 import (
     AttachRequest,
@@ -33,7 +37,12 @@ from flota.v1.tasks_pb2 import (
 # Signals forwarded to a program without a terminal. With a terminal, control keys are sent as input bytes.
 _PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _HUNG_UP = 129
-_INTERRUPTED = 130
+_UNKNOWN = "the command's exit status is unknown, and it may not have finished"
+
+
+def is_broken(error: BaseException) -> bool:
+    """Whether a call failed because its connection broke. gRPC reports INTERNAL if a write detects that first."""
+    return is_stream_lost(error) or status_of(error) == "INTERNAL"
 
 
 class Conversation:
@@ -66,6 +75,8 @@ class Conversation:
         self.given_up = 0
         # The first response of an attach.
         self.attached: AttachStarted | None = None
+        # The number of output messages so far.
+        self.received = 0
         # Serializes writes to the call.
         self._turn = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -73,7 +84,7 @@ class Conversation:
     async def hold(self) -> int:
         """Run until the program exits or the user detaches.
 
-        Raises AioRpcError, or CommandFailed if the program could not be started.
+        Raises AioRpcError, ConnectionLost, or CommandFailed if the program could not be started.
         """
         start = self._start
         rows, columns = terminal.size()
@@ -84,7 +95,7 @@ class Conversation:
             first = await self._call.read()
             if not isinstance(first, ExecResponse | AttachResponse):
                 await self._call
-                raise CommandFailed("the daemon closed the connection without an exit status: try again")
+                raise ConnectionLost(_UNKNOWN)
             if first.WhichOneof("part") == "exit":
                 raise CommandFailed(first.exit.error, first.exit.code)
             if isinstance(first, AttachResponse):
@@ -119,6 +130,15 @@ class Conversation:
                 if not self.given_up and not self._detached:
                     raise
                 return self.given_up
+            except BrokenPipeError:
+                # Other commands exit with 0 on a closed pipe, but here 0 would claim that the program succeeded.
+                discard_output()
+                self._abort(OUTPUT_CLOSED)
+                return self.given_up
+            except grpc.aio.AioRpcError as error:
+                if is_broken(error):
+                    raise ConnectionLost(_UNKNOWN, error.details()) from error
+                raise
 
     async def _listen(self) -> int:
         async for answer in self._answers():
@@ -130,10 +150,11 @@ class Conversation:
                 case "exit":
                     return answer.exit.code
                 case _:
-                    pass
+                    continue
+            self.received += 1
         if self._detached:
             return 0
-        raise CommandFailed("the connection to the command ended before it did")
+        raise ConnectionLost(_UNKNOWN)
 
     async def _answers(self) -> AsyncIterator[ExecResponse | AttachResponse]:
         while isinstance(answer := await self._call.read(), ExecResponse | AttachResponse):
@@ -159,8 +180,6 @@ class Conversation:
         await self._say(self._request(close_stdin=True))
 
     async def _say(self, request: Any) -> None:
-        import grpc
-
         async with self._turn:
             # The reading side reports how the call ended.
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
@@ -176,7 +195,7 @@ class Conversation:
             self._asked_to_end += 1
             if self._asked_to_end > 1:
                 # The command ignored the first signal. Aborting the call makes its node kill it.
-                self._abort(_INTERRUPTED)
+                self._abort(INTERRUPTED)
                 return
         self._do(self._say(self._request(signal=number.name)))
 

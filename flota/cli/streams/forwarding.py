@@ -1,4 +1,4 @@
-"""The client side of `flota forward`: a local listener, and one stream for each accepted connection.
+"""The client side of `flota forward`: local listeners, and one stream for each accepted connection.
 
 A connection that fails is reported and reset; the listener keeps running.
 """
@@ -6,46 +6,72 @@ A connection that fails is reported and reset; the listener keeps running.
 import asyncio
 import os
 import socket
-from contextlib import aclosing, suppress
+from collections.abc import Sequence
+from contextlib import ExitStack, aclosing, suppress
+from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 
 import click
 import grpc
 
-from flota.base.background import cancel
+from flota.base.background import TaskGroup, cancel
 from flota.cli.failures import CommandFailed
 from flota.client.session import Session
 from flota.rpc.tcp_relay import TcpRelay, reset
 from flota.v1.tasks_pb2 import ForwardRequest, ForwardResponse, ForwardStart
 
-_ADDRESS = "127.0.0.1"
 # Further connections wait in the listener's backlog.
 MAX_CONNECTIONS = 100
 
 
-async def serve(session: Session, task: str, local_port: int, port: int) -> None:
-    """Runs until cancelled. Raises AioRpcError if the task cannot be reached at first, and CommandFailed."""
+async def serve(
+    session: Session, task: str, addresses: Sequence[IPv4Address | IPv6Address], ports: Sequence[tuple[int, int]]
+) -> None:
+    """Forward each (local port, task's port) on each address, until cancelled.
+
+    Raises AioRpcError if the task cannot be reached at first, and CommandFailed.
+    """
+    with ExitStack() as stack:
+        listeners = [(stack.enter_context(_listen(one, local)), port) for local, port in ports for one in addresses]
+        check = session.tasks.Forward()
+        await _begin(check, ForwardStart(task=task, port=ports[0][1], check_only=True))
+        check.cancel()
+        lines = [f"Forwarding {_shown(*one.getsockname()[:2])} to port {port} of {task}." for one, port in listeners]
+        click.echo("\n".join(lines) + " Press Ctrl-C to end.")
+        for address in addresses:
+            if not address.is_loopback:
+                session.warn(f"other machines can connect to {task} through {address}, without authentication")
+        async with TaskGroup() as accepting:
+            for listener, port in listeners:
+                accepting.create_task(_accept(session, listener, ForwardStart(task=task, port=port)))
+
+
+def _listen(address: IPv4Address | IPv6Address, port: int) -> socket.socket:
+    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     try:
-        listener = socket.create_server((_ADDRESS, local_port))
+        listener = socket.create_server((str(address), port), family=family)
     except OSError as error:
-        raise CommandFailed(f"cannot listen on {_ADDRESS}:{local_port}: {os.strerror(error.errno or 0)}") from None
+        raise CommandFailed(f"cannot listen on {_shown(str(address), port)}: {os.strerror(error.errno or 0)}") from None
+    listener.setblocking(False)
+    return listener
+
+
+def _shown(address: str, port: int) -> str:
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
+async def _accept(session: Session, listener: socket.socket, start: ForwardStart) -> None:
     connections: set[asyncio.Task[None]] = set()
     try:
-        listener.setblocking(False)
-        check = session.tasks.Forward()
-        await _begin(check, ForwardStart(task=task, port=port, check_only=True))
-        check.cancel()
-        click.echo(f"Forwarding {_ADDRESS}:{listener.getsockname()[1]} to port {port} of {task}. Press Ctrl-C to end.")
         while True:
             if len(connections) >= MAX_CONNECTIONS:
                 await asyncio.wait(connections, return_when=asyncio.FIRST_COMPLETED)
             with suppress(ConnectionAbortedError):
                 connection, _ = await asyncio.get_running_loop().sock_accept(listener)
-                forwarding = asyncio.create_task(_forward(session, connection, ForwardStart(task=task, port=port)))
+                forwarding = asyncio.create_task(_forward(session, connection, start))
                 connections.add(forwarding)
                 forwarding.add_done_callback(connections.discard)
     finally:
-        listener.close()
         await cancel(*connections)
 
 

@@ -4,16 +4,19 @@ The task's stored state decides the result, not its exit code alone: a program t
 """
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 import grpc
 
-from flota.cli.failures import FAILED, INTERRUPTED, OUTPUT_CLOSED, CommandFailed, discard_output
-from flota.cli.streams.exec_session import Conversation
+from flota.cli.failures import INTERRUPTED, CommandFailed, ConnectionLost
+from flota.cli.streams.exec_session import Conversation, is_broken
+from flota.client.errors import Refused, Unavailable
 from flota.client.reconnect import until_true
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
+from flota.v1 import features
+from flota.v1.control_pb2 import GetClusterRequest, ProcessOptions
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal, task_name
 from flota.v1.tasks_pb2 import AttachStart, SignalTaskRequest
@@ -21,44 +24,73 @@ from flota.v1.types_pb2 import TaskState
 
 # Seconds to wait, after the program exits, for the task's final state to be stored.
 _REPORT_TIMEOUT = 60.0
-# The codes of a broken connection. gRPC reports INTERNAL if a write detects the break first.
-_BROKEN = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.INTERNAL)
+_KILLED = 137
 # The prefix of a task error that only repeats the exit status.
 _OWN_EXIT = "task: non-zero exit"
 _NOT_RUNNING = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)
 
 
-async def until_started(session: Session, task: Task) -> None:
-    """Wait until the program of a detached task has started. Raises CommandFailed if it never will."""
-    task = await _until(session, task, TaskState.TASK_STATE_RUNNING)
-    if task.status.state != TaskState.TASK_STATE_RUNNING:
+async def check_supported(session: Session, process: ProcessOptions) -> None:
+    """Raise Refused if a leader of an earlier release might ignore the options."""
+    if process.ListFields():
+        cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+        if not features.supports(cluster, features.PROCESS_OPTIONS):
+            raise Refused(features.refusal(cluster, features.PROCESS_OPTIONS))
+
+
+async def until_started(session: Session, task: Task) -> Task:
+    """Wait until the program has started, or only needs its client. Raises CommandFailed if it never will."""
+    state = TaskState.TASK_STATE_STARTING if task.one_off.attached else TaskState.TASK_STATE_RUNNING
+    with _reporting_loss(task):
+        task = await _until(session, task, state)
+    if _is_over(task):
         exit_status(task)
+    return task
 
 
 async def follow(session: Session, task: Task) -> int:
-    """Connect this terminal to the task until it ends; returns its exit status. Raises CommandFailed, AioRpcError."""
-    task = await _until(session, task, TaskState.TASK_STATE_STARTING)
+    """Connect this terminal to a started task until it ends, and return its exit status.
+
+    Raises CommandFailed, AioRpcError.
+    """
     if _is_over(task):
         return exit_status(task)
     client = _Client(session, task)
-    await until_true(session, client.attach)
-    if client.given_up:
-        if client.given_up == INTERRUPTED:
-            with suppress(grpc.aio.AioRpcError):
-                await session.tasks.SignalTask(SignalTaskRequest(task=task.id))
-        return client.given_up
-    try:
-        async with asyncio.timeout(_REPORT_TIMEOUT):
-            task = await _until(session, task, TaskState.TASK_STATE_COMPLETE)
-    except TimeoutError:
-        raise CommandFailed(client.refusal or f"the node has not reported how task {task_name(task)} ended") from None
-    status = exit_status(task)
+    with _reporting_loss(task):
+        await until_true(session, client.attach)
+        if client.given_up:
+            if client.given_up == INTERRUPTED:
+                with suppress(grpc.aio.AioRpcError):
+                    await session.tasks.SignalTask(SignalTaskRequest(task=task.id))
+            return client.given_up
+        try:
+            async with asyncio.timeout(_REPORT_TIMEOUT):
+                task = await _until(session, task, TaskState.TASK_STATE_COMPLETE)
+        except TimeoutError:
+            raise ConnectionLost(f"its node has not reported how {task_name(task)} ended", client.refusal) from None
+    status, container = exit_status(task), task.spec.container
     if why := kill_reason(task):
         session.warn(why)
-    if not client.has_all_output and not task.spec.container.tty:
-        problem = "the connection to it was interrupted: a part of its input or output may be missing"
-        raise CommandFailed(f"the command ended with status {status}, but {problem}", status or FAILED)
+    elif status == _KILLED and client.was_interrupted and container.open_stdin and not container.tty:
+        raise ConnectionLost("the command was killed, so that it does not act on partial input")
+    if not client.has_all_output and not container.tty:
+        lost = ConnectionLost(f"the command ended with status {status}, but a part of its output may be missing")
+        raise CommandFailed(str(lost), status or lost.status)
     return status
+
+
+@contextmanager
+def _reporting_loss(task: Task) -> Iterator[None]:
+    """Turn the error with which reconnecting gives up into ConnectionLost."""
+    unknown = f"the command's exit status is unknown; see flota task inspect {task.id}"
+    try:
+        yield
+    except Unavailable as error:
+        raise ConnectionLost(unknown, str(error)) from error
+    except grpc.aio.AioRpcError as error:
+        if is_broken(error):
+            raise ConnectionLost(unknown, error.details()) from error
+        raise
 
 
 def exit_status(task: Task) -> int:
@@ -68,6 +100,9 @@ def exit_status(task: Task) -> int:
         return 0
     if status.state == TaskState.TASK_STATE_FAILED and status.container.exit_code > 0:
         return status.container.exit_code
+    if status.state == TaskState.TASK_STATE_REJECTED and status.container.exit_code > 0:
+        program = [*task.spec.container.command, *task.spec.container.args, task.spec.container.image][0]
+        raise CommandFailed(f"cannot run {program!r}: {status.error}", status.container.exit_code)
     if task.desired_state == TaskState.TASK_STATE_REMOVE:
         raise CommandFailed(f"task {task_name(task)} was removed with its service")
     decided = task.decisions[-1].text if task.interrupted and task.decisions else ""
@@ -115,8 +150,10 @@ class _Client:
 
     def __init__(self, session: Session, task: Task) -> None:
         self._session, self._task = session, task
-        self._was_attached = False
-        # Whether one connection lasted from the start of the program to its end.
+        # The number of the next output message, and whether an earlier one was missed.
+        self._position = 0
+        self._has_gap = False
+        self.was_interrupted = False
         self.has_all_output = False
         # The exit status if the user ended the connection.
         self.given_up = 0
@@ -127,26 +164,30 @@ class _Client:
         """Attach once. Return False if the connection broke. Raises AioRpcError."""
         container = self._task.spec.container
         # Only terminal input can resume after an interruption.
-        stdin = container.open_stdin and (container.tty or not self._was_attached)
+        stdin = container.open_stdin and (container.tty or not self.was_interrupted)
         start = AttachStart(task=self._task.id, stdin=stdin)
+        if not container.tty:
+            start.resume_at = self._position
         conversation = Conversation(self._session.tasks.Attach(), start, b"", interrupts=True)
         try:
             await conversation.hold()
-        except BrokenPipeError:
-            # Other commands exit with 0 on a closed pipe, but here 0 would claim that the program succeeded.
-            discard_output()
-            self.given_up = OUTPUT_CLOSED
-            return True
-        except grpc.aio.AioRpcError as error:
-            if error.code() in _NOT_RUNNING:
-                self.refusal = error.details() or ""
+        except ConnectionLost as lost:
+            if lost.__cause__ is None:
+                # The node itself has ended the stream, so only the task's state can tell more.
                 return True
-            if conversation.attached is not None and error.code() in _BROKEN:
-                self._was_attached = True
-                self._session.warn("the connection to the task broke: reconnecting")
-                on_message()
-                return False
-            raise
+            self.was_interrupted = True
+            self._session.warn("the connection to the task broke: reconnecting")
+            on_message()
+            return False
+        except grpc.aio.AioRpcError as error:
+            if error.code() not in _NOT_RUNNING:
+                raise
+            self.refusal = error.details() or ""
+            return True
+        finally:
+            if conversation.attached is not None:
+                self._position = conversation.attached.position + conversation.received
+                self._has_gap |= not conversation.attached.from_start
         self.given_up = conversation.given_up
-        self.has_all_output = conversation.attached is not None and conversation.attached.from_start
+        self.has_all_output = not self._has_gap
         return True

@@ -22,7 +22,8 @@ from flota.docker_api.selection import Container
 from flota.docker_api.streams import Streaming
 from flota.docker_api.translation import container
 from flota.docker_api.translation.container_inspected import inspected, with_links, without_own_alias
-from flota.rpc.errors import InvalidArgument, NotFound
+from flota.rpc.errors import InvalidArgument, NotFound, PermissionDenied
+from flota.specs.services.command_lines import PS_NAMES_ONLY, PS_REFUSAL, is_default_ps
 from flota.v1.containers_pb2 import (
     ContainerLogsRequest,
     PauseContainerRequest,
@@ -115,7 +116,7 @@ async def _is_based_on(call: Call, image_id: str, ancestors: list[str]) -> bool:
 async def inspect(call: Call) -> web.StreamResponse:
     """Inspect a container."""
     there = await local_containers.all_of(call)
-    local = local_containers.pick(there, call.name())
+    local = await local_containers.find_among(call, there, call.name())
     image = await local_containers.image_of(call, local)
     places = await _places(call)
     sizes = (await local_containers.sizes(call))(local) if call.flag("size") else {}
@@ -150,6 +151,10 @@ async def top(call: Call) -> web.StreamResponse:
     """List the container's processes."""
     task = await _running(call)
     request = TopRequest(task=task.id, ps_arguments=shlex.split(call.query("ps_args")))
+    if not await call.backend.may_read_commands(task):
+        if not is_default_ps(request.ps_arguments):
+            raise PermissionDenied(PS_REFUSAL)
+        request.ps_arguments[:] = PS_NAMES_ONLY
     shown = await call.backend.containers.TopOf(request)
     return answer({"Titles": list(shown.titles), "Processes": [list(each.values) for each in shown.processes]})
 

@@ -24,7 +24,8 @@ from flota.docker_api.translation.events import KINDS, Event, event_of, events_o
 from flota.docker_api.translation.machine import is_manager
 from flota.rpc.errors import InvalidArgument
 from flota.specs.docker_api.values import parse_time
-from flota.v1.containers_pb2 import WatchContainersRequest
+from flota.specs.services.command_lines import HIDDEN
+from flota.v1.containers_pb2 import ContainerEvent, WatchContainersRequest
 from flota.v1.control_pb2 import EventsRequest, WatchRequest
 from flota.v1.local_pb2 import InfoRequest
 
@@ -67,7 +68,7 @@ async def events(call: Call) -> web.StreamResponse:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit):
                 following = [_follow(call, watch, out, wanted)] if watch is not None else []
-                await asyncio.gather(*following, _follow_containers(containers, out, wanted))
+                await asyncio.gather(*following, _follow_containers(call, containers, out, wanted))
     return out.response
 
 
@@ -78,14 +79,22 @@ async def _opened_containers(call: Call, since: Timestamp | None) -> tuple[Any, 
     async for told in watch:
         if not told.action:
             break
-        past.append((told.at.ToNanoseconds(), event_of(told)))
+        past.append((told.at.ToNanoseconds(), await _shown(call, told)))
     return watch, past
 
 
-async def _follow_containers(watch: Any, out: Streaming, wanted: Filters) -> None:
+async def _shown(call: Call, told: ContainerEvent) -> Event:
+    """The event as the user may see it. Docker's format has the command line of an exec in the action."""
+    action = told.action.partition(":")[0]
+    if action in ("exec_create", "exec_start") and not await call.backend.may_read_commands(told.container.task):
+        told.action = f"{action}: {HIDDEN}"
+    return event_of(told)
+
+
+async def _follow_containers(call: Call, watch: Any, out: Streaming, wanted: Filters) -> None:
     try:
         async for told in watch:
-            event = event_of(told)
+            event = await _shown(call, told)
             if _passes(event, wanted):
                 await out.line(event.shape(told.at.ToNanoseconds()))
     finally:

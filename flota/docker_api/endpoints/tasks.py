@@ -11,6 +11,7 @@ from aiohttp import web
 from flota.docker_api import progress, selection
 from flota.docker_api.http import Call, Route, answer
 from flota.docker_api.selection import ServiceTask
+from flota.rpc.errors import NotFound
 from flota.specs.docker_api import responses
 from flota.v1.control_pb2 import (
     GetNodeRequest,
@@ -82,6 +83,9 @@ def _shown(task: Task, networks: responses.Networks) -> dict[str, object]:
 async def inspect(call: Call) -> web.StreamResponse:
     """One task."""
     task = (await call.backend.control.GetTask(GetTaskRequest(task_id=call.name()))).task
+    if call.name() in (task.status.container.container_id, task.status.container.container_id[:12]):
+        # `docker inspect` tries every kind of object, and must fail for a container that is gone.
+        raise NotFound(f"task {call.name()} not found")
     return answer(_shown(task, await _networks(call, [task])))
 
 

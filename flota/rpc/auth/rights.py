@@ -34,7 +34,7 @@ Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateS
 Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
 Control/ApplyStack Control/RollbackStack Control/RemoveStack Control/FollowStack Control/UnfollowStack Control/SyncStack
 Control/SuspendStack
-Control/CreateRunTask Control/CreateDebugTask Tasks/Exec Tasks/Attach Tasks/Forward
+Control/CreateRunTask Control/CreateDebugTask Tasks/Exec Tasks/Attach Tasks/Forward Tasks/Copy
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
 Backups/BackUp Backups/ListBackups Backups/VerifyBackup Backups/VerifyCopy
@@ -98,7 +98,7 @@ RECORDED = frozenset(
     if role > UserRole.USER_ROLE_VIEWER and not path.rpartition("/")[2].startswith(_READ_ONLY)
 ) | {"/flota.v1.Users/RenewCertificate"}
 # Streaming calls whose handler checks the caller's role and stacks only when the stream opens.
-INTO_TASKS = frozenset(f"/flota.v1.Tasks/{name}" for name in ("Exec", "Attach", "Forward"))
+INTO_TASKS = frozenset(f"/flota.v1.Tasks/{name}" for name in ("Exec", "Attach", "Forward", "Copy"))
 
 
 def role_word(role: "UserRole.ValueType") -> str:

@@ -13,19 +13,8 @@ from flota.specs.services.task_templates import expand
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_canary, is_presumed_lost, is_replica, task_name
+from flota.v1.task_states import is_canary, is_presumed_lost, is_ready, is_replica, task_name
 from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
-
-
-def is_ready(task: Task) -> bool:
-    """Whether the task receives traffic for its service's name.
-
-    A task is not ready if it is unhealthy, on trial, or ordered to stop, even before its worker sends the signal. The
-    desired state COMPLETE, which a job's task has from the start, is not an order to stop.
-    """
-    status = task.status
-    runs = status.state == TaskState.TASK_STATE_RUNNING and not status.container.unhealthy
-    return runs and task.desired_state <= TaskState.TASK_STATE_COMPLETE and not task.on_trial
 
 
 def is_starting(task: Task) -> bool:

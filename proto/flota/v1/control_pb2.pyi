@@ -352,6 +352,44 @@ class ListTasksResponse(_message.Message):
 Global___ListTasksResponse: _TypeAlias = ListTasksResponse  # noqa: Y015
 
 @_typing.final
+class ProcessOptions(_message.Message):
+    """ProcessOptions changes the process of a one-off task. Feature level 6."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENV_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    DIR_FIELD_NUMBER: _builtins.int
+    ENTRYPOINT_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """user[:group]; empty = that of the service, or of the task to debug."""
+    dir: _builtins.str
+    """The absolute working directory; empty = that of the service or image."""
+    @_builtins.property
+    def env(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """KEY=VALUE. These override the service's variables, and are not templates."""
+
+    @_builtins.property
+    def entrypoint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Replaces the entrypoint of the service or image, unless it is empty."""
+
+    def __init__(
+        self,
+        *,
+        env: _abc.Iterable[_builtins.str] | None = ...,
+        user: _builtins.str = ...,
+        dir: _builtins.str = ...,
+        entrypoint: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dir", b"dir", "entrypoint", b"entrypoint", "env", b"env", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProcessOptions: _TypeAlias = ProcessOptions  # noqa: Y015
+
+@_typing.final
 class CreateRunTaskRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -361,6 +399,7 @@ class CreateRunTaskRequest(_message.Message):
     STDIN_FIELD_NUMBER: _builtins.int
     DETACH_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
+    PROCESS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """An id or a name."""
     tty: _builtins.bool
@@ -371,8 +410,10 @@ class CreateRunTaskRequest(_message.Message):
     """Mount the service's volumes."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Replaces the container's arguments, but not its entrypoint. Never empty."""
+        """Replaces the container's arguments, but not its entrypoint. May be empty only if `process` has an entrypoint."""
 
+    @_builtins.property
+    def process(self) -> Global___ProcessOptions: ...
     def __init__(
         self,
         *,
@@ -382,10 +423,11 @@ class CreateRunTaskRequest(_message.Message):
         stdin: _builtins.bool = ...,
         detach: _builtins.bool = ...,
         volumes: _builtins.bool = ...,
+        process: Global___ProcessOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["process", b"process"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "detach", b"detach", "service_id", b"service_id", "stdin", b"stdin", "tty", b"tty", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "detach", b"detach", "process", b"process", "service_id", b"service_id", "stdin", b"stdin", "tty", b"tty", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -399,6 +441,7 @@ class CreateDebugTaskRequest(_message.Message):
     IMAGE_FIELD_NUMBER: _builtins.int
     COMMAND_FIELD_NUMBER: _builtins.int
     TTY_FIELD_NUMBER: _builtins.int
+    PROCESS_FIELD_NUMBER: _builtins.int
     task: _builtins.str
     """The running task to debug, named as in tasks.proto."""
     image: _builtins.str
@@ -407,6 +450,8 @@ class CreateDebugTaskRequest(_message.Message):
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Empty = the image's command."""
 
+    @_builtins.property
+    def process(self) -> Global___ProcessOptions: ...
     def __init__(
         self,
         *,
@@ -414,10 +459,11 @@ class CreateDebugTaskRequest(_message.Message):
         image: _builtins.str = ...,
         command: _abc.Iterable[_builtins.str] | None = ...,
         tty: _builtins.bool = ...,
+        process: Global___ProcessOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["process", b"process"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "image", b"image", "task", b"task", "tty", b"tty"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "image", b"image", "process", b"process", "task", b"task", "tty", b"tty"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

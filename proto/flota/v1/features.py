@@ -94,6 +94,8 @@ LOG_SEARCH = Feature(6, "a search with several texts, a pattern or context lines
 BACKUPS_AFTER_CHANGES = Feature(6, "a backup after a change")
 PROTECTED_BACKUPS = Feature(6, "a backup that retention keeps")
 UNDONE_RESTORES = Feature(6, "undoing a restore")
+PROCESS_OPTIONS = Feature(6, "a variable, user, directory or entrypoint of a one-off task")
+TASK_COPIES = Feature(6, "copying files from or to a task")
 ROLLOUTS = Feature(6, "the stored result of a change")
 
 

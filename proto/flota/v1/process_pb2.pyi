@@ -405,6 +405,7 @@ class PreparedTask(_message.Message):
     MOUNTED_IMAGE_IDS_FIELD_NUMBER: _builtins.int
     IMAGE_WARNING_FIELD_NUMBER: _builtins.int
     HIDDEN_VOLUMES_FIELD_NUMBER: _builtins.int
+    IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     image_id: _builtins.str
     """sha256:… of the image's configuration."""
     stop_signal: _builtins.str
@@ -425,6 +426,10 @@ class PreparedTask(_message.Message):
 
     @_builtins.property
     def hidden_volumes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.HiddenVolume]: ...
+    @_builtins.property
+    def image_entrypoint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See ContainerStatus."""
+
     def __init__(
         self,
         *,
@@ -435,10 +440,11 @@ class PreparedTask(_message.Message):
         mounted_image_ids: _abc.Iterable[_builtins.str] | None = ...,
         image_warning: _builtins.str = ...,
         hidden_volumes: _abc.Iterable[_types_pb2.HiddenVolume] | None = ...,
+        image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck", "hidden_volumes", b"hidden_volumes", "image_id", b"image_id", "image_warning", b"image_warning", "mounted_image_ids", b"mounted_image_ids", "ports", b"ports", "stop_signal", b"stop_signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "image_warning", b"image_warning", "mounted_image_ids", b"mounted_image_ids", "ports", b"ports", "stop_signal", b"stop_signal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

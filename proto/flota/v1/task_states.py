@@ -100,6 +100,22 @@ def is_wanted(task: Task) -> bool:
     return task.desired_state <= TaskState.TASK_STATE_RUNNING
 
 
+def is_ready(task: Task) -> bool:
+    """Whether the task receives traffic for its service's name.
+
+    A task is not ready if it is unhealthy, on trial, or ordered to stop, even before its worker sends the signal. The
+    desired state COMPLETE, which a job's task has from the start, is not an order to stop.
+    """
+    status = task.status
+    runs = status.state == TaskState.TASK_STATE_RUNNING and not status.container.unhealthy
+    return runs and task.desired_state <= TaskState.TASK_STATE_COMPLETE and not task.on_trial
+
+
+def is_running(task: Task) -> bool:
+    """Whether the task's program was starting or running when its node last reported, healthy or not."""
+    return TaskState.TASK_STATE_STARTING <= task.status.state <= TaskState.TASK_STATE_RUNNING
+
+
 def is_sent_as_set_aside(task: Task) -> bool:
     """For a worker: whether the managers presume the task lost, so that a replacement may be running."""
     return task.HasField("set_aside") and not task.set_aside.only_asks

@@ -49,6 +49,11 @@ class TasksStub:
                 request_serializer=flota_dot_v1_dot_tasks__pb2.ForwardRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_tasks__pb2.ForwardResponse.FromString,
                 _registered_method=True)
+        self.Copy = channel.stream_stream(
+                '/flota.v1.Tasks/Copy',
+                request_serializer=flota_dot_v1_dot_tasks__pb2.CopyRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_tasks__pb2.CopyResponse.FromString,
+                _registered_method=True)
         self.SignalTask = channel.unary_unary(
                 '/flota.v1.Tasks/SignalTask',
                 request_serializer=flota_dot_v1_dot_tasks__pb2.SignalTaskRequest.SerializeToString,
@@ -91,6 +96,13 @@ class TasksServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Copy(self, request_iterator, context):
+        """Copies files from or to a running task's container.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SignalTask(self, request, context):
         """Sends a signal to a task's main process. If the task exits, the service's restart policy applies.
         """
@@ -128,6 +140,11 @@ def add_TasksServicer_to_server(servicer, server):
                     servicer.Forward,
                     request_deserializer=flota_dot_v1_dot_tasks__pb2.ForwardRequest.FromString,
                     response_serializer=flota_dot_v1_dot_tasks__pb2.ForwardResponse.SerializeToString,
+            ),
+            'Copy': grpc.stream_stream_rpc_method_handler(
+                    servicer.Copy,
+                    request_deserializer=flota_dot_v1_dot_tasks__pb2.CopyRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_tasks__pb2.CopyResponse.SerializeToString,
             ),
             'SignalTask': grpc.unary_unary_rpc_method_handler(
                     servicer.SignalTask,
@@ -226,6 +243,33 @@ class Tasks:
             '/flota.v1.Tasks/Forward',
             flota_dot_v1_dot_tasks__pb2.ForwardRequest.SerializeToString,
             flota_dot_v1_dot_tasks__pb2.ForwardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Copy(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/flota.v1.Tasks/Copy',
+            flota_dot_v1_dot_tasks__pb2.CopyRequest.SerializeToString,
+            flota_dot_v1_dot_tasks__pb2.CopyResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -56,7 +56,7 @@ class Scene:
         return self.lab.nodes["m2"].flota(*argv)
 
     def forward(self, context: str, ports: str) -> tuple[Running, str]:
-        running = self.laptop.start("-c", context, "forward", "shop_web", ports)
+        running = self.laptop.start("-c", context, "forward", "shop_web", *ports.split())
         wait_until(lambda: running.output, "the port is forwarded", 60)
         found = re.match(r"Forwarding 127.0.0.1:(\d+)", running.output)
         assert found, running.output
@@ -95,17 +95,50 @@ def test_run_uses_the_services_settings_and_returns_all_output_and_the_exit_stat
     assert "hidden" not in scene.root("logs", "shop_web")
     unread = scene.ann("run", "-i", "shop_web", "head", "-n1", input="line\n" * 1_000_000)
     assert (unread.returncode, unread.stdout, unread.stderr) == (0, "line\n", "")
-    cut_off = 'flota -c ann run shop_web seq 200000 | head -n1; echo "${PIPESTATUS[0]}"'
-    piped = scene.laptop.node.run([*scene.laptop.env, "bash", "-c", cut_off], "", 180)
-    assert (piped.stdout, piped.stderr) == ("1\n141\n", "")
     assert "options go before the service" in scene.ann("run", "shop_web", "-it", "sh").stderr
-    missing = scene.ann("run", "shop_web", "--", "nonesuch")
-    assert missing.returncode == 1
+
+
+@pytest.mark.parametrize("words", ["exec", "run", "debug --image busybox"])
+def test_exec_run_and_debug_share_their_options_and_exit_statuses(scene: Scene, words: str) -> None:
+    script = "echo $COLOUR $(id -u) $PWD; seq 200000"
+    cut_off = f"flota -c ann {words} -e COLOUR=blue -u 0 -w /tmp shop_web -- sh -c '{script}' | head -n1"
+    piped = scene.laptop.node.run([*scene.laptop.env, "bash", "-o", "pipefail", "-c", cut_off], "", 180)
+    assert (piped.returncode, piped.stdout, piped.stderr) == (141, "blue 0 /tmp\n", "")
+    missing = scene.ann(*words.split(), "shop_web", "--", "nonesuch")
+    assert missing.returncode == 127
     assert "nonesuch" in missing.stderr
+    assert scene.ann(*words.split(), "shop_web", "/etc/passwd").returncode == 126
+
+
+def test_run_names_the_images_entrypoint_and_can_replace_it(scene: Scene, tmp_path: Path) -> None:
+    (tmp_path / "Dockerfile").write_text('FROM busybox:latest\nENTRYPOINT ["echo", "got"]\n')
+    scene.lab.nodes["w2"].flota("image", "build", "-t", "wrapped", str(tmp_path))
+    scene.root(*CREATE, *QUICK, "--name=shop_wrapped", "--replicas=0", "wrapped")
+    done = scene.ann("run", "shop_wrapped", "pwd")
+    assert done.stdout == "got pwd\n"
+    assert "the entrypoint `echo got` gets the command as arguments" in done.stderr
+    done = scene.ann("run", "--entrypoint", "", "shop_wrapped", "pwd")
+    assert (done.stdout, done.stderr) == ("/\n", "")
+
+
+def test_cp_copies_a_tree_there_and_back(scene: Scene) -> None:
+    tree, back, content = scene.laptop.directory / "tree", scene.laptop.directory / "back", os.urandom(3_000_001)
+    tree.mkdir()
+    (tree / "large").write_bytes(content)
+    (tree / "link").symlink_to("large")
+    for paths in (str(tree), "shop_web:/tmp/new"), ("shop_web.1:/tmp/new", str(back)):
+        done = scene.ann("cp", *paths)
+        assert (done.returncode, done.stderr) == (0, "")
+    assert ((back / "link").readlink(), (back / "large").read_bytes()) == (Path("large"), content)
+    assert "Read-only file system" in scene.ann("cp", str(tree / "large"), "shop_web:/run/secrets/key").stderr
+    # Following this link needs CAP_SYS_PTRACE.
+    assert scene.ann("cp", "shop_web:/proc/1/root/etc/passwd", str(back)).returncode == 1
 
 
 def test_run_has_a_volume_only_while_its_writer_is_stopped(scene: Scene) -> None:
-    assert scene.ann("run", "shop_db", "test", "!", "-e", "/data").returncode == 0
+    without = scene.ann("run", "shop_db", "test", "!", "-e", "/data")
+    assert without.returncode == 0
+    assert "volume data is not mounted" in without.stderr
     assert "flota service stop shop_db" in scene.ann("run", "--volumes", "shop_db", "true").stderr
     scene.root("service", "stop", "shop_db")
     done = scene.ann("run", "-d", "--volumes", "shop_db", "sh", "-c", "ls -d /data; sleep 600")
@@ -141,7 +174,8 @@ def test_forward_survives_resets_and_task_replacement_and_passes_half_closes(sce
     assert running.output.count("\n") == 1
     scene.root("task", "kill", "shop_web.1")
     wait_until(lambda: scene.sends(port, 1), "the next task answers", 90, 1)
-    url = f"http://127.0.0.1:{scene.forward('ssh', '0:81')[1]}/key"
+    scene.forward("ssh", "--address=127.0.0.1,127.0.0.2 :80 8081:81")
+    url = "http://127.0.0.2:8081/key"
     assert scene.laptop.node.exec(["busybox", "wget", "-qO-", url]).stdout == "hidden"
     closed, port = scene.forward("ann", "0:99")
     assert not scene.sends(port, 1)
@@ -224,20 +258,25 @@ def test_a_command_is_killed_instead_of_seeing_eof_when_its_client_dies(scene: S
         assert process.stdout is not None
         assert process.stdout.readline() == b"reading\n"
         os.killpg(process.pid, signal.SIGKILL)
-    killed = r"shop_web\.run-1.*SIGKILL"
+    killed = r"shop_web\.run-\d.*SIGKILL"
     wait_until(lambda: re.search(killed, scene.root("service", "ps", "--no-trunc", "shop_web")), "it is killed", 60, 1)
 
 
 def test_run_and_forward_survive_a_leader_failover(scene: Scene) -> None:
     _, port = scene.forward("ann", "0:80")
-    script = "echo before; until [ -e /tmp/go ]; do echo waiting; sleep 0.5; done; echo after"
+    script = "echo before $(hostname); until [ -e /tmp/go ]; do echo waiting $((n += 1)); sleep 0.1; done; echo after"
     command = scene.laptop.start("-c", "ann", "run", "shop_web", "sh", "-c", script)
     wait_until(lambda: "before" in command.output, "the command runs", 60)
+    cut_off = scene.laptop.start("-c", "ann", "exec", "shop_web", "sh", "-c", "echo before; sleep 600")
+    wait_until(lambda: "before" in cut_off.output, "the exec runs", 60)
     assert re.search(r"m1 .*Leader", scene.root("node", "ls"))
     scene.laptop.servers["m1"].close()
     scene.lab.kill("m1")
     wait_until(lambda: "waiting" in command.output.partition("reconnecting")[2], "it is attached again", 90)
     wait_until(lambda: scene.sends(port, 1), "a new connection works", 60, 1)
-    scene.root("exec", "shop_web.run-1", "touch", "/tmp/go")
-    assert command.process.wait(60) == 1
-    assert "after\nflota: the command ended with status 0, but the connection to it was interrupted" in command.output
+    scene.root("exec", command.output.split()[1], "touch", "/tmp/go")
+    assert command.process.wait(60) == 0
+    numbers = [int(one) for one in re.findall(r"waiting (\d+)", command.output)]
+    assert numbers == list(range(1, len(numbers) + 1))
+    assert cut_off.process.wait(60) == 125
+    assert "the connection to the task was lost" in cut_off.output

@@ -130,14 +130,22 @@ def test_a_users_context_enforces_the_users_role(make_lab: Callable[..., Lab], t
     assert "so a change of task.container.env needs the role admin" in ask(
         "otto", "service update -d --env-add A=1 agent"
     )
+    m1.flota("run", "-d", "agent", "echo", "hunter2")
+    assert "hunter2" in ask("otto", "container inspect agent.run-1")
+    assert ask("val", "container inspect --format '{{.Path}} {{.Args}}' agent.run-1") == "<hidden> []"
     assert ask("otto", "service rm agent") == "agent"
     assert ask("ann", "run --rm busybox echo heard") == "heard"
     ask("ann", "run -d --name long busybox sleep 1000")
     assert "user val is viewer: ExecIn needs the role admin" in ask("val", "exec long id")
     assert "user val is viewer: ReadArchive needs the role admin" in ask("val", "cp long:/etc/passwd -")
-    with machines.begin("m1", "env -u DOCKER_HOST docker --context ann exec long sh -c 'echo in; cat'") as shell:
+    with machines.begin("m1", "env -u DOCKER_HOST docker --context ann exec long sh -c 'echo in; sleep 99; :'") as shell:
         assert shell.stdout is not None
         assert shell.stdout.readline() == "in\n"
+        for line, harmless in ("top long", "sleep"), ("events --since 10m --until 0s", "exec_start"):
+            assert "echo in" in ask("ann", line)
+            seen = ask("val", line)
+            assert (harmless in seen, "echo in" in seen) == (True, False), seen
+        assert "options of ps can show command lines" in ask("val", "top long aux")
         m1.flota("user", "rm", "ann")
         shell.wait(20)
     assert "user ann was removed" in ask("ann", "ps")

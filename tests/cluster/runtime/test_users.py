@@ -14,10 +14,10 @@ import pytest
 from flota.overlay.kernel import namespaces
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.types_pb2 import Mount
+from flota.worker.calls import archives
 from flota.worker.runtime import user_namespace
 from flota.worker.runtime.container import PlacedFile
 from flota.worker.runtime.runtime import Runtime
-from flota.worker.standalone import archives
 from tests.cluster.runtime.world import World, eventually, make_layer, running, said
 
 FIRST = 1_000_000

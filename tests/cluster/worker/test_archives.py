@@ -8,7 +8,7 @@ import pytest
 import uvloop
 
 from flota.rpc.errors import InvalidArgument
-from flota.worker.standalone import archives
+from flota.worker.calls import archives
 
 
 def test_data_that_arrives_after_an_archive_was_refused_is_discarded(tmp_path: Path) -> None:

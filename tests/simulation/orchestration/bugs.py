@@ -10,13 +10,13 @@ from typing import Any
 from flota.manager.allocator import addresses
 from flota.manager.changes import commit
 from flota.manager.dispatcher.assignments import Assignments
-from flota.manager.dispatcher.networks.peers import is_ready
 from flota.manager.orchestrator import enforcer, loop, reaper, relocation, slots
 from flota.manager.orchestrator.lost_nodes import replacing
 from flota.manager.orchestrator.update import replacement, updater
 from flota.manager.scheduler import demand as demands
 from flota.manager.scheduler import filters, nodes
 from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import is_ready
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 
 Replacement = tuple[Any, str, Any]

@@ -2,8 +2,9 @@
 
 import asyncio
 
-from flota.manager.dispatcher.networks.peers import Endpoint, is_ready, peers_of
+from flota.manager.dispatcher.networks.peers import Endpoint, peers_of
 from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import is_ready
 from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.orchestration.rollouts import running
 from tests.simulation.orchestration.stories import story

@@ -2,12 +2,14 @@
 
 import asyncio
 import copy
+from contextlib import nullcontext
 from random import Random
 
 import pytest
 
 from flota.docker_api.progress import is_up_to_date
 from flota.manager.access.owners import caller_of, current_rights
+from flota.manager.access.redaction import shown
 from flota.manager.control.one_offs import MAX_AT_ONCE, create_debug_task, create_run_task
 from flota.manager.controllers.reboots.checks import Facts
 from flota.manager.controllers.reboots.plan import plan_reboot
@@ -24,9 +26,10 @@ from flota.specs.image_ownership import namespace_of
 from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest
 from flota.v1.ids import new_id
 from flota.v1.task_states import slot_name
-from flota.v1.tasks_pb2 import AttachRequest, ExecRequest, ForwardRequest, ForwardStart
-from flota.v1.types_pb2 import NodeAvailability, TaskState, UpdateStatus
+from flota.v1.tasks_pb2 import AttachRequest, CopyRequest, ExecRequest, ForwardRequest, ForwardStart, TopRequest
+from flota.v1.types_pb2 import NodeAvailability, Platform, TaskState, UpdateStatus
 from flota.v1.users_pb2 import Owner
+from flota.worker.tasks.template import NodeFacts, expanded
 from tests.unit.manager.control.signatures import Registry, require
 from tests.unit.manager.control.users import BIND, volume
 from tests.unit.manager.problems.support import found
@@ -48,7 +51,7 @@ class Nodes:
 
 
 async def enter(swarm, user, method, task, **start):
-    kind = {"Exec": ExecRequest, "Attach": AttachRequest, "Forward": ForwardRequest}[method]
+    kind = {"Exec": ExecRequest, "Attach": AttachRequest, "Forward": ForwardRequest, "Copy": CopyRequest}[method]
 
     async def requests():
         yield kind(start={"task": task, **start})
@@ -65,8 +68,8 @@ async def run(swarm, user="ben", service="web", **more):
     return await swarm.do(user, create_run_task, request, new_id())
 
 
-async def debug(swarm, user="ben", task="web", image="busybox"):
-    return await swarm.do(user, create_debug_task, CreateDebugTaskRequest(task=task, image=image), new_id())
+async def debug(swarm, user="ben", task="web", image="busybox", **more):
+    return await swarm.do(user, create_debug_task, CreateDebugTaskRequest(task=task, image=image, **more), new_id())
 
 
 async def change(swarm, thing, edit):
@@ -94,7 +97,7 @@ def decided(swarm, service="web", later=0.0):
 
 @pytest.fixture(autouse=True)
 async def _upgraded(swarm):
-    await set_version(swarm, "m1", "0.3.0")
+    await set_version(swarm, "m1", "0.4.0")
 
 
 @pytest.fixture
@@ -106,6 +109,7 @@ async def web(swarm):
 WAYS_IN = {
     "exec": lambda swarm, user, name: enter(swarm, user, "Exec", name),
     "forward": lambda swarm, user, name: enter(swarm, user, "Forward", name),
+    "cp": lambda swarm, user, name: enter(swarm, user, "Copy", name),
     "run": run,
     "debug": debug,
 }
@@ -167,7 +171,7 @@ async def test_forward_chooses_a_ready_replica(swarm, web):
 
 
 @pytest.mark.usefixtures("web")
-@pytest.mark.parametrize("way", ["forward", "run", "debug"])
+@pytest.mark.parametrize("way", ["forward", "run", "debug", "cp"])
 async def test_a_worker_of_an_earlier_release_is_refused(swarm, way):
     await set_version(swarm, "m1", "0.2.0")
     with pytest.raises(Unsupported, match=r"flota 0\.2\.0 on node m1 is too old for .*: upgrade it"):
@@ -335,3 +339,46 @@ async def test_the_audit_log_records_each_one_off_task_and_deduplicates_forwards
         request = ForwardRequest(start=ForwardStart(task="web", port=port))
         swarm.audit.note(methods()["/flota.v1.Tasks/Forward"], ben, request)("")
     assert [one.subject for one in swarm.audit._waiting] == ["web:80", "web:81"]
+
+
+async def test_options_replace_the_services_settings_and_are_literal(swarm):
+    await swarm.create("ben", "web", "task { container { env: ['A=1', 'B=2'] user: 'app' command: 'serve' } }")
+    literal = 'A={{secret "key"}} {{{'
+    task = await run(swarm, process={"env": [literal], "user": "0", "dir": "/srv", "entrypoint": ["sh"]})
+    got = expanded(task, NodeFacts("n1", "m1", Platform())).spec.container
+    assert (got.env, got.user, got.dir, got.command, got.args) == (["B=2", literal], "0", "/srv", ["sh"], ["migrate"])
+    with pytest.raises(InvalidArgument, match="absolute path"):
+        await run(swarm, process={"dir": "srv"})
+
+
+async def test_an_operator_debugs_as_root_unless_the_node_would_ignore_the_user(swarm, web):
+    assert (await debug(swarm, process={"user": "0"})).spec.container.user == "0"
+    await set_version(swarm, "m1", "0.3.0")
+    assert await debug(swarm)
+    with pytest.raises(Unsupported, match="too old"):
+        await debug(swarm, process={"user": "0"})
+
+
+async def test_a_run_task_goes_to_a_replicas_volume_if_that_has_no_home(swarm):
+    await swarm.cluster.add_node("w1")
+    await swarm.create("ben", "web", volume("data") + " replicated { replicas: 2 }")
+    replica = await swarm.cluster.add_task("web", 1, "m1")
+    assert (await run(swarm, volumes=True)).spec.placement.constraints == [f"node.id=={replica.node_id}"]
+    assert not (await run(swarm)).spec.placement.constraints
+
+
+@pytest.mark.parametrize(("user", "sees"), [("viewer", False), ("ben", False), ("ann", True)])
+async def test_only_operators_of_the_stack_see_command_lines(swarm, user, sees):
+    await swarm.create("", "bank", "", "bank")
+    await turn(swarm, task := await run(swarm, "", "bank", process={"env": ["KEY=hunter2"]}), RUNNING)
+
+    class Echo:
+        async def ask(self, node_id, method, request, kind):
+            return request.ps_arguments
+
+    set_caller(current_rights(swarm.store.trial(), caller_of(Owner(user=user, serial="1"), "")))
+    assert [word in str(shown(task)) for word in ("migrate", "hunter2")] == [sees, sees]
+    calls = TaskCalls(swarm.store, Echo())
+    assert ("comm=CMD" not in await calls.Top(TopRequest(task=task.id), None)) == sees
+    with nullcontext() if sees else pytest.raises(PermissionDenied):
+        await calls.Top(TopRequest(task=task.id, ps_arguments=["aux"]), None)

@@ -14,7 +14,7 @@ from tests.unit.worker.images.making import tar
 
 pytestmark = pytest.mark.needs("root")
 
-PROGRAM = "flota.worker.standalone.archive"
+PROGRAM = "flota.worker.calls.archive"
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
-"""Copies files into and out of a container (`docker cp`). It is a separate program that runs in the container's root.
+"""Copies files into and out of a container (`docker cp`, `flota cp`). A separate program in the container's root.
 
-    python -m flota.worker.standalone.archive ROOT stat|read|write PATH [keep-kinds] [owner=OWNER]
-    python -m flota.worker.standalone.archive ROOT export|layer
+    python -m flota.worker.calls.archive ROOT stat|read|write PATH [keep-kinds] [owner=OWNER]
+    python -m flota.worker.calls.archive ROOT export|layer
 
 It chroots into ROOT first, so that no symlink of the container can escape. It loads no library or module afterwards,
 because those would be the container's. If the container swaps a file for a device, pipe or symlink during the copy,
@@ -30,7 +30,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from flota.worker.chroot import enter
+from flota.worker.chroot import enter, keep_only_file_capabilities
 from flota.worker.runtime.users import Account, UnknownAccount, resolve
 from flota.worker.tars import BoundedTar
 
@@ -38,8 +38,9 @@ MISSING, UNFIT = 2, 3
 _OPAQUE, _REDIRECT, _CAPABILITY = "trusted.overlay.opaque", "trusted.overlay.redirect", "security.capability"
 _LARGEST_TEXT = 8 << 20
 # The file type bits of Go's os.FileMode, which Docker clients expect.
+DIRECTORY = 1 << 31
 _KINDS = {
-    stat.S_IFDIR: 1 << 31,
+    stat.S_IFDIR: DIRECTORY,
     stat.S_IFLNK: 1 << 27,
     stat.S_IFIFO: 1 << 25,
     stat.S_IFSOCK: 1 << 24,
@@ -202,6 +203,7 @@ def main(root: str, work: str, name: str = "", *more: str) -> int:
     if work in ("export", "layer"):
         (_export if work == "export" else _layer)()
         return 0
+    keep_only_file_capabilities()
     path = Path("/") / name
     if not os.path.lexists(path):
         print(f"Could not find the file {name} in container", file=sys.stderr)

@@ -1,19 +1,19 @@
 """Runs archive.py in a container's root, and connects its input and output to the caller."""
 
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
 from flota.base.programs import PIPE, Child, spawn
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.v1.containers_pb2 import ReadArchiveMessage
-from flota.worker.standalone.archive import MISSING
+from flota.worker.calls.archive import MISSING
 
-_PROGRAM = "flota.worker.standalone.archive"
+_PROGRAM = "flota.worker.calls.archive"
 
 
-async def read(root: Path, path: str, *, only_stat: bool) -> AsyncIterator[ReadArchiveMessage]:
+async def read(root: Path, path: str, *, only_stat: bool) -> AsyncGenerator[ReadArchiveMessage, None]:
     """Yield the metadata of `path`, and then a tar of it. Raises NotFound, InvalidArgument."""
     async with _run(root, "stat" if only_stat else "read", path) as child:
         if metadata := await child.receive():

@@ -1,0 +1,29 @@
+"""Hides the command lines that users type, because they may hold passwords. Pure.
+
+They are shown only to those who may change the task's stack. A service's own command is part of its spec, which every
+user may read.
+"""
+
+import copy
+from collections.abc import Sequence
+
+from flota.v1.objects_pb2 import Task
+
+HIDDEN = "<hidden>"
+# The columns of `ps -ef`, with the program's name in place of its command line.
+PS_NAMES_ONLY = ("-o", "user=UID", "-o", "pid,ppid,c,stime,tname,time", "-o", "comm=CMD")
+PS_REFUSAL = "options of ps can show command lines, so they need the role operator for the task's stack: leave them out"
+
+
+def is_default_ps(arguments: Sequence[str]) -> bool:
+    """Whether PS_NAMES_ONLY can stand in for these arguments."""
+    return list(arguments) in ([], ["-ef"])
+
+
+def without_command(task: Task) -> Task:
+    """A copy of a one-off task without its command and variables."""
+    hidden = copy.deepcopy(task)
+    container = hidden.spec.container
+    container.command[:] = [HIDDEN]
+    del container.args[:], container.env[:]
+    return hidden
