@@ -7,7 +7,7 @@ import tarfile
 from importlib.machinery import BuiltinImporter, FrozenImporter
 from pathlib import Path
 
-_CLONE_NEWUSER = 0x10000000
+_CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _CAPABILITY_VERSION_3 = 0x20080522
 # CHOWN, DAC_OVERRIDE, FOWNER, FSETID and MKNOD.
 _FILE_CAPABILITIES = sum(1 << number for number in (0, 1, 3, 4, 27))
@@ -25,8 +25,14 @@ def enter(root: str, users: str = "") -> None:
     # Looking up a user name would make the C library load libnss_*.so from the container.
     for name in ("pwd", "grp"):
         setattr(tarfile, name, None)
-    os.chroot(root)
-    os.chdir("/")
+    directory = os.open(root, os.O_PATH | os.O_DIRECTORY)
+    if Path(root).match("/proc/*/root"):
+        # From another mount namespace, deleting a mounted file such as a secret succeeds, and unmounts it.
+        with (Path(root).parent / "ns/mnt").open("rb") as file:
+            _check("setns", _libc.setns(file.fileno(), _CLONE_NEWNS))
+    os.fchdir(directory)
+    os.close(directory)
+    os.chroot(".")
     if joined is not None:
         _join(joined)
     # Python must not import modules from the container either.
@@ -40,11 +46,15 @@ def keep_only_file_capabilities() -> None:
     """
     # The effective, permitted and inheritable sets: first their low words, then their high words.
     header, held = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)()
-    failed = _libc.capget(header, held)
+    _check("capget", _libc.capget(header, held))
     kept = held[0] & _FILE_CAPABILITIES
-    if failed or _libc.capset(header, (ctypes.c_uint32 * 6)(kept, kept)):
+    _check("capset", _libc.capset(header, (ctypes.c_uint32 * 6)(kept, kept)))
+
+
+def _check(call: str, result: int) -> None:
+    if result != 0:
         number = ctypes.get_errno()
-        raise OSError(number, f"capset: {os.strerror(number)}")
+        raise OSError(number, f"{call}: {os.strerror(number)}")
 
 
 def _opened(namespace: str) -> int | None:
@@ -55,9 +65,7 @@ def _opened(namespace: str) -> int | None:
 
 
 def _join(namespace: int) -> None:
-    if _libc.setns(namespace, _CLONE_NEWUSER) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"setns: {os.strerror(number)}")
+    _check("setns", _libc.setns(namespace, _CLONE_NEWUSER))
     os.close(namespace)
     os.setgroups([])
     os.setresgid(0, 0, 0)

@@ -15,7 +15,7 @@ _PHRASES = {
     "CancelVolumeMove": "cancel the move of volume {}",
     "CertifyUser": "create a certificate for user {}",
     "ContainerChanges": "read the changes of container {}",
-    "Copy": "copy files from or to task {}",
+    "Copy": "copy files of task {}",
     "CopyPackage": "copy a package to node {}",
     "CreateDebugTask": "start a debug container beside task {}",
     "CreateRunTask": "run a one-off task of service {}",

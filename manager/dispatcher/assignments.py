@@ -26,7 +26,6 @@ from flota.manager.dispatcher.networks.peers import (
     Endpoint,
     as_sent,
     endpoint_of,
-    is_ready,
     is_starting,
     node_peer,
     peers_of,
@@ -46,7 +45,7 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkServic
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_presumed_lost
+from flota.v1.task_states import is_presumed_lost, is_ready
 from flota.v1.types_pb2 import NodeState, TaskState
 
 

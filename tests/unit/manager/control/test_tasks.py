@@ -47,10 +47,10 @@ async def test_lists_are_filtered(cluster: Cluster) -> None:
 async def test_a_task_is_found_by_id_id_prefix_or_full_name(cluster: Cluster) -> None:
     await create_service(cluster, "web")
     task = await cluster.add_task("web", 1, "m1")
-    for reference in (task.id, task.id[:10], f"web.1.{task.id}"):
+    for reference in (task.id, task.id[:10], f"web.1.{task.id}", "web.1"):
         assert (await cluster.control.GetTask(GetTaskRequest(task_id=reference), None)).task.id == task.id
-    with refused(NotFound, "task web.1 not found"):
-        await cluster.control.GetTask(GetTaskRequest(task_id="web.1"), None)
+    with refused(NotFound, "task web.2 not found"):
+        await cluster.control.GetTask(GetTaskRequest(task_id="web.2"), None)
 
 
 async def test_registry_credentials_are_not_shown(cluster: Cluster) -> None:

@@ -12,7 +12,7 @@ import pytest
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime import entrypoint, mount_config, mounts, oci, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
-from flota.worker.runtime.container import BadContainer, ContainerError, Exit, signal_number
+from flota.worker.runtime.container import BadContainer, BadProgram, ContainerError, Exit, signal_number
 
 
 @pytest.fixture
@@ -196,7 +196,7 @@ def test_mounts_below_a_directory() -> None:
 @pytest.mark.parametrize(
     ("output", "kind"),
     [
-        ("2024 warning\nexecutable file `x` not found in $PATH: No such file or directory\n", BadContainer),
+        ("2024 warning\nexecutable file `x` not found in $PATH: No such file or directory\n", BadProgram),
         ("mkdir `/sys/fs/cgroup/x`: No space left on device", ContainerError),
         ("", BadContainer),
     ],
