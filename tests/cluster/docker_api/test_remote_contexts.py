@@ -138,7 +138,9 @@ def test_a_users_context_enforces_the_users_role(make_lab: Callable[..., Lab], t
     ask("ann", "run -d --name long busybox sleep 1000")
     assert "user val is viewer: ExecIn needs the role admin" in ask("val", "exec long id")
     assert "user val is viewer: ReadArchive needs the role admin" in ask("val", "cp long:/etc/passwd -")
-    with machines.begin("m1", "env -u DOCKER_HOST docker --context ann exec long sh -c 'echo in; sleep 99; :'") as shell:
+    with machines.begin(
+        "m1", "env -u DOCKER_HOST docker --context ann exec long sh -c 'echo in; sleep 99; :'"
+    ) as shell:
         assert shell.stdout is not None
         assert shell.stdout.readline() == "in\n"
         for line, harmless in ("top long", "sleep"), ("events --since 10m --until 0s", "exec_start"):
