@@ -4,7 +4,6 @@ from pathlib import Path
 
 from flota.lab import Lab
 from tests.cluster.git_sync.repository import Repository
-from tests.cluster.waiting import wait_until
 from tests.needs import require
 
 COMPOSE = """services:
@@ -33,9 +32,8 @@ def follow(lab: Lab, folder: Path) -> Repository:
     m1.exec(["flota", "secret", "create", "backup-password", "-"], input="a long password")
     flags = ("--password-secret", "backup-password", "--swarm-backup", "none")
     m1.flota("backup", "target", "create", *flags, "nas", str(folder / "nas"))
+    m1.flota("backup", "create", "--to", "nas")
     repository.commit({"compose.yml": COMPOSE})
     m1.exec(["git", "daemon", "--detach", "--export-all", f"--listen={m1.address}", f"--base-path={folder}/served"])
     m1.flota("stack", "follow", "wiki", "--git", f"git://{m1.address}/wiki", "--every", "2s")
-    acknowledge = ["flota", "problem", "ack", "--for", "1d", "--reason", "only the volume", "swarm-backup-missing"]
-    wait_until(lambda: not m1.exec(acknowledge, check=False).returncode, "the acknowledgement", limit=180, step=2)
     return repository

@@ -125,6 +125,9 @@ class User:
         if not (backups := self.world.restic.kept.get(former.volume, [])[-2:]):
             return
         volume, backup = former.volume, self.rng.choice(backups)
+        if self.rng.random() < 0.6:
+            # The newest backup then has data that the user gives up.
+            await self.back_up(name)
         request = RestoreVolumeRequest(location={"volume": volume}, name=volume, in_place=True, snapshot_id=backup.id)
         answer = await self._decide(name, Branch(volume, backup.rows), calls.RestoreVolume(request, None))
         self._note_home(name)

@@ -6,8 +6,11 @@ so the month goes on after each loss. Carrying out a plan is tested in tests/uni
 
 import asyncio
 import io
+import shutil
+import tempfile
 from collections import Counter
 from datetime import UTC, datetime
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -24,6 +27,7 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.recovery_pb2 import LostVolume
 from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer import journal, receiver
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.virtual_time import run
@@ -67,7 +71,7 @@ class Losses:
         self.state_losses.append(record.check_state(state))
         backups = [(name, one.rows) for name, kept in self.world.restic.kept.items() for one in kept]
         on_disks = (data for one in machines for data in one.volumes.directory.glob("*/_data"))
-        survivors = [(data.parent.name.removesuffix(".copy"), rows_in(data)) for data in on_disks]
+        survivors = [(data.parent.name.removesuffix(".copy"), usable_rows(data)) for data in on_disks]
         for service in state.services.values():
             [mount] = service.spec.task.container.mounts
             unplanned = LostVolume(source=LostVolume.SOURCE_EMPTY)
@@ -86,7 +90,16 @@ class Losses:
         if volume.source == LostVolume.SOURCE_EMPTY:
             return []
         name += ".copy" if volume.source == LostVolume.SOURCE_COPY else ""
-        return rows_in(self.world.machine(volume.holder_id).volumes.mountpoint(name))
+        return usable_rows(self.world.machine(volume.holder_id).volumes.mountpoint(name))
+
+
+def usable_rows(data):
+    """A move writes unfrozen data into a copy, which a promotion rolls back to its last complete state."""
+    if data.parent.suffix != ".copy":
+        return rows_in(data)
+    with tempfile.TemporaryDirectory() as folder:
+        receiver.recover(duplicate := shutil.copytree(data.parent, Path(folder, "copy")))
+        return rows_in(duplicate / "_data") if journal.state(duplicate)[1] else []
 
 
 async def snapshots(name):
