@@ -50,6 +50,7 @@ async def overview(session: Session) -> tuple[dict[str, Any], list[Problem]]:
         problems.insert(0, no_leader())
     return {
         "ClusterID": cluster.cluster.id,
+        **({"Drill": True} if cluster.cluster.recovery.drill else {}),
         "Where": f"context {session.target.context.name}" if session.target.context else session.host,
         "Managers": {"Total": len(managers), "Reachable": sum(map(_is_reachable, managers)), "Leader": leader},
         "Nodes": {

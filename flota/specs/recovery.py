@@ -1,6 +1,8 @@
 """Definitions for disaster recovery, shared by the managers and `flota recover`."""
 
-from flota.v1.objects_pb2 import Cluster
+from collections.abc import Iterable
+
+from flota.v1.objects_pb2 import Cluster, Service
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 
 # The prefix of the reason for which a recovery drill leaves a service stopped.
@@ -10,6 +12,22 @@ DRILL_HOLD = "a real recovery"
 def is_restoring(cluster: Cluster) -> bool:
     """Whether a recovery has not started the services yet."""
     return cluster.HasField("recovery") and not cluster.recovery.started
+
+
+def is_under_way(recovery: Recovery) -> bool:
+    """Whether a recovery has begun and not finished. Release 0.3.0 records neither."""
+    return recovery.HasField("began_at") and not recovery.HasField("finished_at")
+
+
+def awaited_by(services: Iterable[Service]) -> list[str]:
+    """What the held services wait for, except for those that a drill never starts."""
+    reasons = {one.recovery_hold.reason for one in services if one.HasField("recovery_hold")}
+    return sorted(one for one in reasons if not one.startswith(DRILL_HOLD))
+
+
+def is_unfinished(recovery: Recovery, services: Iterable[Service]) -> bool:
+    """Whether `flota recover` may continue the recovery."""
+    return is_under_way(recovery) or not recovery.started or bool(awaited_by(services))
 
 
 def replacement_of(volume: LostVolume, recovery: Recovery) -> str:

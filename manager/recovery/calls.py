@@ -10,16 +10,22 @@ from typing import Any
 from google.protobuf.empty_pb2 import Empty
 
 from flota.base.background import to_the_end
+from flota.manager.clock import timestamp
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations import Operations
-from flota.manager.recovery import held_services, planning, replacements
+from flota.manager.operations.backup_targets import repository_of
+from flota.manager.recovery import drills, held_services, planning, replacements
 from flota.manager.recovery.placement import name_for, node_for
 from flota.manager.store import Transaction, WatchClosed
+from flota.manager.volumes import lineages
 from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.jobs import NODE_SERVICE
+from flota.manager.volumes.copies.nodes import CalledNodes
+from flota.manager.volumes.copies.rediscovery import common_serial
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
 from flota.specs.node_names import node_name
+from flota.specs.recovery import are_mounted_together, awaited_by, is_unfinished
 from flota.specs.volumes.writers import may_be_local
 from flota.v1 import backups_pb2_grpc
 from flota.v1.backups_pb2 import (
@@ -27,33 +33,54 @@ from flota.v1.backups_pb2 import (
     BackupSnapshot,
     PlanRecoveryRequest,
     RecoverVolumeRequest,
+    RecoveryTargets,
     StartRecoveredServicesRequest,
 )
 from flota.v1.local_pb2 import CreateVolumeRequest, CreateVolumeResponse, RemoveVolumeRequest, RemoveVolumeResponse
-from flota.v1.objects_pb2 import Node
+from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 from flota.v1.types_pb2 import NodeState, Volume
 
 # The timeout in seconds for a node to report a volume's removal.
 _REPORT_TIMEOUT = 60.0
+_FINISHED = "the recovery of this swarm has finished"
 
 
 class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
-    """The Recoveries servicer. All calls raise FailedPrecondition in a swarm that was not recovered."""
+    """The Recoveries servicer. All calls raise FailedPrecondition unless a recovery is unfinished."""
 
     def __init__(self, operations: Operations, backups: BackupCalls, nodes: NodeCalls) -> None:
         self._operations, self._store, self._backups, self._nodes = operations, operations.store, backups, nodes
+        self._copies = CalledNodes(nodes)
 
     async def PlanRecovery(self, request: PlanRecoveryRequest, context: Any) -> Recovery:
         """Raises InvalidArgument, NotFound, FailedPrecondition."""
-        target = (await self._recovery()).target
-        await self._change(lambda tx, recovery: planning.choose_sources(tx, recovery, request.choices))
+
+        def decide(tx: Transaction, recovery: Recovery) -> None:
+            planning.await_nodes(tx, recovery, request.awaited)
+            planning.choose_sources(tx, recovery, request.choices)
+
+        recovery = await self._recovery()
+        await self._change(decide)
         if request.HasField("access"):
             with self._operations.begin(current_caller()) as op:
-                await op.commit(lambda tx: planning.update_access(tx, op, target, request.access))
+                await op.commit(lambda tx: planning.update_access(tx, op, recovery.target, request.access))
         if request.replacements:
             await self._replace_nodes(request.replacements)
+        if request.nodes_joined and recovery.drill and len(self._store.nodes) == 1:
+            await self._store.update(drills.relax_swarm)
+            for id in [one.id for one in self._store.services]:
+                await self._store.update(partial(drills.relax_service, service_id=id))
         return await self._recovery()
+
+    async def GetRecoveryTargets(self, request: Empty, context: Any) -> RecoveryTargets:
+        """Raises NotFound (a target's secret)."""
+        if not is_unfinished(await self._recovery(), self._store.services):
+            raise FailedPrecondition(_FINISHED)
+        targets = {one.name: repository_of(self._store, one, "") for one in self._store.backup_targets}
+        for access in targets.values():
+            access.read_only = True
+        return RecoveryTargets(targets=targets)
 
     async def _replace_nodes(self, pairs: Mapping[str, str]) -> None:
         with self._operations.begin(current_caller()) as op:
@@ -83,6 +110,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
                     await self._create(name, volume, node)
         elif not (volume.per_node and volume.source == LostVolume.SOURCE_EMPTY):
             node = await self._provide(request, name, volume, recovery)
+            await self._store.update(partial(_raise_epoch, name))
             await self._backups.adopt(name, node, with_home=not volume.per_node)
             node_id = node.id
         return await self._note(index, node_id, done=True)
@@ -91,14 +119,17 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         """Make sure that a node has the volume's data, and return that node."""
         index, holders = request.index, self._store.nodes.by("volume", name)
         if volume.per_node:
-            holders = [one for one in holders if one.id == node_for(volume, recovery, self._store).id]
+            replacement = await node_for(volume, recovery, self._store)
+            holders = [one for one in holders if one.id == replacement.id]
+        if volume.holder_id or volume.source == LostVolume.SOURCE_COPY:
+            return await self._take_survivor(index, volume, holders, recovery)
         if volume.source == LostVolume.SOURCE_EXISTING:
             return await self._keep(name, volume, holders, recovery)
         # A volume appears only once it is complete. If it is on the recorded node, an earlier call has restored it.
         restored = next((one for one in holders if one.id == volume.node_id), None)
-        node = restored or node_for(volume, recovery, self._store)
+        node = restored or await node_for(volume, recovery, self._store)
         for holder in (one for one in holders if one is not restored):
-            if not request.replace:
+            if not (request.replace or volume.replace):
                 raise _exists(name, f"{node_name(holder)} has a volume of this name that is not from the chosen backup")
             await self._remove(index, name, holder)
         if restored is not None:
@@ -119,11 +150,40 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
             raise _exists(name, str(error)) from None
         return node
 
+    async def _take_survivor(self, index: int, volume: LostVolume, holders: Sequence[Node], recovery: Recovery) -> Node:
+        """Use the chosen node's volume or copy. Other volumes of its name are renamed, as after a promotion."""
+        name = volume.volume.name
+        if (node := self._store.nodes.get(volume.holder_id)) is None:
+            raise FailedPrecondition(f"no node has a copy of it: let that node join, or decide with --volume {name}=ID")
+        if volume.source == LostVolume.SOURCE_COPY:
+            await self._promote(index, volume, node, recovery)
+        for other in (one for one in holders if one.id != node.id):
+            former = VolumeCopy(node_id=other.id, epoch=(lineages.reported(other, name) or Volume()).epoch)
+            await self._copies.set_aside(VolumeHome(name=name), former)
+            await self._until_gone(name, other)
+        return node
+
+    async def _promote(self, index: int, volume: LostVolume, node: Node, recovery: Recovery) -> None:
+        """Turn the node's copy into the volume, in the newest state that all copies of its task have."""
+        name = volume.volume.name
+        copied = (one for one in recovery.volumes if (one.source, one.holder_id) == (volume.source, node.id))
+        names = sorted({name, *(one.volume.name for one in copied if are_mounted_together(one, volume))})
+        found = await self._copies.measure(node.id, names)
+        # A copy that is already promoted has kept its serial.
+        states = {one: found.copies[one] if one in found.copies else found.volumes[one] for one in names}
+        if not (serial := common_serial(list(states.values()))):
+            raise FailedPrecondition(f"its copy on {node_name(node)} is incomplete: decide with --volume {name}=ID")
+        await self._note(index, node.id)
+        if name in found.copies:
+            state = VolumeCopy(node_id=node.id, hostname=node_name(node), epoch=states[name].epoch, serial=serial)
+            await self._copies.adopt(VolumeHome(name=name, epoch=state.epoch), state)
+        await self._until_gone(f"{name}.copy", node)
+
     async def _keep(self, name: str, volume: LostVolume, holders: Sequence[Node], recovery: Recovery) -> Node:
         """Return the node that already has the volume's files. Raises FailedPrecondition."""
         if not holders and volume.volume.options:
             # The data is on a disk or in a directory that the options name.
-            node = node_for(volume, recovery, self._store)
+            node = await node_for(volume, recovery, self._store)
             await self._require_files(Volume(name=name, options=volume.volume.options), node)
             await self._create(name, volume, node)
             return node
@@ -152,7 +212,10 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
             await self._nodes.ask(node.id, "/flota.v1.Agent/RemoveVolume", request, RemoveVolumeResponse)
         finally:
             await to_the_end(self._change(partial(mark, "")))
-        # Wait for the node's report, since a stale one would be mistaken for the restored volume.
+        await self._until_gone(name, node)
+
+    async def _until_gone(self, name: str, node: Node) -> None:
+        """Wait for the node's report, since a stale one would be mistaken for the restored volume."""
         try:
             async with asyncio.timeout(_REPORT_TIMEOUT):
                 while any(one.id == node.id for one in self._store.nodes.by("volume", name)):
@@ -180,10 +243,23 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
 
         return await self._change(start)
 
+    async def FinishRecovery(self, request: Empty, context: Any) -> Recovery:
+        """Raises FailedPrecondition while a service waits for the recovery."""
+
+        def finish(tx: Transaction, recovery: Recovery) -> None:
+            if not recovery.started or awaited_by(tx.services):
+                raise FailedPrecondition("no recovery has started all services of this swarm")
+            if not recovery.HasField("finished_at"):
+                recovery.finished_at.CopyFrom(timestamp(self._operations.clock.now()))
+
+        return await self._change(finish)
+
     async def _recovery(self) -> Recovery:
         await self._store.catch_up()
         if (cluster := self._store.cluster) is None or not cluster.HasField("recovery"):
             raise FailedPrecondition("this swarm was not restored by `flota recover`")
+        if cluster.recovery.HasField("finished_at"):
+            raise FailedPrecondition(_FINISHED)
         return cluster.recovery
 
     async def _note(self, index: int, node_id: str, done: bool = False) -> Recovery:
@@ -203,6 +279,16 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
             return cluster.recovery
 
         return await self._store.update(write)
+
+
+def _raise_epoch(name: str, tx: Transaction) -> None:
+    """Raise the home's epoch to that of the surviving data, which may have moved after the swarm's backup."""
+    reported = filter(None, (lineages.reported(node, name) for node in tx.nodes.by("volume", name)))
+    epoch = max((one.epoch for one in reported), default=0)
+    for stored in (one for one in tx.volume_homes.by("name", name) if one.epoch < epoch):
+        home = copy.deepcopy(stored)
+        home.epoch = epoch
+        tx.update(home)
 
 
 def _note_restored(location: BackupLocation, snapshot: BackupSnapshot, tx: Transaction) -> None:

@@ -1,23 +1,22 @@
-"""Chooses the node on which a lost volume is restored. Pure."""
+"""Chooses the node on which a lost volume is restored."""
 
-from collections import Counter
-
+from flota.manager.recovery import trial_placement
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.constraints import service_fits
+from flota.specs.recovery import replacement_of
 from flota.specs.services.task_templates import expand
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.recovery_pb2 import LostNode, LostVolume, Recovery
-from flota.v1.types_pb2 import NodeAvailability, NodeState
 
 
-def node_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> Node:
-    """Choose a node for the volume. Raises FailedPrecondition.
-
-    Prefer the node of the volumes mounted with it, then its lost node's replacement, then any that the services allow.
-    """
+async def node_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> Node:
+    """Return the node on which the volume's tasks will run. Raises FailedPrecondition."""
     lost = next((one for one in recovery.nodes if one.id == volume.lost_node_id), LostNode())
-    advice = f"add --map {lost.hostname}=NODE" if lost.id and not lost.replacement_id else "make a node available"
+    advice = (
+        f"add --map {lost.hostname}=NODE"
+        if lost.id and not lost.replacement_id
+        else "add a node, or change the service"
+    )
     if volume.per_node:
         if (node := tables.nodes.get(lost.replacement_id)) is None:
             raise FailedPrecondition(
@@ -26,19 +25,10 @@ def node_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> Node
             )
         _check_place_is_free(volume, lost, node, recovery, tables)
         return node
-    group = _mounted_together(volume, recovery)
-    for other in group:
-        if other.done and (node := tables.nodes.get(other.node_id)) is not None:
-            return node
-    services = list(filter(None, (tables.services.get(id) for one in group for id in one.service_ids)))
-    constraints = sorted({constraint for one in services for constraint in one.spec.task.placement.constraints})
-    able = [
-        node for node in tables.nodes if _takes_tasks(node) and all(service_fits(one.spec, node) for one in services)
-    ]
-    if not able:
-        raise FailedPrecondition(f"no active node satisfies {', '.join(constraints) or 'its services'}: {advice}")
-    load = Counter(one.node_id for one in recovery.volumes if one.done)
-    return min(able, key=lambda node: (node.id != lost.replacement_id, load[node.id], node.id))
+    node_id, refusal = await trial_placement.place(volume, recovery, tables)
+    if (node := tables.nodes.get(node_id)) is None:
+        raise FailedPrecondition(f"its tasks have {refusal or 'lost their node'}: {advice}")
+    return node
 
 
 def _check_place_is_free(
@@ -60,30 +50,8 @@ def _check_place_is_free(
 def name_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> str:
     """Return the volume's name. A name templated on the node is expanded for the replacement node."""
     service = tables.services.get(volume.service_ids[0]) if volume.template else None
-    node = tables.nodes.get(next((one.replacement_id for one in recovery.nodes if one.id == volume.lost_node_id), ""))
+    node = tables.nodes.get(replacement_of(volume, recovery))
     if service is None or node is None:
         return volume.volume.name
     task = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=volume.slot, node_id=node.id)
     return expand(volume.template, task, node)
-
-
-def _takes_tasks(node: Node) -> bool:
-    is_active = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-    return is_active and node.status.state == NodeState.NODE_STATE_READY
-
-
-def _mounted_together(volume: LostVolume, recovery: Recovery) -> list[LostVolume]:
-    """Return the volume and all volumes of the same lost node that share a service with it, directly or
-    transitively.
-    """
-    local = [one for one in recovery.volumes if not one.per_node and one.source != LostVolume.SOURCE_SHARE]
-    group = [volume]
-    for member in group:
-        group += [
-            one
-            for one in local
-            if one not in group
-            and (one.lost_node_id == member.lost_node_id or not (one.lost_node_id and member.lost_node_id))
-            and not set(one.service_ids).isdisjoint(member.service_ids)
-        ]
-    return group

@@ -40,6 +40,15 @@ def update_access(tx: Transaction, op: Operation, name: str, access: BackupRepos
         set_target(tx, op, target)
 
 
+def await_nodes(tx: Transaction, recovery: Recovery, hostnames: Mapping[str, str]) -> None:
+    """Store `--map` in `recovery`. Raises FailedPrecondition for a lost node that another one has replaced."""
+    for lost in (one for one in recovery.nodes if one.id in hostnames):
+        if (node := tx.nodes.get(lost.replacement_id)) is None:
+            lost.awaited_hostname, lost.replacement_id = hostnames[lost.id], ""
+        elif node.description.hostname != hostnames[lost.id]:
+            raise FailedPrecondition(f"{node.description.hostname} has already replaced the lost node {lost.hostname}")
+
+
 def volume_at(recovery: Recovery, index: int) -> LostVolume:
     """Raises InvalidArgument."""
     if index >= len(recovery.volumes):
@@ -51,7 +60,8 @@ def choose_sources(tx: Transaction, recovery: Recovery, choices: Mapping[int, Lo
     """Set the sources of volumes in `recovery`. Raises FailedPrecondition if a volume's service has already started."""
     for index, choice in choices.items():
         volume = volume_at(recovery, index)
-        volume.problem = choice.problem
+        volume.problem, volume.automatic, volume.replace = choice.problem, choice.automatic, choice.replace
+        volume.holder_id, volume.target = choice.holder_id, choice.target
         if (volume.source, volume.snapshot_id) == (choice.source, choice.snapshot_id):
             continue
         services = filter(None, map(tx.services.get, volume.service_ids))
@@ -59,5 +69,5 @@ def choose_sources(tx: Transaction, recovery: Recovery, choices: Mapping[int, Lo
             raise FailedPrecondition(
                 f"volume {volume.volume.name} is recovered and in use: go back with `flota volume backup restore`"
             )
-        volume.source, volume.target, volume.snapshot_id = choice.source, choice.target, choice.snapshot_id
+        volume.source, volume.snapshot_id = choice.source, choice.snapshot_id
         volume.node_id, volume.done = "", False

@@ -15,7 +15,7 @@ from dataclasses import replace
 from flota.manager.availability import availability
 from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes import external_volumes, forgotten_copies, lineages, lost_volumes
+from flota.manager.volumes import external_volumes, forgotten_copies, lineages, lost_volumes, recovered_volumes
 from flota.manager.volumes.planned_targets import backup_targets
 from flota.specs.constraints import task_fits
 from flota.specs.node_names import node_name
@@ -156,8 +156,10 @@ def _kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
 
 
 def external_bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
-    """The bindings of the task's volumes with driver options, which never move."""
+    """The bindings of the task's volumes that never move: those with driver options, and recovered shared ones."""
     service = tables.services.get(task.service_id) if task.spec.container.mounts else None
+    if service is not None:
+        yield from recovered_volumes.bindings(task, service, tables)
     if service is None or not (mounts := written_alone(service.spec)):
         return
     local = local_volumes(task, tables)

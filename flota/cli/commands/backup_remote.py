@@ -26,7 +26,7 @@ _MAX_FILE = 1 << 20
 _CONTENTS = ("Kind", "Name", "Backups", "Newest", "Size", "Swarm")
 
 
-def access_options(function: F) -> F:
+def access_options(function: F, required: bool = True) -> F:
     """The options that `access_of` takes."""
     for option in (
         server_keys_option,
@@ -35,7 +35,9 @@ def access_options(function: F) -> F:
             type=click.File("rb"),
             help="File with the content of the target's credentials secret.",
         ),
-        click.option("--password-file", type=click.File("rb"), required=True, help="File with the target's password."),
+        click.option(
+            "--password-file", type=click.File("rb"), required=required, help="File with the target's password."
+        ),
     ):
         function = option(function)
     return function

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, TextIO
 
 import click
@@ -22,7 +23,7 @@ from flota.cli.session import Session, talks
         "flota recover --drill --password-file password /mnt/nas/backups",
     ],
 )
-@access_options
+@partial(access_options, required=False)
 @click.option(
     "--map",
     "nodes",
@@ -35,7 +36,7 @@ from flota.cli.session import Session, talks
     "volumes",
     multiple=True,
     metavar="NAME=CHOICE",
-    help="Source of a volume: a backup's ID or `empty`; `keep` or `replace` if a new node already has the volume.",
+    help="Source of a volume: a backup's ID, `copy` or `empty`; `keep` or `replace` if a new node has the volume.",
 )
 @click.option("--backup", "backup_id", default="", metavar="ID", help="Backup of the swarm (default: the newest).")
 @click.option("--target", default="", metavar="NAME", help="Name of the swarm's target for URL, if it is ambiguous.")
@@ -44,12 +45,12 @@ from flota.cli.session import Session, talks
 @force_option
 @timeout_option
 @restore_options
-@click.argument("url")
+@click.argument("url", required=False)
 @talks
 async def recover(
     session: Session,
     /,
-    url: str,
+    url: str | None,
     nodes: tuple[str, ...],
     volumes: tuple[str, ...],
     backup_id: str,
@@ -67,13 +68,16 @@ async def recover(
     """Recover a swarm that has lost all its nodes from the backup target at URL. Run it on a machine outside any swarm.
 
     Shows a plan, restores the swarm's state, images and volumes, and starts the services. Succeeds only when the
-    services run with their data. After an interruption or a failure, run the command again to resume.
+    services run with their data. After an interruption or a failure, `flota recover` without options continues.
     """
     from flota.base.restic.access import ResticError
     from flota.cli.recovery import run
     from flota.rpc.errors import FlotaError
 
-    access, options = access_of(url, **files), checked_options(advertise_addr, listen_addr, data_path_addr)
+    if not (url and files["password_file"]) and (url or any(files.values())):
+        raise click.UsageError("URL and --password-file are needed together")
+    access = access_of(url, **files) if url else None
+    options = checked_options(advertise_addr, listen_addr, data_path_addr)
     request = run.Request(
         access,
         options,
@@ -98,6 +102,6 @@ def _sources(texts: tuple[str, ...]) -> dict[str, list[str]]:
     for text in texts:
         name, _, source = text.partition("=")
         if not name or not source:
-            raise BadFlag(f"invalid --volume {text!r}: NAME=CHOICE is needed: a backup's id, empty, keep or replace")
+            raise BadFlag(f"invalid --volume {text!r}: NAME=CHOICE is needed: an id, empty, keep, copy or replace")
         found.setdefault(name, []).append(source)
     return found

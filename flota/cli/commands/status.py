@@ -64,6 +64,7 @@ def _summary(shape: dict[str, Any], everything: bool) -> list[str]:
     paused = f", {nodes['Unavailable']} drained or paused" if nodes["Unavailable"] else ""
     summary = [
         ["Swarm", f"{shape['ClusterID']} at {shape['Where']}"],
+        *([["Drill", "this swarm is a recovery drill: no backup, schedule or notification runs"]] * ("Drill" in shape)),
         ["Managers", f"{managers['Reachable']} of {managers['Total']} reachable{leader}"],
         ["Nodes", f"{nodes['Ready']} of {nodes['Total']} ready{paused}"],
         ["Services", f"{services['Total']}, with {tasks['Running']} of {tasks['Desired']} tasks running"],

@@ -32,6 +32,11 @@ def unrestored_storage(volume: LostVolume) -> str:
     return f"starts with the files at {device}, if there are any" if device and is_unrestored else ""
 
 
+def is_needed(volume: LostVolume) -> bool:
+    """Whether the recovery is incomplete without the volume. One that had neither a service nor a backup is not."""
+    return bool(volume.source or volume.service_ids or volume.conflict or volume.HasField("last_backup_at"))
+
+
 def named(name: str, recovery: Recovery) -> list[int]:
     """Return the indices of the volumes that a `--volume` name matches."""
     return [index for index, one in enumerate(recovery.volumes) if name in (one.volume.name, full_name(one, recovery))]

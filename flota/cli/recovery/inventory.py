@@ -72,6 +72,10 @@ class State:
             read_only=True,
         )
 
+    def repositories(self) -> dict[str, BackupRepository]:
+        """Read-only access to each target, by name."""
+        return {one.name: self.access(one) for one in self.targets}
+
     def target_name(self, access: BackupRepository, name: str) -> str:
         """The name of the target that `access` opens, perhaps under a new URL. Raises CommandFailed."""
         same_url = [one for one in self.targets if one.url.rstrip("/") == access.url.rstrip("/")]

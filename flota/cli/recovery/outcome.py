@@ -1,26 +1,34 @@
-"""Waits until each service of a recovered swarm is running, has failed or is skipped."""
+"""Reads the result of a recovery from the services' rollouts and from the list of problems."""
 
+import asyncio
 import time
-from collections.abc import Mapping
 
+import click
+
+from flota.cli.output.problems import problem_line
 from flota.client.compat.rollouts import watch_with_rollouts
+from flota.client.problems import list_problems
 from flota.client.session import Session
 from flota.client.waiting import are_confirmed
 from flota.client.watch import Selector, View
-from flota.specs.constraints import node_fits
-from flota.specs.node_names import node_name
 from flota.specs.recovery import DRILL_HOLD
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.convergence import Convergence
-from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled
+from flota.specs.services.service_tasks import is_idle, is_scheduled
 from flota.specs.services.stability import Stability, Stuck
-from flota.specs.volumes.writers import is_only_writer
-from flota.v1.objects_pb2 import Node, Service
-from flota.v1.recovery_pb2 import LostVolume, Recovery
+from flota.v1.objects_pb2 import Service
+from flota.v1.problems_pb2 import Problem
+from flota.v1.recovery_pb2 import Recovery
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.types_pb2 import TaskState
+from flota.v1.types_pb2 import RolloutCause
 
 _POLL_INTERVAL = 1.0
+# Seconds for which a task may lack a node, or a critical problem may be open, before the command fails.
+_GRACE = 30.0
+# These concern the next backups. They follow from the outage itself, or from the loss of a target.
+_ABOUT_NEXT_BACKUPS = ("backup-failed", "backup-overdue")
+# A drill does not do what would solve these.
+_UNSOLVABLE_IN_DRILLS = ("backup-", "certificate-", "floating-address-", "reboot-")
 
 
 class Outcome:
@@ -33,6 +41,7 @@ class Outcome:
         self.skipped: dict[str, str] = {}
         self._recovery, self._stall_timeout = recovery, stall_timeout
         self._waits: dict[str, tuple[Convergence, Stability]] = {}
+        self._grace = min(_GRACE, stall_timeout or _GRACE)
 
     async def wait(self, session: Session) -> None:
         """Wait until every service is running, has failed or is skipped."""
@@ -42,6 +51,25 @@ class Outcome:
             running = [wait for one, wait in self._waits.values() if one.service.spec.annotations.name in self.running]
             if await are_confirmed(session, running):
                 return
+
+    async def open_problems(self, session: Session) -> list[str]:
+        """Give the critical problems time to clear. Return those that fail the recovery, and warn of the others."""
+        deadline = time.monotonic() + self._grace
+        while True:
+            critical = list(filter(self._is_relevant, await list_problems(session)))
+            excused = _UNSOLVABLE_IN_DRILLS if self._recovery.drill else _ABOUT_NEXT_BACKUPS
+            blocking = [one for one in critical if not one.code.startswith(excused)]
+            if not blocking or time.monotonic() >= deadline:
+                break
+            await asyncio.sleep(_POLL_INTERVAL)
+        for problem in (one for one in critical if one not in blocking):
+            click.echo(f"Warning: {problem.text}", err=True)
+        return [f"{one.code}: {problem_line(one)}" for one in blocking]
+
+    def _is_relevant(self, problem: Problem) -> bool:
+        is_open = problem.severity >= Problem.SEVERITY_CRITICAL and not problem.HasField("acknowledgement")
+        is_untested = problem.kind == "service" and self.skipped.get(problem.name)
+        return is_open and not is_untested and problem.code != "recovery-unfinished"
 
     def _is_decided(self, view: View) -> bool:
         now = time.monotonic()
@@ -61,13 +89,12 @@ class Outcome:
         self.running.clear()
         for service in view.services.values():
             if service.spec.annotations.name not in self.failed:
-                self._judge(service, view.nodes, now)
+                self._judge(service, now)
         decided = self.running | self.failed.keys() | self.skipped.keys()
         return all(service.spec.annotations.name in decided for service in view.services.values())
 
-    def _judge(self, service: Service, nodes: Mapping[str, Node], now: float) -> None:
+    def _judge(self, service: Service, now: float) -> None:
         name, hold = service.spec.annotations.name, service.recovery_hold.reason
-        constraints = service.spec.task.placement.constraints
         dependencies = [one.service for one in service.spec.depends_on if service.waits_for]
         if hold.startswith(DRILL_HOLD):
             self.skipped[name] = f"a drill does not start it, because {hold.partition(': ')[2]}"
@@ -83,8 +110,6 @@ class Outcome:
             self.failed[name] = f"it waits for {service.waits_for}"
         elif any(self.skipped.get(other) for other in dependencies):
             self.skipped[name] = f"it waits for {service.waits_for}"
-        elif not any(node_fits(constraints, node) for node in nodes.values()):
-            self.failed[name] = f"no node satisfies {', '.join(constraints)}: add --map LOST=NODE"
         else:
             convergence, stability = self._waits[service.id]
             try:
@@ -92,26 +117,8 @@ class Outcome:
             except Stuck as stuck:
                 self.failed[name] = stability.progress[service.id].failure or str(stuck)
                 return
-            if is_stable and (unused := self._unused_data(convergence, nodes)):
-                self.failed[name] = unused
-            elif is_stable:
+            rollout = convergence.rollout
+            if is_stable:
                 self.running.add(name)
-
-    def _unused_data(self, convergence: Convergence, nodes: Mapping[str, Node]) -> str:
-        """Detect a restored volume that no task uses.
-
-        A volume with several writers does not pin tasks to its node, so all of them may have started on other nodes.
-        """
-        service = convergence.service
-        busy = {one.node_id for one in convergence.tasks.values() if one.status.state == TaskState.TASK_STATE_RUNNING}
-        for volume in self._recovery.volumes if busy and not is_job(service) else ():
-            name, node = volume.volume.name, nodes.get(volume.node_id)
-            if service.id not in volume.service_ids or volume.source == LostVolume.SOURCE_EMPTY or node is None:
-                continue
-            is_shared = any(
-                mount.source == name and not is_only_writer(service.spec, mount)
-                for mount in service.spec.task.container.mounts
-            )
-            if is_shared and node.id not in busy and any(one.name == name for one in node.description.volumes):
-                return f"volume {name} is restored on {node_name(node)}, but no task runs there: add a constraint"
-        return ""
+            elif rollout.cause == RolloutCause.ROLLOUT_CAUSE_NO_NODE and now >= stability.stalled_since + self._grace:
+                self.failed[name] = rollout.message

@@ -10,7 +10,7 @@ from typing import TextIO
 import click
 
 from flota.base.restic.access import ResticError
-from flota.base.restic.repository import choose
+from flota.base.restic.repository import choose, in_order
 from flota.base.wall_time import age_of
 from flota.cli.commands.backup import read_unlock_key
 from flota.cli.failures import CommandFailed
@@ -19,11 +19,20 @@ from flota.cli.recovery.backup_selection import full_name, unrestored_storage
 from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.evidence import plan_recovery
 from flota.cli.recovery.inventory import State
-from flota.cli.recovery.target_contents import Contents, image_names, is_in_use, read_contents, repository
+from flota.cli.recovery.target_contents import (
+    Contents,
+    catalog_of,
+    image_names,
+    is_in_use,
+    read_contents,
+    read_targets,
+    repository,
+)
 from flota.cli.volumes.backups import described
 from flota.client.formatting import seconds_of, since
 from flota.rpc.auth.unlock_keys import parse_unlock_key
-from flota.rpc.backups import read_backup
+from flota.rpc.backups import Backup, read_backup
+from flota.rpc.errors import FlotaError, NotFound
 from flota.specs.constraints import node_fits, parse_all
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
@@ -38,6 +47,7 @@ STOP_OLD_SWARM = "Stop the old swarm first: two swarms would run the same servic
 _SOURCES = {
     LostVolume.SOURCE_EMPTY: "starts empty",
     LostVolume.SOURCE_EXISTING: "the volume that a new node has",
+    LostVolume.SOURCE_COPY: "from its copy on a new node",
     LostVolume.SOURCE_SHARE: "stays on its network share",
 }
 
@@ -51,60 +61,74 @@ class Plan:
     file: bytes
     unlock_key: str
     state: State
+    targets: dict[str, Contents]
     catalog: Catalog
     warnings: list[str]
 
 
 async def make_plan(
     access: BackupRepository,
-    contents: Contents,
     backup_id: str,
     target: str,
     unlock_key_file: TextIO | None,
     asked: Mapping[str, Sequence[str]],
+    drill: bool,
 ) -> Plan:
     """Fetch the swarm's backup and plan its recovery. Raises ResticError, FlotaError (invalid file), CommandFailed."""
+    contents = await read_contents(access)
     if not contents.swarm:
         raise CommandFailed(f"{access.url} has no backup of a swarm: `flota backup contents` lists what it holds")
     if not backup_id and len(swarms := {one.cluster_id: one for one in contents.swarm}) > 1:
         newest = "; ".join(f"{described(one)} of swarm {id}" for id, one in swarms.items())
         raise CommandFailed(f"{access.url} has backups of several swarms: choose one with --backup ID: {newest}")
     backup = choose(contents.swarm, backup_id)
+    file, read = await _fetch(access, backup)
+    key = read_unlock_key(unlock_key_file) if read.encrypted else ""
+    state = _parse(read, key)
+    target, state_target = state.target_name(access, target), ""
+    targets = await read_targets(state.repositories(), {target: contents})
+    places = {one.id: name for name, found in targets.items() for one in found.swarm}
+    known = (one for found in targets.values() for one in found.swarm if one.cluster_id == backup.cluster_id)
+    if not backup_id and places[(latest := in_order(known)[-1]).id] != target:
+        older, backup, state_target = backup, latest, places[latest.id]
+        try:
+            file, read = await _fetch(state.repositories()[state_target], backup)
+            key = (key or read_unlock_key(unlock_key_file)) if read.encrypted else ""
+            state = _parse(read, key)
+            if target not in state.repositories():
+                raise NotFound(f"it has no target {target}")
+        except (ResticError, FlotaError) as error:
+            raise CommandFailed(
+                f"target {state_target} has the newer backup {described(backup)} of the swarm, which cannot be used "
+                f"({error}): recover from that target, or decide with --backup {older.id[:8]}"
+            ) from None
+        kept = {name: found for name, found in targets.items() if name in state.repositories() and not found.failure}
+        targets = await read_targets(state.repositories(), kept)
+    catalog = catalog_of(targets, state.cluster.id)
+    recovery = plan_recovery(state, read.header.created_at, catalog, asked, drill)
+    recovery.MergeFrom(Recovery(backup_id=backup.id, target=target, state_target=state_target, images=backup.images))
+    warnings = list(_gaps(state, recovery, catalog))
+    if read.header.stale:
+        warnings.append(f"the swarm's backup may lack the newest changes: {read.header.stale}")
+    return Plan(recovery, backup, file, key, state, targets, catalog, warnings)
+
+
+async def _fetch(access: BackupRepository, backup: BackupSnapshot) -> tuple[bytes, Backup]:
     with os.fdopen(os.memfd_create("swarm", os.MFD_CLOEXEC), "rb") as output:
         await repository(access).fetch(backup.id, output.fileno())
         output.seek(0)
         file = output.read()
-    read = read_backup(io.BytesIO(file), f"backup {backup.id[:8]}")
-    key = read_unlock_key(unlock_key_file) if read.encrypted else ""
-    state = State.parse(read.snapshot(parse_unlock_key(key) if key else b""))
-    target = state.target_name(access, target)
-    catalog = await _catalog(state, target, contents)
-    recovery = plan_recovery(state, read.header.created_at, catalog, asked)
-    recovery.MergeFrom(Recovery(backup_id=backup.id, target=target, images=backup.images))
-    warnings = list(_gaps(state, recovery, catalog))
-    if read.header.stale:
-        warnings.append(f"the swarm's backup may lack the newest changes: {read.header.stale}")
-    return Plan(recovery, backup, file, key, state, catalog, warnings)
+    return file, read_backup(io.BytesIO(file), f"backup {backup.id[:8]}")
 
 
-async def _catalog(state: State, own_target: str, contents: Contents) -> Catalog:
-    """Collect the volume backups of all the swarm's targets, using the secrets in the swarm's backup."""
-    catalog = Catalog()
-    for target in state.targets:
-        expected = {one.volume for one in state.statuses if one.target == target.name} - {""}
-        if target.name != own_target and not expected:
-            continue
-        try:
-            found = contents if target.name == own_target else await read_contents(state.access(target))
-        except ResticError as error:
-            found = Contents([], errors=dict.fromkeys(expected, str(error)))
-        catalog.errors |= {name: f"target {target.name}: {why}" for name, why in found.errors.items()}
-        for name, snapshots in found.volumes.items():
-            catalog.add(target.name, name, snapshots, state.cluster.id)
-    return catalog
+def _parse(backup: Backup, unlock_key: str) -> State:
+    return State.parse(backup.snapshot(parse_unlock_key(unlock_key) if unlock_key else b""))
 
 
 def _gaps(state: State, recovery: Recovery, catalog: Catalog) -> Iterator[str]:
+    for target, why in sorted(catalog.lost_targets.items()):
+        if any(one.target == target for one in state.statuses):
+            yield f"target {target} cannot be read ({why}): it may have newer backups than those in this plan"
     for name in sorted(catalog.backups.keys() - {one.volume.name for one in recovery.volumes}):
         yield f"volume {name} has backups, but the swarm no longer had it: it is not restored"
     for service in state.services.values():
@@ -131,16 +155,22 @@ def obstacles(plan: Plan, mapping: Mapping[str, str], own: NodeDescription) -> I
         # Constraints that name the lost node are changed to name its replacement.
         nodes.append(copy.deepcopy(plan.state.nodes[id]))
         nodes[-1].role = NodeRole.NODE_ROLE_MANAGER if hostname == own.hostname else NodeRole.NODE_ROLE_WORKER
+    rules = {"the reverse proxy": plan.state.cluster.spec.front_door_constraints}
     for service in plan.state.services.values():
-        name, constraints = service.spec.annotations.name, service.spec.task.placement.constraints
-        if not any(node_fits(constraints, node) for node in nodes):
-            yield f"no node of the plan satisfies {', '.join(constraints)} of service {name}: add --map LOST=NODE"
+        rules[f"service {service.spec.annotations.name}"] = service.spec.task.placement.constraints
+    is_relaxed = recovery.drill and set(mapping.values()) <= {own.hostname}
+    for name, constraints in rules.items():
+        if not is_relaxed and not any(node_fits(constraints, node) for node in nodes):
+            yield f"no node of the plan satisfies {', '.join(constraints)} of {name}: map a lost node to one that does"
+    for home in () if recovery.drill else plan.state.homes:
+        for holder in (one.hostname for one in home.copies if one.node_id not in mapping):
+            yield f"volume {home.name} had a copy on {holder}: if that machine has survived, add --map {holder}"
     yield from _outdated_files(plan.state, mapping)
     present = {one.name for one in own.volumes}
     for volume in recovery.volumes:
         if volume.per_node and volume.source == LostVolume.SOURCE_BACKUP and volume.lost_node_id not in mapping:
             yield f"volume {full_name(volume, recovery)} needs a replacement for its node: add --map LOST=NODE"
-        elif volume.volume.name in present and volume.source != LostVolume.SOURCE_EXISTING:
+        elif volume.volume.name in present and volume.source != LostVolume.SOURCE_EXISTING and not volume.replace:
             yield f"this machine has a volume {volume.volume.name}, which only --volume NAME=replace overwrites"
 
 
@@ -159,11 +189,15 @@ def _outdated_files(state: State, mapping: Mapping[str, str]) -> Iterator[str]:
                 )
 
 
+def _dated(backup: BackupSnapshot, target: str) -> str:
+    return f"backup {described(backup)}{f' at {target}' if target else ''}, taken {since(backup.time).lower()}"
+
+
 def print_plan(plan: Plan, mapping: Mapping[str, str]) -> None:
     """Print the plan. `mapping` maps the IDs of lost nodes to the hostnames of their replacements."""
     recovery, state = plan.recovery, plan.state
     kind = "drill" if recovery.drill else "recovery"
-    click.echo(f"Plan for the {kind} of swarm {state.cluster.id} from backup {described(plan.backup)}:\n")
+    click.echo(f"Plan for the {kind} of swarm {state.cluster.id} from {_dated(plan.backup, recovery.state_target)}:\n")
     rows = [
         ("node", one.hostname, f"replaced by {mapping[one.id]}" if one.id in mapping else "removed")
         for one in recovery.nodes
@@ -171,7 +205,7 @@ def print_plan(plan: Plan, mapping: Mapping[str, str]) -> None:
     for volume in recovery.volumes:
         snapshot = plan.catalog.chosen(volume)
         other = unrestored_storage(volume) or _SOURCES.get(volume.source)
-        source = f"from backup {described(snapshot)} at {volume.target}" if snapshot else other
+        source = f"from {_dated(snapshot, volume.target)}" if snapshot else other
         rows.append(("volume", full_name(volume, recovery), source or f"NOT RESTORED: {volume.problem}"))
     rows += [("image", name, "from the swarm's backup") for name in image_names(plan.backup)]
     for service in sorted(state.services.values(), key=lambda one: one.spec.annotations.name):

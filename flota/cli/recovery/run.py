@@ -1,24 +1,30 @@
-"""Runs a recovery from the plan to the final result, or resumes an interrupted one."""
+"""Runs a recovery from the plan to the final result, or continues an unfinished one."""
 
 import io
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NoReturn, TextIO
+from typing import TextIO
 
 import click
+from google.protobuf.empty_pb2 import Empty
 
+from flota.base.wall_time import age_of, wall_time
 from flota.cli.arguments.options import confirmed
 from flota.cli.commands.backup import restore_requests
-from flota.cli.failures import CommandFailed
-from flota.cli.recovery import steps
+from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.recovery import decisions, steps
+from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.outcome import Outcome
 from flota.cli.recovery.plan import STOP_OLD_SWARM, make_plan, obstacles, print_plan, signs_of_life
-from flota.cli.recovery.target_contents import Contents, read_contents
+from flota.cli.recovery.target_contents import Contents, catalog_of, read_contents, read_targets
+from flota.client.formatting import seconds_of, since
 from flota.client.session import Session
+from flota.specs.recovery import is_unfinished
 from flota.v1 import features
 from flota.v1.backups_pb2 import BackupRepository, PlanRecoveryRequest, StartRecoveredServicesRequest
-from flota.v1.control_pb2 import GetClusterRequest
+from flota.v1.control_pb2 import GetClusterRequest, ListServicesRequest
 from flota.v1.local_pb2 import InfoResponse, RestoreRequest
 from flota.v1.objects_pb2 import Node, NodeDescription
 from flota.v1.recovery_pb2 import Recovery
@@ -28,13 +34,16 @@ _DRILL = (
     "A drill starts the services with their real secrets. flota does not act on anything outside this swarm, "
     "but it cannot keep your programs from doing so."
 )
+_START_OVER = "run `flota swarm leave --force` and remove its volumes to start over"
+# Seconds after its start for which a drill can be continued.
+_DRILL_LIFETIME = 24 * 3600.0
 
 
 @dataclass(frozen=True)
 class Request:
-    """The options of `flota recover`."""
+    """The options of `flota recover`. `access` is None without a URL."""
 
-    access: BackupRepository
+    access: BackupRepository | None
     options: RestoreRequest.Options
     unlock_key_file: TextIO | None
     backup_id: str
@@ -50,76 +59,114 @@ class Request:
 async def recover(session: Session, request: Request) -> None:
     """Run the recovery. Raises CommandFailed unless everything is restored; also ResticError and FlotaError."""
     session.require_one_node()
-    info = await session.info()
-    if not features.supports(Node(description=info.description), features.RECOVERY):
-        raise CommandFailed(f"the daemon runs flota {info.version}, which cannot recover a swarm: upgrade it")
-    is_new = info.state == InfoResponse.STATE_INACTIVE
-    stored = None if is_new or request.dry_run else await _stored(session, info, request)
-    began, contents = time.monotonic(), await read_contents(request.access)
-    if stored is None:
-        if not await _begin(session, request, contents, info.description):
-            return
-    elif not any(one.cluster_id == info.cluster_id for one in contents.swarm):
-        raise CommandFailed(f"{request.access.url} has no backup of swarm {info.cluster_id}, which is being recovered")
-    else:
-        click.echo(f"Continuing the recovery from backup {stored.backup_id[:8]}.")
+    began, info = time.monotonic(), await session.info()
+    if not features.supports(Node(description=info.description), features.STORED_RECOVERY):
+        raise CommandFailed(f"the daemon runs flota {info.version}, which is too old for this command: upgrade it")
+    is_new = info.state == InfoResponse.STATE_INACTIVE or request.dry_run
+    targets = await (_begin(session, request, info.description) if is_new else _resume(session, request, info))
+    if request.dry_run:
+        return
     cluster_id = (await session.info()).cluster_id
-    recovery = await session.recoveries.PlanRecovery(PlanRecoveryRequest(access=request.access))
-    if stored is not None:
-        recovery = await steps.choose_again(session, recovery, request.volumes, cluster_id)
-    if failures := await steps.replace_nodes(session, recovery, request.nodes, request.stall_timeout):
-        _fail(failures)
-    missing_images = await steps.load_images(session, request.access, recovery)
+    catalog = catalog_of(targets, cluster_id)
+    recovery = await steps.replace_nodes(session, request.stall_timeout)
+    for rule in recovery.ignored:
+        click.echo(f"The drill ignores {rule}.")
+    recovery = await decisions.settle(session, recovery, catalog, may_ask=sys.stdin.isatty() and not request.force)
+    access = (await session.recoveries.GetRecoveryTargets(Empty())).targets
+    missing_images = await steps.load_images(session, access[recovery.state_target or recovery.target], recovery)
     failures = [f"image {reference}: {why}" for reference, why in missing_images.items()]
-    failures += await steps.restore_volumes(session, recovery, request.volumes)
+    failures += await steps.restore_volumes(session, recovery)
     if not (recovery.drill or recovery.started):
-        await _warn_of_new_backups(request.access, contents, cluster_id)
-    start = StartRecoveredServicesRequest(missing_images=missing_images)
-    recovery = await session.recoveries.StartRecoveredServices(start)
+        await _warn_of_new_backups(access[recovery.target], targets[recovery.target], cluster_id)
+    await session.recoveries.StartRecoveredServices(StartRecoveredServicesRequest(missing_images=missing_images))
     click.echo("Waiting for the services.")
     await _conclude(session, recovery, failures, request.stall_timeout, began)
 
 
+async def _begin(session: Session, request: Request, own: NodeDescription) -> dict[str, Contents]:
+    """Show the plan and, except in a dry run, restore the swarm's state. Return the contents of its targets."""
+    if (access := request.access) is None:
+        raise BadFlag("URL and --password-file are needed, except to continue a recovery")
+    plan = await make_plan(
+        access, request.backup_id, request.target, request.unlock_key_file, request.volumes, request.drill
+    )
+    recovery = plan.recovery
+    if not request.drill and (
+        sign := await signs_of_life(access, plan.targets[recovery.target], plan.state.cluster.id)
+    ):
+        plan.warnings.append(f"the old swarm may still be running: {sign}. {STOP_OLD_SWARM}")
+    awaited = steps.node_mapping(recovery, request.nodes, [])
+    for lost in recovery.nodes:
+        lost.awaited_hostname = awaited.get(lost.id, "")
+    mapping = steps.planned_mapping(recovery, request.nodes, own.hostname)
+    plan.warnings.extend(obstacles(plan, mapping, own))
+    print_plan(plan, mapping)
+    if request.dry_run:
+        return plan.targets
+    warning = _DRILL if request.drill else "This machine becomes the swarm's only manager. No lost node can return."
+    if not confirmed(warning, request.force):
+        raise CommandFailed("nothing was changed")
+    recovery.began_at.FromSeconds(int(wall_time()))
+    options = RestoreRequest.Options(unlock_key=plan.unlock_key, recovery=recovery)
+    options.MergeFrom(request.options)
+    await session.local.Restore(restore_requests(options, io.BytesIO(plan.file)))
+    await session.recoveries.PlanRecovery(PlanRecoveryRequest(access=access))
+    click.echo(f"The swarm's state is restored, and {own.hostname} is its manager.")
+    return plan.targets
+
+
+async def _resume(session: Session, request: Request, info: InfoResponse) -> dict[str, Contents]:
+    """Add the request's options to the stored recovery. Return the contents of the swarm's targets."""
+    recovery = await _stored(session, info, request)
+    awaited = steps.node_mapping(recovery, request.nodes, [])
+    stored = (await session.recoveries.GetRecoveryTargets(Empty())).targets
+    access = request.access or stored[recovery.target]
+    contents = await read_contents(access)
+    if not any(one.cluster_id == info.cluster_id for one in contents.swarm):
+        raise CommandFailed(f"{access.url} has no backup of swarm {info.cluster_id}, which is being recovered")
+    targets = await read_targets(stored, {recovery.target: contents})
+    catalog = catalog_of(targets, info.cluster_id)
+    if recovery.drill and (why := why_outdated(recovery, catalog)):
+        raise CommandFailed(f"this drill cannot be continued, because {why}: {_START_OVER}")
+    choices = decisions.changes(recovery, catalog, request.volumes) if request.volumes else {}
+    await session.recoveries.PlanRecovery(PlanRecoveryRequest(access=request.access, awaited=awaited, choices=choices))
+    click.echo(f"Continuing the {'drill' if recovery.drill else 'recovery'} from backup {recovery.backup_id[:8]}.")
+    return targets
+
+
+def why_outdated(drill: Recovery, catalog: Catalog) -> str:
+    """Return why the restores of an unfinished drill say nothing about today's backups, or ""."""
+    if age_of(seconds_of(drill.began_at)) > _DRILL_LIFETIME:
+        return "it began more than a day ago"
+    for volume in (one for one in drill.volumes if one.done and one.snapshot_id):
+        if (restored := catalog.chosen(volume)) is None:
+            return f"the backup of volume {volume.volume.name} that it has restored is gone"
+        newest = catalog.backups[volume.volume.name][-1].snapshot
+        if volume.automatic and newest != restored and seconds_of(newest.time) > seconds_of(drill.began_at):
+            return f"volume {volume.volume.name} has a newer backup than the one that it has restored"
+    return ""
+
+
 async def _stored(session: Session, info: InfoResponse, request: Request) -> Recovery:
-    """Return the recovery that created this machine's swarm. Raises CommandFailed if the request is for another."""
+    """Return this swarm's unfinished recovery. Raises CommandFailed if it has none, or the request is for another."""
     if info.state == InfoResponse.STATE_LOCKED:
         raise CommandFailed("this manager is locked: run `flota swarm unlock` first")
     is_manager = info.role == NodeRole.NODE_ROLE_MANAGER
     recovery = (await session.control.GetCluster(GetClusterRequest())).cluster.recovery if is_manager else Recovery()
-    start_over = "run `flota swarm leave --force` and remove its volumes to start over"
     if not recovery.backup_id:
         raise CommandFailed("this machine is already part of a swarm: use one that is in none")
-    if recovery.drill and not request.drill:
-        raise CommandFailed(f"this swarm is a drill: add --drill to continue it, or {start_over}")
+    if not is_unfinished(recovery, (await session.control.ListServices(ListServicesRequest())).services):
+        finished = f"finished {since(recovery.finished_at).lower()}" if recovery.finished_at.seconds else "has finished"
+        if recovery.drill:
+            raise CommandFailed(f"this swarm is a drill that {finished}: {_START_OVER}")
+        raise CommandFailed(f"this machine is part of a swarm whose recovery {finished}: use one that is in none")
+    if recovery.drill and not request.drill and request.access is not None:
+        raise CommandFailed(f"this swarm is a drill: add --drill to continue it, or {_START_OVER}")
     if request.drill and not recovery.drill:
         raise CommandFailed("this swarm is a real recovery: leave out --drill to continue it")
     if not recovery.backup_id.startswith(request.backup_id):
-        raise CommandFailed(f"this swarm was restored from backup {recovery.backup_id[:8]}: {start_over}")
+        raise CommandFailed(f"this swarm was restored from backup {recovery.backup_id[:8]}: {_START_OVER}")
     return recovery
-
-
-async def _begin(session: Session, request: Request, contents: Contents, own: NodeDescription) -> bool:
-    """Show the plan and restore the swarm's state. Return False for a dry run."""
-    access, hostname = request.access, own.hostname
-    plan = await make_plan(
-        access, contents, request.backup_id, request.target, request.unlock_key_file, request.volumes
-    )
-    plan.recovery.drill = request.drill
-    if not request.drill and (sign := await signs_of_life(access, contents, plan.state.cluster.id)):
-        plan.warnings.append(f"the old swarm may still be running: {sign}. {STOP_OLD_SWARM}")
-    mapping = steps.planned_mapping(plan.recovery, request.nodes, hostname)
-    plan.warnings.extend(obstacles(plan, mapping, own))
-    print_plan(plan, mapping)
-    if request.dry_run:
-        return False
-    warning = _DRILL if request.drill else "This machine becomes the swarm's only manager. No lost node can return."
-    if not confirmed(warning, request.force):
-        raise CommandFailed("nothing was changed")
-    options = RestoreRequest.Options(unlock_key=plan.unlock_key, recovery=plan.recovery)
-    options.MergeFrom(request.options)
-    await session.local.Restore(restore_requests(options, io.BytesIO(plan.file)))
-    click.echo(f"The swarm's state is restored, and {hostname} is its manager.")
-    return True
 
 
 async def _warn_of_new_backups(access: BackupRepository, before: Contents, cluster_id: str) -> None:
@@ -141,13 +188,10 @@ async def _conclude(
         if why:
             click.echo(f"Service {name} is not tested: {why}.")
     running = f"{len(outcome.running)} service{'s run' if len(outcome.running) != 1 else ' runs'}"
-    if failures := failures + [f"service {name}: {why}" for name, why in sorted(outcome.failed.items())]:
+    failures = failures + [f"service {name}: {why}" for name, why in sorted(outcome.failed.items())]
+    if failures := failures or await outcome.open_problems(session):
         click.echo(f"{running}.")
-        _fail(failures)
+        steps.fail(failures)
+    await session.recoveries.FinishRecovery(Empty())
     verdict = "The drill has passed" if recovery.drill else "The swarm is recovered"
     click.echo(f"{verdict} after {time.monotonic() - began:.0f} s: {running}.")
-
-
-def _fail(failures: Sequence[str]) -> NoReturn:
-    lines = "".join(f"\n  {failure}" for failure in failures)
-    raise CommandFailed(f"the recovery is incomplete:{lines}\nRemove the causes, and run the command again.")

@@ -1,28 +1,33 @@
 """The recovery steps that follow restoring the swarm's state. Each step skips work that an earlier run completed."""
 
 import asyncio
-import copy
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import aclosing
+from typing import NoReturn
 
 import click
 import grpc
 
 from flota.base.restic.access import ResticError
 from flota.base.restic.streams import fetch_stream
-from flota.cli.failures import BadFlag
-from flota.cli.recovery.backup_selection import REPLACE, choose_sources, full_name, named, unrestored_storage
-from flota.cli.recovery.catalog import Catalog
+from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.recovery.backup_selection import full_name, is_needed, unrestored_storage
 from flota.cli.recovery.target_contents import repository
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
-from flota.v1.backups_pb2 import BackupLocation, BackupRepository, PlanRecoveryRequest, RecoverVolumeRequest
+from flota.v1.backups_pb2 import BackupRepository, PlanRecoveryRequest, RecoverVolumeRequest
 from flota.v1.control_pb2 import GetJoinTokensRequest, ListNodesRequest
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import Image, ListImagesRequest, LoadImageRequest, TagImageRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 from flota.v1.types_pb2 import NodeState
+
+
+def fail(failures: Sequence[str]) -> NoReturn:
+    """End the command, and leave the recovery unfinished."""
+    lines = "".join(f"\n  {failure}" for failure in failures)
+    raise CommandFailed(f"the recovery is incomplete:{lines}\nRemove the causes, and continue with `flota recover`.")
 
 
 def node_mapping(recovery: Recovery, asked: Sequence[str], hostnames: Sequence[str]) -> dict[str, str]:
@@ -32,6 +37,9 @@ def node_mapping(recovery: Recovery, asked: Sequence[str], hostnames: Sequence[s
         one.id: hostnames[0] if is_single else one.hostname
         for one in recovery.nodes
         if not one.replacement_id and (is_single or one.hostname in hostnames)
+    }
+    mapping |= {
+        one.id: one.awaited_hostname for one in recovery.nodes if one.awaited_hostname and not one.replacement_id
     }
     for text in asked:
         old, is_pair, new = text.partition("=")
@@ -48,10 +56,11 @@ def planned_mapping(recovery: Recovery, asked: Sequence[str], own: str) -> dict[
     return node_mapping(recovery, asked, sorted({own, *node_mapping(recovery, asked, []).values()}))
 
 
-async def replace_nodes(session: Session, recovery: Recovery, asked: Sequence[str], limit: float | None) -> list[str]:
-    """Wait for the nodes named by `--map`, and record them as replacements of the lost nodes. Return the failures."""
+async def replace_nodes(session: Session, limit: float | None) -> Recovery:
+    """Wait for the nodes named by `--map`, and record them as replacements. Raises CommandFailed."""
+    recovery = await session.recoveries.PlanRecovery(PlanRecoveryRequest())
     own = (await session.info()).description.hostname
-    awaited = {own, *node_mapping(recovery, asked, []).values()}
+    awaited = {own, *node_mapping(recovery, [], []).values()}
     ready = _ready((await session.control.ListNodes(ListNodesRequest())).nodes)
     if missing := sorted(awaited - ready.keys() - {own}):
         token = (await session.control.GetJoinTokens(GetJoinTokensRequest())).tokens.worker
@@ -68,37 +77,19 @@ async def replace_nodes(session: Session, recovery: Recovery, asked: Sequence[st
         async with asyncio.timeout(limit):
             await watch_until(session, [Selector(kind="node")], have_joined)
     except TimeoutError:
-        return [f"node {name} has not joined within {limit:g} s" for name in sorted(awaited - ready.keys())]
-    mapping = node_mapping(recovery, asked, list(ready))
-    request = PlanRecoveryRequest(replacements={id: ready[name] for id, name in mapping.items()})
-    await session.recoveries.PlanRecovery(request)
+        advice = "join it, or name another with --map LOST=NODE"
+        fail([f"node {name} has not joined within {limit:g} s: {advice}" for name in sorted(awaited - ready.keys())])
+    mapping = node_mapping(recovery, [], list(ready))
+    request = PlanRecoveryRequest(replacements={id: ready[name] for id, name in mapping.items()}, nodes_joined=True)
+    replaced = await session.recoveries.PlanRecovery(request)
     for lost in recovery.nodes:
         if lost.id in mapping and not lost.replacement_id:
             click.echo(f"Node {mapping[lost.id]} replaces the lost node {lost.hostname}.")
-    return []
+    return replaced
 
 
 def _ready(nodes: Sequence[Node]) -> dict[str, str]:
     return {one.description.hostname: one.id for one in nodes if one.status.state == NodeState.NODE_STATE_READY}
-
-
-async def choose_again(
-    session: Session, recovery: Recovery, asked: Mapping[str, Sequence[str]], cluster_id: str
-) -> Recovery:
-    """Apply `--volume` to a stored plan, and search the targets again for volumes without a source."""
-    if not asked and all(one.source for one in recovery.volumes):
-        return recovery
-    catalog, changed = Catalog(), copy.deepcopy(recovery)
-    places = {(one.volume.name, target) for one in recovery.volumes for target in (recovery.target, *one.targets)}
-    for name, target in sorted(places):
-        try:
-            listed = await session.backups.ListBackups(BackupLocation(target=target, volume=name))
-            catalog.add(target, name, listed.snapshots, cluster_id)
-        except grpc.aio.AioRpcError as error:
-            catalog.errors[name] = f"target {target}: {error.details()}"
-    choose_sources(changed, catalog, asked)
-    choices = {index: one for index, one in enumerate(changed.volumes) if one != recovery.volumes[index]}
-    return await session.recoveries.PlanRecovery(PlanRecoveryRequest(choices=choices))
 
 
 async def load_images(session: Session, access: BackupRepository, recovery: Recovery) -> dict[str, str]:
@@ -146,32 +137,32 @@ async def _load(session: Session, access: BackupRepository, snapshot_id: str) ->
     return (await call).images[0].id
 
 
-async def restore_volumes(session: Session, recovery: Recovery, asked: Mapping[str, Sequence[str]]) -> list[str]:
+async def restore_volumes(session: Session, recovery: Recovery) -> list[str]:
     """Restore the volumes and return the failures. An unused volume without a backup causes only a warning."""
     failures = []
     names = {one.id: one.description.hostname for one in (await session.control.ListNodes(ListNodesRequest())).nodes}
-    replaced = {index for name, words in asked.items() if REPLACE in words for index in named(name, recovery)}
     for index, volume in enumerate(recovery.volumes):
         name = full_name(volume, recovery)
         if volume.done:
             continue
-        if not (volume.source or volume.service_ids or volume.HasField("last_backup_at")):
+        if not is_needed(volume):
             click.echo(f"Warning: volume {name}, which no service mounts, is not restored: {volume.problem}", err=True)
             continue
         try:
-            answer = await session.recoveries.RecoverVolume(
-                RecoverVolumeRequest(index=index, replace=index in replaced)
-            )
+            answer = await session.recoveries.RecoverVolume(RecoverVolumeRequest(index=index))
         except grpc.aio.AioRpcError as error:
             failures.append(f"volume {name}: {error.details()}")
             continue
         node = names.get(answer.volumes[index].node_id, "a new node")
+        reason = ", which is newer than any backup" if volume.automatic else ""
         if volume.source == LostVolume.SOURCE_BACKUP:
             click.echo(f"Volume {name} restored on {node} from backup {volume.snapshot_id[:8]}.")
+        elif volume.source == LostVolume.SOURCE_COPY:
+            click.echo(f"Volume {name} restored from its copy on {node}{reason}.")
         elif storage := unrestored_storage(volume):
             click.echo(f"Volume {name} {storage}.")
         elif volume.source == LostVolume.SOURCE_EXISTING:
-            click.echo(f"Volume {name} kept as it is on {node}.")
+            click.echo(f"Volume {name} kept as it is on {node}{reason}.")
         elif volume.source == LostVolume.SOURCE_EMPTY:
             click.echo(f"Volume {name} starts empty.")
     return failures

@@ -3,13 +3,14 @@
 import asyncio
 import copy
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 from flota.base.restic.access import ResticError
 from flota.base.restic.listing import volume_names
 from flota.base.restic.repository import Repository
+from flota.cli.recovery.catalog import Catalog
 from flota.client.formatting import decimal_size
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
 from flota.v1.image_references import ImageReference
@@ -25,6 +26,8 @@ class Contents:
     volumes: dict[str, list[BackupSnapshot]] = field(default_factory=dict)
     # Repository read errors by volume name.
     errors: dict[str, str] = field(default_factory=dict)
+    # Why nothing can be read from the target.
+    failure: str = ""
 
     def snapshots(self) -> Iterator[BackupSnapshot]:
         """Yield all swarm and volume snapshots."""
@@ -83,6 +86,33 @@ async def read_contents(access: BackupRepository) -> Contents:
 
     await asyncio.gather(*map(read, names))
     return found
+
+
+async def read_targets(targets: Mapping[str, BackupRepository], known: Mapping[str, Contents]) -> dict[str, Contents]:
+    """Return the contents of the targets by name, without reading those in `known` again."""
+
+    async def read(access: BackupRepository) -> Contents:
+        try:
+            found = await read_contents(access)
+        except ResticError as error:
+            return Contents([], failure=str(error))
+        # A share that is not mounted is an empty directory.
+        return (
+            found if any(found.snapshots()) else Contents([], failure=min(found.errors.values(), default="it is empty"))
+        )
+
+    names = sorted(targets.keys() - known.keys())
+    return {**dict(zip(names, await asyncio.gather(*(read(targets[name]) for name in names)), strict=True)), **known}
+
+
+def catalog_of(targets: Mapping[str, Contents], cluster_id: str) -> Catalog:
+    """Collect one swarm's volume backups from the contents of its targets."""
+    catalog = Catalog(lost_targets={name: one.failure for name, one in targets.items() if one.failure})
+    for target, contents in targets.items():
+        catalog.errors |= {name: f"target {target}: {why}" for name, why in contents.errors.items()}
+        for name, snapshots in contents.volumes.items():
+            catalog.add(target, name, snapshots, cluster_id)
+    return catalog
 
 
 async def is_in_use(access: BackupRepository, volumes: Iterable[str]) -> bool:

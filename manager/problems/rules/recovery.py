@@ -1,17 +1,15 @@
 """Problems of a swarm that `flota recover` has restored."""
 
-import shlex
-
 from flota.manager.problems.model import CRITICAL, SWARM, Code, Findings, View, whole_swarm
-from flota.specs.recovery import DRILL_HOLD
+from flota.specs.recovery import awaited_by, is_unfinished
 
 RECOVERY_UNFINISHED = Code(
     "recovery-unfinished",
     "backup",
     CRITICAL,
-    meaning="`flota recover` was interrupted, or could not restore the volume or image of a service. After an "
-    "interruption no service runs, and backups, schedules and notifications are suspended.",
-    remedy="Run `flota recover` again. It continues, and names what is missing and how to decide about it.",
+    meaning="`flota recover` has not reported success: it is running, was interrupted, or has failed. Until it starts "
+    "the services, backups, schedules and notifications are suspended.",
+    remedy="Run `flota recover` again, without options. It names what is missing, and how to decide about it.",
 )
 
 
@@ -21,16 +19,14 @@ def unfinished_recovery(view: View) -> Findings:
     if cluster is None or not cluster.HasField("recovery"):
         return
     recovery = cluster.recovery
-    reasons = {one.recovery_hold.reason for one in view.store.services if one.HasField("recovery_hold")}
-    awaited = sorted(one for one in reasons if not one.startswith(DRILL_HOLD))
-    if recovery.started and not awaited:
+    if not is_unfinished(recovery, view.store.services):
         return
-    words = ["flota", "recover", *(["--drill"] if recovery.drill else []), "--password-file", "FILE"]
-    if (target := view.store.backup_targets.by_name(recovery.target)) is not None:
-        words += ["--credentials-file", "CREDENTIALS"] if target.credentials_secret else []
-        words += ["--server-keys", "KEYS"] if target.server_keys else []
-    detail = f"services wait for {awaited[0]}" if recovery.started else "services and backups have not started"
-    command = shlex.join([*words, target.url if target is not None else "URL"])
-    yield RECOVERY_UNFINISHED.problem(
-        SWARM, f"the recovery of the swarm is unfinished: {detail}", f"remove the causes that it named; {command}"
-    )
+    if not recovery.started:
+        nodes = sorted({one.awaited_hostname for one in recovery.nodes if not one.replacement_id} - {""})
+        detail = f"it waits for node {', '.join(nodes)}" if nodes else "services and backups have not started"
+    elif awaited := awaited_by(view.store.services):
+        detail = f"services wait for {awaited[0]}"
+    else:
+        detail = "it has not confirmed that the services run"
+    fix = f"remove the causes that it named; flota recover{' --drill' if recovery.drill else ''}"
+    yield RECOVERY_UNFINISHED.problem(SWARM, f"the recovery of the swarm is unfinished: {detail}", fix)

@@ -65,7 +65,9 @@ class Copies(KeyedController[_Key]):
 
     def groups(self) -> list[plan.Group]:
         """All volumes that are to be copied."""
-        return list(plan.groups(self._store.services.by("copied", ANY_COPIED), self._store))
+        # A sync cycle would change the copies that a recovery has yet to choose from.
+        services = (one for one in self._store.services.by("copied", ANY_COPIED) if not one.HasField("recovery_hold"))
+        return list(plan.groups(services, self._store))
 
     async def run(self) -> None:
         """Runs until cancelled."""

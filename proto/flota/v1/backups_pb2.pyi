@@ -935,9 +935,33 @@ class PlanRecoveryRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class AwaitedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ACCESS_FIELD_NUMBER: _builtins.int
     REPLACEMENTS_FIELD_NUMBER: _builtins.int
     CHOICES_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
+    NODES_JOINED_FIELD_NUMBER: _builtins.int
+    nodes_joined: _builtins.bool
+    """No more nodes are awaited. A drill with one node then drops the constraints and reservations that need more."""
     @_builtins.property
     def access(self) -> Global___BackupRepository:
         """How the new nodes reach the recovery's target. It replaces the stored URL and credentials."""
@@ -948,7 +972,11 @@ class PlanRecoveryRequest(_message.Message):
 
     @_builtins.property
     def choices(self) -> _containers.MessageMap[_builtins.int, _recovery_pb2.LostVolume]:
-        """Keyed by index in Recovery.volumes. Each entry's source, problem, target and snapshot_id replace the stored values."""
+        """Keyed by index in Recovery.volumes. Each entry's choice of a source replaces the stored one."""
+
+    @_builtins.property
+    def awaited(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Maps the id of a lost node to the hostname of the replacement to wait for."""
 
     def __init__(
         self,
@@ -956,14 +984,59 @@ class PlanRecoveryRequest(_message.Message):
         access: Global___BackupRepository | None = ...,
         replacements: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         choices: _abc.Mapping[_builtins.int, _recovery_pb2.LostVolume] | None = ...,
+        awaited: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        nodes_joined: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "choices", b"choices", "replacements", b"replacements"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "awaited", b"awaited", "choices", b"choices", "nodes_joined", b"nodes_joined", "replacements", b"replacements"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PlanRecoveryRequest: _TypeAlias = PlanRecoveryRequest  # noqa: Y015
+
+@_typing.final
+class RecoveryTargets(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TargetsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___BackupRepository: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___BackupRepository | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TARGETS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def targets(self) -> _containers.MessageMap[_builtins.str, Global___BackupRepository]:
+        """By name. They are read-only."""
+
+    def __init__(
+        self,
+        *,
+        targets: _abc.Mapping[_builtins.str, Global___BackupRepository] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["targets", b"targets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoveryTargets: _TypeAlias = RecoveryTargets  # noqa: Y015
 
 @_typing.final
 class RecoverVolumeRequest(_message.Message):

@@ -565,6 +565,16 @@ class RecoveriesStub:
                 request_serializer=flota_dot_v1_dot_backups__pb2.StartRecoveredServicesRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_recovery__pb2.Recovery.FromString,
                 _registered_method=True)
+        self.GetRecoveryTargets = channel.unary_unary(
+                '/flota.v1.Recoveries/GetRecoveryTargets',
+                request_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_backups__pb2.RecoveryTargets.FromString,
+                _registered_method=True)
+        self.FinishRecovery = channel.unary_unary(
+                '/flota.v1.Recoveries/FinishRecovery',
+                request_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_recovery__pb2.Recovery.FromString,
+                _registered_method=True)
 
 
 class RecoveriesServicer:
@@ -592,6 +602,20 @@ class RecoveriesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetRecoveryTargets(self, request, context):
+        """How to read the swarm's targets, so that an unfinished recovery continues without options.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FinishRecovery(self, request, context):
+        """Ends the recovery. All other calls are refused afterwards.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RecoveriesServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -608,6 +632,16 @@ def add_RecoveriesServicer_to_server(servicer, server):
             'StartRecoveredServices': grpc.unary_unary_rpc_method_handler(
                     servicer.StartRecoveredServices,
                     request_deserializer=flota_dot_v1_dot_backups__pb2.StartRecoveredServicesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_recovery__pb2.Recovery.SerializeToString,
+            ),
+            'GetRecoveryTargets': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetRecoveryTargets,
+                    request_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+                    response_serializer=flota_dot_v1_dot_backups__pb2.RecoveryTargets.SerializeToString,
+            ),
+            'FinishRecovery': grpc.unary_unary_rpc_method_handler(
+                    servicer.FinishRecovery,
+                    request_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
                     response_serializer=flota_dot_v1_dot_recovery__pb2.Recovery.SerializeToString,
             ),
     }
@@ -693,6 +727,60 @@ class Recoveries:
             target,
             '/flota.v1.Recoveries/StartRecoveredServices',
             flota_dot_v1_dot_backups__pb2.StartRecoveredServicesRequest.SerializeToString,
+            flota_dot_v1_dot_recovery__pb2.Recovery.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetRecoveryTargets(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Recoveries/GetRecoveryTargets',
+            google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+            flota_dot_v1_dot_backups__pb2.RecoveryTargets.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FinishRecovery(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Recoveries/FinishRecovery',
+            google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
             flota_dot_v1_dot_recovery__pb2.Recovery.FromString,
             options,
             channel_credentials,

@@ -182,6 +182,10 @@ class RecoveriesStub:
     """Returns when the volume has been reported to the managers. Cancelling the call aborts the restore."""
     StartRecoveredServices: _grpc.UnaryUnaryMultiCallable[_backups_pb2.StartRecoveredServicesRequest, _recovery_pb2.Recovery]
     """Starts the services whose volumes and images are restored, and resumes backups, schedules and notifications."""
+    GetRecoveryTargets: _grpc.UnaryUnaryMultiCallable[_empty_pb2.Empty, _backups_pb2.RecoveryTargets]
+    """How to read the swarm's targets, so that an unfinished recovery continues without options."""
+    FinishRecovery: _grpc.UnaryUnaryMultiCallable[_empty_pb2.Empty, _recovery_pb2.Recovery]
+    """Ends the recovery. All other calls are refused afterwards."""
 
 @_typing.type_check_only
 class RecoveriesAsyncStub(RecoveriesStub):
@@ -195,6 +199,10 @@ class RecoveriesAsyncStub(RecoveriesStub):
     """Returns when the volume has been reported to the managers. Cancelling the call aborts the restore."""
     StartRecoveredServices: _aio.UnaryUnaryMultiCallable[_backups_pb2.StartRecoveredServicesRequest, _recovery_pb2.Recovery]  # type: ignore[assignment]
     """Starts the services whose volumes and images are restored, and resumes backups, schedules and notifications."""
+    GetRecoveryTargets: _aio.UnaryUnaryMultiCallable[_empty_pb2.Empty, _backups_pb2.RecoveryTargets]  # type: ignore[assignment]
+    """How to read the swarm's targets, so that an unfinished recovery continues without options."""
+    FinishRecovery: _aio.UnaryUnaryMultiCallable[_empty_pb2.Empty, _recovery_pb2.Recovery]  # type: ignore[assignment]
+    """Ends the recovery. All other calls are refused afterwards."""
 
 class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
     """The steps of `flota recover` after the swarm's state is restored. Each call is idempotent and returns the stored
@@ -223,6 +231,22 @@ class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_recovery_pb2.Recovery, _abc.Awaitable[_recovery_pb2.Recovery]]:
         """Starts the services whose volumes and images are restored, and resumes backups, schedules and notifications."""
+
+    @_abc_1.abstractmethod
+    def GetRecoveryTargets(
+        self,
+        request: _empty_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.RecoveryTargets, _abc.Awaitable[_backups_pb2.RecoveryTargets]]:
+        """How to read the swarm's targets, so that an unfinished recovery continues without options."""
+
+    @_abc_1.abstractmethod
+    def FinishRecovery(
+        self,
+        request: _empty_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_recovery_pb2.Recovery, _abc.Awaitable[_recovery_pb2.Recovery]]:
+        """Ends the recovery. All other calls are refused afterwards."""
 
 def add_RecoveriesServicer_to_server(servicer: RecoveriesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

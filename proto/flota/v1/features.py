@@ -96,6 +96,7 @@ PROTECTED_BACKUPS = Feature(6, "a backup that retention keeps")
 UNDONE_RESTORES = Feature(6, "undoing a restore")
 PROCESS_OPTIONS = Feature(6, "a variable, user, directory or entrypoint of a one-off task")
 TASK_COPIES = Feature(6, "copying files from or to a task")
+STORED_RECOVERY = Feature(6, "the stored options and the end of a recovery")
 ROLLOUTS = Feature(6, "the stored result of a change")
 
 

@@ -76,6 +76,8 @@ def test_the_guide_works_as_written(make_lab, tmp_path):
                 assert "recovery drill" in spare.exec(["flota", *command], check=False).stderr
             real = spare.exec(["flota", "recover", "--password-file", f"{home}/password", str(share)], check=False)
             assert "this swarm is a drill" in real.stderr
+            assert "is a drill that finished" in spare.exec(["flota", "recover", "--drill"], check=False).stderr
+            assert "recovery drill" in spare.flota("status")
     assert changes(share) == before
 
     for name in old.nodes:
@@ -118,10 +120,49 @@ def test_a_recovery_names_what_is_missing_and_continues_after_an_interruption(ma
     interrupted = new.exec([*recover, "--map", "m1=absent", "--timeout", "1s"], check=False, timeout=400)
     assert "node absent has not joined" in interrupted.stderr
     assert new.flota("task", "ls", "-q") == ""
-    incomplete = new.exec(recover, check=False, timeout=400)
+    assert "node absent has not joined" in new.exec(["flota", "recover", "--timeout", "1s"], check=False).stderr
+    incomplete = new.exec([*recover, "--map", "m1=m2"], check=False, timeout=400)
     assert incomplete.returncode == 1
     assert "volume saved: m2 has a volume of this name that is not from the chosen backup" in incomplete.stderr
     assert "volume unsaved: it has no backup" in incomplete.stderr
     assert new.flota("task", "ls", "-q") == ""
-    new.exec([*recover, "--volume", "saved=replace", "--volume", "unsaved=empty"], timeout=400)
+    new.exec(["flota", "recover", "--volume", "saved=replace", "--volume", "unsaved=empty"], timeout=400)
     assert new.flota("exec", "saved", "cat", "/data/table") == "orders\n"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_recovery_takes_the_newest_state_of_any_target_and_the_copies_on_a_surviving_node(make_lab, tmp_path):
+    lab = make_lab(1, 1)
+    old, survivor = lab.nodes.values()
+    (tmp_path / "password").write_text(PASSWORD)
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+        target(old, name, f"{tmp_path}/{name}")
+    mounts = []
+    for name in ("data", "wal"):
+        old.flota("volume", "create", "--node", "m1", name)
+        mounts += ["--mount", f"source={name},target=/{name},copies=2,every=2s,pause=20s"]
+    old.flota("service", "create", "--name", "db", *QUICK, *mounts, "busybox:latest", "sleep", "1d")
+    old.flota("exec", "db", "sh", "-c", "echo yesterday | tee /data/rows /wal/rows")
+    for name in ("second", "first"):
+        old.flota("volume", "backup", "create", "--to", name, "--pause", "30s", "data")
+    old.flota("backup", "create", "--to", "second")
+    old.flota("config", "create", "later", f"{tmp_path}/password")
+    old.flota("backup", "create", "--to", "first")
+    old.flota("exec", "db", "sh", "-c", "echo today | tee /data/rows /wal/rows")
+    copy = survivor.disk / "flota/volumes/wal.copy/_data/rows"
+    wait_until(lambda: copy.exists() and copy.read_text() == "today\n", "the copy", limit=120, step=0.5)
+    lab.kill("m1")
+    survivor.flota("swarm", "leave", "--force")
+
+    recover = ["recover", "--force", "--password-file", f"{tmp_path}/password", f"{tmp_path}/second"]
+    away = (tmp_path / "first").rename(tmp_path / "away")
+    plan = survivor.exec(["flota", *recover, "--dry-run"], timeout=400)
+    assert "target first cannot be read" in plan.stderr
+    assert re.search(r"data +from backup .* at second, taken .* ago", plan.stdout)
+    away.rename(tmp_path / "first")
+    output = survivor.flota(*recover, timeout=400)
+    assert "Volume data restored from its copy on w1" in output
+    assert survivor.flota("exec", "db", "cat", "/data/rows", "/wal/rows").split() == ["today", "today"]
+    assert "later" in survivor.flota("config", "ls")

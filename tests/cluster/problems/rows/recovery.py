@@ -30,5 +30,5 @@ def backup_that_cannot_be_read(scene):
     assert failed.returncode == 1, failed
     problem = yield
     pack.write_bytes(content)
-    scene.run_fix(problem, input="y\n", FILE=str(password))
+    scene.run_fix(problem)
     assert scene.flota("exec", "lost", "cat", "/data/file") == "content\n"

@@ -157,5 +157,5 @@ async def test_a_volume_on_a_device_is_reported_as_starting_with_the_devices_fil
     recovery.volumes.add(volume={"name": "data", "options": {"o": "bind", "device": "/srv"}}, source=source)
     session.control.ListNodes.return_value = ListNodesResponse()
     session.recoveries.RecoverVolume.return_value = recovery
-    assert await restore_volumes(session, recovery, {}) == []
+    assert await restore_volumes(session, recovery) == []
     assert capsys.readouterr().out == "Volume data starts with the files at /srv, if there are any.\n"

@@ -109,7 +109,7 @@ class Swarm(Cluster):
         """Simulate total loss: replace the state with a recovery's initial state, and add the new nodes n1 and n2."""
         data, catalog = b"".join(self.store.snapshot()()), Catalog()
         state = State.parse(data)
-        recovery = Recovery(backup_id="1", target="nas", drill=drill, nodes=state.lost_nodes())
+        recovery = Recovery(backup_id="1", target="nas", drill=drill, nodes=state.lost_nodes(), began_at={})
         recovery.volumes.extend(lost_volumes(state, dict.fromkeys(backed_up, False)))
         for name in backed_up:
             catalog.add("nas", name, [SNAPSHOT], "")
@@ -179,12 +179,19 @@ async def test_a_service_starts_only_when_the_replacement_node_has_all_its_volum
         assert (len(swarm.places("web")), swarm.places("db")) == (1, [])
         assert swarm.service("db").waits_for == "the recovery of volume wal"
         assert await swarm.is_unfinished()
+        with pytest.raises(FailedPrecondition, match="has started all services"):
+            await swarm.calls.FinishRecovery(Empty(), None)
         await swarm.restore(1)
         await swarm.start()
         assert swarm.places("db") == [(1, "n2")]
-        assert not await swarm.is_unfinished()
+        assert await swarm.is_unfinished()
         with pytest.raises(FailedPrecondition, match="recovered and in use"):
             await swarm.calls.PlanRecovery(PlanRecoveryRequest(choices={0: {"source": LostVolume.SOURCE_EMPTY}}), None)
+        await swarm.calls.FinishRecovery(Empty(), None)
+        assert not await swarm.is_unfinished()
+        for call in (swarm.start(), swarm.restore(0), swarm.calls.GetRecoveryTargets(Empty(), None)):
+            with pytest.raises(FailedPrecondition, match="has finished"):
+                await call
 
 
 @in_virtual_time
@@ -437,6 +444,7 @@ async def test_a_drill_does_not_touch_external_systems(swarm):
         [task] = swarm.store.tasks
         assert not task.HasField("log_driver")
     assert repository_of(swarm.store, swarm.store.backup_targets.by_name("nas"), "").read_only
+    await swarm.calls.FinishRecovery(Empty(), None)
     assert not resumed.done()
     assert not await swarm.is_unfinished()
     await cancel(resumed)

@@ -1,0 +1,178 @@
+"""Which data a recovery chooses when the swarm's state, the backups and the surviving nodes differ."""
+
+import io
+
+import pytest
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from flota.base.wall_time import wall_time
+from flota.cli.failures import BadFlag
+from flota.cli.recovery.backup_selection import choose_sources
+from flota.cli.recovery.catalog import Catalog
+from flota.cli.recovery.decisions import ask
+from flota.cli.recovery.evidence import plan_recovery
+from flota.cli.recovery.inventory import State
+from flota.cli.recovery.run import why_outdated
+from flota.specs.syntax.mounts import parse_mount
+from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
+from flota.v1.objects_pb2 import Cluster, Node, Service, VolumeHome
+from flota.v1.recovery_pb2 import LostVolume
+
+CREATED, STATE_AT = 5, 100
+
+
+class Loss:
+    """A swarm whose service `db` had its volumes on m1 when the state was backed up."""
+
+    def __init__(self, *names):
+        db = Service(id="db", spec={"annotations": {"name": "db"}, "replicated": {"replicas": 1}})
+        db.spec.task.container.mounts.extend(parse_mount(f"source={one},target=/x") for one in names)
+        lineage = {"created_at": {"seconds": CREATED}, "epoch": 1, "generation": 1}
+        names = [one.replace("{{.Task.Slot}}", "1") for one in names]
+        homes = [VolumeHome(name=one, node_id="m1", epoch=1, lineage=lineage) for one in names]
+        self.state, self.catalog = State(Cluster(), {}, {"db": db}, [], homes, [], [], {}), Catalog(nodes=[])
+
+    def back_up(self, id, at, volume="data", target="nas", created=CREATED, **fields):
+        origin = Timestamp(seconds=created).ToJsonString()
+        made = BackupSnapshot(
+            id=id, time={"seconds": at}, origin=origin, epoch=1, generation=at, size_bytes=9, **fields
+        )
+        self.catalog.add(target, volume, [made], "")
+
+    def survive(self, hostname, name, generation, epoch=1, created=CREATED):
+        volume = {"name": name, "is_copy": name.endswith(".copy"), "created_at": {"seconds": created}}
+        volume |= {"epoch": epoch, "generation": generation}
+        self.catalog.nodes.append(Node(id=hostname, description={"hostname": hostname, "volumes": [volume]}))
+
+    def plan(self, drill=False, **asked):
+        asked = {name: [word] for name, word in asked.items()}
+        return plan_recovery(self.state, Timestamp(seconds=STATE_AT), self.catalog, asked, drill)
+
+    def sources(self, **options):
+        return [one.snapshot_id or one.holder_id or one.problem for one in self.plan(**options).volumes]
+
+
+@pytest.fixture
+def loss():
+    loss = Loss("data")
+    loss.back_up("a", 10)
+    return loss
+
+
+@pytest.mark.parametrize("fields", [{}, {"users": {"services": ["db"]}}], ids=["0.3.0", "with services"])
+def test_a_volume_that_may_have_been_abandoned_needs_a_decision(loss, fields):
+    loss.back_up("b", 110, "data2", **fields)
+    problem, other = loss.sources()
+    assert "data2" in problem
+    assert (problem.partition(": decide with ")[2], other) == ("--volume data=a", "b")
+    assert loss.sources(data="a") == ["a", "b"]
+
+
+def test_a_later_backup_shows_which_services_the_state_gets_wrong(loss):
+    loss.back_up("b", 110, "spare", users={})
+    assert loss.sources() == ["a", "b"]
+    loss.back_up("c", 120, "spare", users={"services": ["new"]})
+    assert loss.sources()[0] == "a"
+    assert "service new later mounted volume spare" in loss.sources()[1]
+    loss.back_up("d", 130, users={})
+    assert "service db later did not mount it" in loss.sources()[0]
+
+
+def test_the_volume_of_an_added_slot_is_no_conflict():
+    loss = Loss("data-{{.Task.Slot}}")
+    loss.back_up("a", 10, "data-1")
+    loss.back_up("b", 110, "data-2", users={"services": ["db"]})
+    assert loss.sources() == ["a", "b"]
+
+
+def test_data_that_a_restore_in_place_has_rolled_back_does_not_return(loss):
+    loss.back_up("bad", 20)
+    loss.state.statuses.append(BackupStatus(target="nas", volume="data", last={"time": {"seconds": 20}}))
+    [home] = loss.state.homes
+    home.epoch = 2
+    home.restore.swaps.add(name="data", restored="data.restored-a", kept="data.replaced-19700101-000030-abcd")
+    assert loss.sources() == ["a"]
+    loss.survive("w1", "data.copy", 25)
+    assert "given up: decide with --volume data=copy or --volume data=a" in loss.sources()[0]
+    loss.back_up("after", 40)
+    assert loss.sources() == ["after"]
+    home.restore.active = True
+    assert "was being restored" in loss.sources()[0]
+
+
+def test_the_backup_of_a_removed_namesake_needs_a_decision(loss):
+    loss.state.homes[0].lineage.created_at.seconds = 50
+    assert "its data was replaced" in loss.sources()[0]
+    earlier = {"volume": {"name": "data"}, "node_id": "m1", "done": True, "snapshot_id": "a"}
+    loss.state.cluster.recovery.volumes.add(**earlier)
+    assert loss.sources() == ["a"]
+
+
+def test_a_lost_target_needs_no_decision_but_a_backup_missing_from_a_readable_one_does(loss):
+    loss.state.statuses.append(BackupStatus(target="first", volume="data", last={"time": {"seconds": 20}}))
+    assert "is missing" in loss.sources()[0]
+    loss.catalog.lost_targets["first"] = "no route"
+    assert loss.sources() == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("survivor", "expected"),
+    [
+        (("data.copy", 9), "a"),
+        (("data.copy", 10), "w1"),
+        (("data", 10), "w1"),
+        (("data.copy", 99, 1, CREATED - 1), "a"),
+        (("data.copy", 9, 2), "--volume data=copy or --volume data=a"),
+        (("data.copy", 1, 1, 200), "--volume data=copy or --volume data=a"),
+        (("data", 9), "--volume data=keep or --volume data=replace"),
+        (("data", 99, 1, 200), "--volume data=keep or --volume data=replace"),
+    ],
+)
+def test_surviving_data_is_used_only_if_it_is_known_to_be_newer(loss, survivor, expected):
+    loss.survive("w1", *survivor)
+    assert loss.sources()[0].rpartition("decide with ")[2] == expected
+
+
+def test_nodes_that_join_change_automatic_choices_but_not_the_users(loss):
+    plans = [loss.plan(), loss.plan(data="copy"), loss.plan(data="a")]
+    loss.survive("w1", "data.copy", 12)
+    loss.survive("w2", "data.copy", 11)
+    for plan in plans:
+        choose_sources(plan, loss.catalog, {})
+    assert [one.volumes[0].holder_id for one in plans] == ["w1", "w1", ""]
+
+
+def test_a_copy_is_not_combined_with_a_backup_of_its_set():
+    loss = Loss("data", "wal")
+    loss.back_up("d", 10, set_id="1", other_volumes=["wal"])
+    loss.back_up("w", 10, "wal", set_id="1", other_volumes=["data"])
+    loss.survive("w1", "data.copy", 11)
+    assert not any(one.source for one in loss.plan().volumes)
+    assert loss.sources(wal="w") == ["d", "w"]
+    loss.survive("w1", "wal.copy", 11)
+    assert loss.sources() == ["w1", "w1"]
+
+
+def test_a_drill_uses_only_backups(loss):
+    loss.survive("w1", "data.copy", 11)
+    assert loss.sources(drill=True) == ["a"]
+    with pytest.raises(BadFlag, match="a drill tests only backups"):
+        loss.plan(drill=True, data="keep")
+
+
+def test_a_drill_is_not_continued_with_outdated_restores(loss):
+    drill, now = loss.plan(drill=True), int(wall_time())
+    drill.volumes[0].done, drill.began_at.seconds = True, now - 2 * 86400
+    assert "more than a day" in why_outdated(drill, loss.catalog)
+    drill.began_at.seconds = now - 60
+    assert why_outdated(drill, loss.catalog) == ""
+    loss.back_up("b", now)
+    assert "newer backup" in why_outdated(drill, loss.catalog)
+
+
+@pytest.mark.parametrize(("typed", "sources"), [("\n", []), ("wrong\ncopy\n", [LostVolume.SOURCE_COPY])])
+def test_the_user_is_asked_until_the_answer_is_valid_or_empty(loss, monkeypatch, typed, sources):
+    loss.survive("w1", "data.copy", 9, 2)
+    monkeypatch.setattr("sys.stdin", io.StringIO(typed))
+    plan = loss.plan()
+    assert [one.source for one in ask(plan.volumes[0], plan, loss.catalog).values()] == sources
