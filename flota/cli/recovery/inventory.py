@@ -182,6 +182,10 @@ def _trace(lost: LostVolume, state: State) -> None:
         lost.restored_from = swap.restored.partition(f"{home.name}.restored-")[2]
         if began := re.search(r"(\d{8}-\d{6})-\w+$", swap.kept):
             lost.restored_at.FromDatetime(datetime.strptime(f"{began[1]}Z", "%Y%m%d-%H%M%S%z") + timedelta(seconds=1))
+        # Another target may have got a backup of the former data while the restore was downloading.
+        unsaved = (one.last.time for one in state.statuses if one.unsaved_restore and one.volume == home.name)
+        ends = [time.ToNanoseconds() + 1 for time in unsaved]
+        lost.restored_at.FromNanoseconds(max([lost.restored_at.ToNanoseconds(), *ends]))
         if home.restore.active:
             lost.conflict = f"it was being restored in place from {lost.restored_from or swap.restored}"
 

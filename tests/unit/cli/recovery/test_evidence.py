@@ -92,6 +92,10 @@ def test_data_that_a_restore_in_place_has_rolled_back_does_not_return(loss):
     home.epoch = 2
     home.restore.swaps.add(name="data", restored="data.restored-a", kept="data.replaced-19700101-000030-abcd")
     assert loss.sources() == ["a"]
+    loss.back_up("meanwhile", 35, target="offsite")
+    last = {"time": {"seconds": 35}}
+    loss.state.statuses.append(BackupStatus(target="offsite", volume="data", last=last, unsaved_restore="abcd"))
+    assert loss.sources() == ["a"]
     loss.survive("w1", "data.copy", 25)
     assert "given up: decide with --volume data=copy or --volume data=a" in loss.sources()[0]
     loss.back_up("after", 40)
