@@ -12,7 +12,6 @@ from typing import Any
 import click
 
 from flota.cli.failures import BadFlag
-from flota.specs.errors import did_you_mean
 
 _BY_PREFIX = ("id", "name", "route", "run", "image", "url")
 
@@ -29,6 +28,8 @@ class Filters:
             if not equals:
                 raise BadFlag(f"invalid --filter {text!r}: KEY=VALUE is needed, KEY one of {', '.join(known)}")
             if key not in known:
+                from flota.specs.errors import did_you_mean
+
                 raise BadFlag(
                     f"invalid --filter {text!r}: {key!r} is not one of {', '.join(known)}{did_you_mean(key, known)}"
                 )
@@ -82,6 +83,8 @@ class Filters:
         """Raise BadFlag when a value for `key` is not allowed."""
         for value in self.get(key):
             if value.lower() not in allowed:
+                from flota.specs.errors import did_you_mean
+
                 raise BadFlag(
                     f"invalid --filter {f'{key}={value}'!r}: one of {', '.join(allowed)} is needed"
                     f"{did_you_mean(value, allowed)}"
