@@ -7,7 +7,7 @@ from typing import Any, TextIO
 
 import click
 
-from flota.cli.arguments.options import force_option, timeout_option
+from flota.cli.arguments.options import force_option, format_option, timeout_option
 from flota.cli.commands.backup import checked_options, restore_options
 from flota.cli.commands.backup_remote import access_of, access_options
 from flota.cli.failures import BadFlag, CommandFailed
@@ -45,6 +45,7 @@ from flota.cli.session import Session, talks
 @force_option
 @timeout_option
 @restore_options
+@format_option
 @click.argument("url", required=False)
 @talks
 async def recover(
@@ -63,6 +64,7 @@ async def recover(
     listen_addr: str | None,
     data_path_addr: str | None,
     unlock_key_file: TextIO | None,
+    form: str | None,
     **files: Any,
 ) -> None:
     """Recover a swarm that has lost all its nodes from the backup target at URL. Run it on a machine outside any swarm.
@@ -77,6 +79,8 @@ async def recover(
     if not (url and files["password_file"]) and (url or any(files.values())):
         raise click.UsageError("URL and --password-file are needed together")
     access = access_of(url, **files) if url else None
+    if form and not dry_run:
+        raise BadFlag("--format goes with --dry-run")
     options = checked_options(advertise_addr, listen_addr, data_path_addr)
     request = run.Request(
         access,
@@ -90,6 +94,7 @@ async def recover(
         dry_run,
         force,
         stall_timeout,
+        form,
     )
     try:
         await run.recover(session, request)

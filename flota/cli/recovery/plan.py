@@ -193,11 +193,14 @@ def _dated(backup: BackupSnapshot, target: str) -> str:
     return f"backup {described(backup)}{f' at {target}' if target else ''}, taken {since(backup.time).lower()}"
 
 
-def print_plan(plan: Plan, mapping: Mapping[str, str]) -> None:
+def print_plan(plan: Plan, mapping: Mapping[str, str], form: str | None = None) -> None:
     """Print the plan. `mapping` maps the IDs of lost nodes to the hostnames of their replacements."""
     recovery, state = plan.recovery, plan.state
     kind = "drill" if recovery.drill else "recovery"
-    click.echo(f"Plan for the {kind} of swarm {state.cluster.id} from {_dated(plan.backup, recovery.state_target)}:\n")
+    click.echo(
+        f"Plan for the {kind} of swarm {state.cluster.id} from {_dated(plan.backup, recovery.state_target)}:\n",
+        err=bool(form),
+    )
     rows = [
         ("node", one.hostname, f"replaced by {mapping[one.id]}" if one.id in mapping else "removed")
         for one in recovery.nodes
@@ -212,7 +215,9 @@ def print_plan(plan: Plan, mapping: Mapping[str, str]) -> None:
         lacking = [one.volume.name for one in recovery.volumes if service.id in one.service_ids and not one.source]
         rows.append(("service", service.spec.annotations.name, f"waits for {lacking[0]}" if lacking else "restored"))
     fields = ("Kind", "Name", "Action")
-    print_rows([Column(one, one.upper()) for one in fields], (dict(zip(fields, row, strict=True)) for row in rows))
-    click.echo()
+    print_rows(
+        [Column(one, one.upper()) for one in fields], (dict(zip(fields, row, strict=True)) for row in rows), form
+    )
+    click.echo(err=bool(form))
     for warning in plan.warnings:
         click.echo(f"Warning: {warning}", err=True)

@@ -54,6 +54,7 @@ class Request:
     dry_run: bool
     force: bool
     stall_timeout: float | None
+    form: str | None = None
 
 
 async def recover(session: Session, request: Request) -> None:
@@ -100,7 +101,7 @@ async def _begin(session: Session, request: Request, own: NodeDescription) -> di
         lost.awaited_hostname = awaited.get(lost.id, "")
     mapping = steps.planned_mapping(recovery, request.nodes, own.hostname)
     plan.warnings.extend(obstacles(plan, mapping, own))
-    print_plan(plan, mapping)
+    print_plan(plan, mapping, request.form)
     if request.dry_run:
         return plan.targets
     warning = _DRILL if request.drill else "This machine becomes the swarm's only manager. No lost node can return."

@@ -53,7 +53,6 @@ ACTIONS = """
 def test_every_report_and_preview_has_format_json() -> None:
     acts = {name for name in COMMANDS if name.split()[-1] in ACTIONS.split()} | {"monitoring export"}
     reports = [name for name, one in COMMANDS.items() if name not in acts or "--dry-run" in options(one)]
-    reports.remove("recover")
     assert lacking(reports, "--format") == []
     assert [name for name in reports if "json" not in options(COMMANDS[name])["--format"].help.lower()] == []
 
