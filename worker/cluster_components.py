@@ -41,6 +41,7 @@ from flota.worker.local_failure_detection import Autonomy
 from flota.worker.logs import LogPublisher, TaskLog
 from flota.worker.logs.archive import Archive
 from flota.worker.logs.entries import AccessParser
+from flota.worker.node_checks import NodeChecks
 from flota.worker.runtime import cdi
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.saved_conditions import SavedConditions
@@ -138,6 +139,7 @@ class Enrolment:
         self._listeners: dict[str, tuple[str, int]] = {}
         self._watch_listeners = partial(watch_listeners, self.identity.directory, self._listeners)
         self._check_ports = partial(network.listeners.run, partial(_serving, tasks), self.description.refresh_soon)
+        self._node_checks = NodeChecks(state, run, tasks, runtime.memory, network.ingress)
         self._stack = AsyncExitStack()
 
     async def start(self) -> None:
@@ -174,6 +176,8 @@ class Enrolment:
             asyncio.create_task(lasting(self.autonomy.probe_data_path, "probes of the data path")),
             asyncio.create_task(lasting(self._check_ports, "checks of the tasks' ports")),
             asyncio.create_task(lasting(self._reverse_proxy.check_proxy, "checks of the reverse proxy")),
+            asyncio.create_task(lasting(self._reverse_proxy.check_routes, "checks of the routes' requests")),
+            asyncio.create_task(lasting(self._node_checks.run, "checks of disks, connections and OOM kills")),
             asyncio.create_task(lasting(self._watch_listeners, "checks of the listeners' certificates")),
             asyncio.create_task(lasting(self._addresses.run, "floating addresses")),
             asyncio.create_task(lasting(self._renew_leases, "leases of tasks")),

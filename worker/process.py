@@ -64,6 +64,7 @@ from flota.worker.calls.upgrades import UpgradeServicer
 from flota.worker.cluster_components import Enrolment
 from flota.worker.container_metrics import ContainerMetrics, Observer
 from flota.worker.disk.guard import DiskGuard
+from flota.worker.disk.spare_space import SpareSpace
 from flota.worker.disk.usage_scan import Survey
 from flota.worker.engine_events import RecordEvent
 from flota.worker.engine_metrics import EngineMetrics
@@ -202,6 +203,7 @@ class Worker:
         self._attachments = NetworkAttachments(self._attach_network, self._report)
         self._bridges = Bridges(state / "networks", self._network, self._attachments, self._network.occupied)
         self._journal = Journal(state / "worker" / "journal")
+        self._spare = SpareSpace(state / "worker" / "spare")
         parts = TaskDependencies(
             self._images,
             self._runtime,
@@ -211,6 +213,7 @@ class Worker:
             self._credentials,
             dialer=self._network,
             listeners=self._network,
+            free_spare_space=self._spare.release_if_needed,
         )
         self._leases = Leases(lambda: self._runtime.watchdogs)
         self.log_archive = Archive(state / "log-archive")
@@ -248,7 +251,9 @@ class Worker:
         await self._serve(stack)
         stack.push_async_callback(cancel, asyncio.create_task(lasting(self.log_archive.run, "the archive of logs")))
         state = Path(self.config.state_directory)
-        guard = DiskGuard(state, self.disk_survey, self._tasks, self._images.free_up_space, self.log_archive)
+        guard = DiskGuard(
+            state, self.disk_survey, self._tasks, self._images.free_up_space, self.log_archive, self._spare
+        )
         stack.push_async_callback(cancel, asyncio.create_task(lasting(guard.run, "watching the free disk space")))
         stack.push_async_callback(self._end_enrolment)
         stack.push_async_callback(self._announce_restart)

@@ -31,10 +31,14 @@ MAX_TRACKED = 1000
 MAX_TEXT_LENGTH = 300
 # The suffix of a BALANCER_LOSS subject whose port belongs to the reverse proxy instead of a service.
 OF_REVERSE_PROXY = "of the reverse proxy"
+# In any other BALANCER_LOSS subject, the words before the service's name.
+OF_SERVICE = " of service "
+# The FILE_SYSTEM_FULL subject for the disk that decides about node pressure. Other subjects are paths.
+STATE_DIRECTORY = "the state directory"
 
 
 class Code(StrEnum):
-    """The kinds of conditions. Each value is also the code of a problem."""
+    """The kinds of conditions. Each value except FILE_SYSTEM_FULL is also the code of a problem."""
 
     NETWORK_NOT_APPLIED = "network-not-applied"
     COMPONENT_FAILING = "node-component-failing"
@@ -48,6 +52,14 @@ class Code(StrEnum):
     BALANCER_LOSS = "load-balancer-loss"
     PROXY_DOWN = "proxy-down"
     DISK_FULL = "node-disk-full"
+    FILE_SYSTEM_FULL = "file-system-full"
+    DISK_READ_ONLY = "node-disk-read-only"
+    FIREWALL_DROPS = "node-firewall-drops"
+    CONNECTION_TABLE_FULL = "node-connection-table-full"
+    NAME_SERVER_DOWN = "name-server-down"
+    ROUTE_FAILING = "route-failing"
+    TASK_NOT_ACCEPTING = "task-not-accepting"
+    TASK_OOM_KILLS = "task-oom-kills"
 
 
 @dataclass
@@ -57,6 +69,8 @@ class _Entry:
     expires_at: float
     cause: str
     cause_at: float
+    degraded: bool = False
+    service_id: str = ""
 
     def is_listed(self, now: float) -> bool:
         return self.is_confirmed and self.listed_from <= now
@@ -74,12 +88,21 @@ class Conditions:
         self._carried_until = 0.0
 
     def report(
-        self, code: Code, subject: str, cause: str, *, after: float = PERSISTENCE, ttl: float = math.inf
+        self,
+        code: Code,
+        subject: str,
+        cause: str,
+        *,
+        after: float = PERSISTENCE,
+        ttl: float = math.inf,
+        degraded: bool = False,
+        service_id: str = "",
     ) -> None:
         """Record a failure. The condition is listed `after` seconds from the first report, unless it is cleared first.
 
         A caller that cannot observe recovery passes `ttl`. The condition then expires `ttl` seconds after the last
-        report, and is listed only if the failure recurs later than `after` seconds.
+        report, and is listed only if the failure recurs later than `after` seconds. NodeCondition explains
+        `degraded` and `service_id`.
         """
         now = self._clock()
         with self._lock:
@@ -89,8 +112,9 @@ class Conditions:
             if entry is None or entry.expires_at <= now:
                 entry = self._entries[code, subject] = _Entry(now + after, ttl == math.inf, now + ttl, cause, now)
             entry.expires_at = now + ttl
-            if not entry.is_listed(now) or now - entry.cause_at >= CAUSE_INTERVAL:
+            if not entry.is_listed(now) or now - entry.cause_at >= CAUSE_INTERVAL or degraded != entry.degraded:
                 entry.cause, entry.cause_at = cause, now
+                entry.degraded, entry.service_id = degraded, service_id
             entry.is_confirmed |= entry.listed_from <= now
 
     def clear(self, code: Code, subject: str) -> None:
@@ -130,7 +154,13 @@ class Conditions:
         with self._lock:
             self._entries = {key: entry for key, entry in self._entries.items() if entry.expires_at > now}
             found = [
-                NodeCondition(code=code, subject=_shortened(subject), cause=_shortened(entry.cause))
+                NodeCondition(
+                    code=code,
+                    subject=_shortened(subject),
+                    cause=_shortened(entry.cause),
+                    degraded=entry.degraded,
+                    service_id=entry.service_id,
+                )
                 for (code, subject), entry in self._entries.items()
                 if entry.is_listed(now)
             ]
@@ -148,7 +178,13 @@ def limited(conditions: Iterable[NodeCondition]) -> list[NodeCondition]:
         by_code.setdefault(condition.code, []).append(condition)
     in_turns = (one for one in chain.from_iterable(zip_longest(*by_code.values())) if one is not None)
     return [
-        NodeCondition(code=_shortened(one.code), subject=_shortened(one.subject), cause=_shortened(one.cause))
+        NodeCondition(
+            code=_shortened(one.code),
+            subject=_shortened(one.subject),
+            cause=_shortened(one.cause),
+            degraded=one.degraded,
+            service_id=_shortened(one.service_id),
+        )
         for one in sorted(islice(in_turns, MAX_LISTED), key=_key)
     ]
 

@@ -20,6 +20,7 @@ from flota.reverse_proxy.admin import HAProxyError
 from flota.reverse_proxy.certificates import last_change
 from flota.reverse_proxy.configuration import Configuration, configuration, with_other_tasks
 from flota.reverse_proxy.dashboard_relay import Relay
+from flota.reverse_proxy.failing_routes import watch_routes
 from flota.reverse_proxy.haproxy import MISSING, Proxy, installed, owner, refusal
 from flota.reverse_proxy.metrics import ProxyMetrics, statistics
 from flota.reverse_proxy.model import Model, State, Target
@@ -160,6 +161,16 @@ class ReverseProxy:
     async def check_proxy(self) -> None:
         """Report an HAProxy that runs but does not answer. Runs until cancelled."""
         await check_proxy(self._network.inside, self._serving_process)
+
+    async def check_routes(self) -> None:
+        """Report routes whose requests mostly fail. Runs until cancelled."""
+        await watch_routes(self._proxy.directory / "admin", self._serving_process, self._served_targets)
+
+    def _served_targets(self) -> Sequence[Target]:
+        if self._made is None:
+            return ()
+        (state, _), _ = self._made
+        return state.targets
 
     def _serving_process(self) -> int:
         return self._proxy.pid if self._has_routes and self._proxy.pid and not self.trouble else 0

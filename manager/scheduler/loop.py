@@ -41,7 +41,7 @@ from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_one_off
-from flota.v1.types_pb2 import NodeAvailability, PlacementStrategy, TaskState
+from flota.v1.types_pb2 import Mount, NodeAvailability, PlacementStrategy, TaskState
 from flota.v1.volume_moves import outlasts_drain
 
 _log = structlog.get_logger("scheduler")
@@ -345,6 +345,9 @@ class Scheduler(WatchLoop):
     def _demand_of(self, task: Task, strategy: "PlacementStrategy.ValueType" = SPREAD) -> Demand:
         demand = self._affinities.of(task, Demand.of(task, strategy, self._tables.networks.get))
         demand = homes.bound(demand, task, self._tables)
+        if is_one_off(task) and any(mount.type == Mount.TYPE_VOLUME for mount in task.spec.container.mounts):
+            # Its command may be the one that frees the disk, and another node would have other data.
+            demand = replace(demand, despite_pressure=True)
         return avoiding(demand, self._avoided_by(task))
 
     def _avoided_by(self, task: Task) -> frozenset[str]:

@@ -1,4 +1,4 @@
-"""Finds the local tasks that do not listen on the target port of a route or a published port.
+"""Finds the local tasks that do not listen on the target port of a route or a published port, or accept nothing there.
 
 The check reads each task's listening sockets from the kernel, so programs see no connection. Every node checks its own
 tasks, whether or not it runs the reverse proxy.
@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 import structlog
 
+from flota.base import conditions
+from flota.base.conditions import Code
 from flota.overlay.addresses import task_namespace
 from flota.overlay.desired_state import DesiredState
 from flota.overlay.errors import OverlayError
@@ -27,6 +29,8 @@ INTERVAL, _MAX_FAILURES = 5.0, 3
 _MAX_URGENT, _MAX_ROUTINE = 16, 8
 # This many consecutive ports count as a range. Programs such as passive FTP servers open such ports on demand.
 _MIN_RANGE = 3
+# Seconds for which a full queue stays reported. It must outlast the loss that it causes in all nodes' load balancers.
+_FULL_QUEUE_TTL = 30.0
 
 
 class _Expected(NamedTuple):
@@ -48,6 +52,8 @@ class ListenerCheck:
         self.closed_published: dict[str, int] = {}
         # Consecutive failed checks of each task. The task that was checked least recently comes first.
         self._failures: dict[str, int] = {}
+        # Consecutive checks in which a task had a full accept queue.
+        self._full: dict[str, int] = {}
 
     def restore(self, routed: Mapping[str, int], published: Mapping[str, int]) -> None:
         """Start with the results of the previous worker."""
@@ -70,8 +76,10 @@ class ListenerCheck:
         for task_id in self._failures.keys() - tasks.keys():
             self._record(task_id, 0, 0)
             del self._failures[task_id]
-        urgent = [*(tasks.keys() - self._failures.keys()), *(one for one, count in self._failures.items() if count)]
-        routine = [one for one, count in self._failures.items() if not count]
+            self._full.pop(task_id, None)
+        failing = {one: count or one in self._full for one, count in self._failures.items()}
+        urgent = [*(tasks.keys() - failing.keys()), *(one for one in failing if failing[one])]
+        routine = [one for one in failing if not failing[one]]
         for task_id in urgent[:_MAX_URGENT] + routine[:_MAX_ROUTINE]:
             self._record(task_id, *await self._closed_ports(tasks[task_id]))
 
@@ -85,10 +93,23 @@ class ListenerCheck:
         except (OverlayError, OSError) as error:
             _log.debug("cannot list the listeners of a task", task=task.id, reason=str(error))
             return 0, 0
+        full = {one.port for one, is_full in found.items() if is_full}
+        self._record_queues(task, full & {*expected.routed, *expected.published})
         routed, published = (
             _first_closed(ports, found, expected.addresses) for ports in (expected.routed, expected.published)
         )
         return routed, published
+
+    def _record_queues(self, task: Task, full_ports: Collection[int]) -> None:
+        before = self._full.pop(task.id, 0)
+        if not full_ports:
+            return
+        self._full[task.id] = before + 1
+        if self._full[task.id] >= _MAX_FAILURES:
+            cause = f"task {task.id[:12]} does not accept the connections that wait at port {min(full_ports)}"
+            conditions.report(
+                Code.TASK_NOT_ACCEPTING, task.id, cause, after=0, ttl=_FULL_QUEUE_TTL, service_id=task.service_id
+            )
 
     def _expected(self, task: Task) -> _Expected:
         ingress = self._wanted.ingress()

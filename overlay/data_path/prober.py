@@ -4,6 +4,7 @@ Two kinds of full-size probes together cover the path of a request, for both IP 
 
     paths      ICMP echoes to tasks of other nodes. On the ingress network they start in its namespace, like
                connections from published ports and the reverse proxy; on other networks, in a task of this node.
+               Small echoes find a loss of a few percent, and TCP probes (IPv4) find faulty checksum offload.
     balancers  TCP SYNs to a published port or the reverse proxy of this node, and ICMP echoes to a virtual address. One
                probe is sent per backend task, so the balancer's round robin ends up in the same position.
 
@@ -15,7 +16,7 @@ it recovers (loss.py). This module never reroutes traffic; overlay/liveness does
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -25,9 +26,9 @@ import structlog
 from flota.base import conditions
 from flota.base.conditions import Code
 from flota.overlay.addresses import task_namespace, version_of
-from flota.overlay.data_path.loss import Burst, LossHistory
+from flota.overlay.data_path.loss import TRAIN_SIZE, Burst, LossHistory, PathHistory, PathResult
 from flota.overlay.data_path.sampling import MIN_PATHS, Paths, Sampler
-from flota.overlay.data_path.sending import send_echoes, send_syns
+from flota.overlay.data_path.sending import Round
 from flota.overlay.desired_state import DesiredState
 from flota.overlay.diagnostics.echo import Echo
 from flota.overlay.errors import OverlayError
@@ -50,7 +51,12 @@ Ready = Mapping[str, Mapping[str, NetworkPeer]]
 # Seconds between samples, and between bursts to suspects.
 INTERVAL, _BURST_INTERVAL = 10.0, 4.0
 _BURST_SIZE = 5
-_MAX_SUSPECTS = 8
+# Limits of suspects, and of those that also get trains of small echoes.
+_MAX_SUSPECTS, _MAX_TRAINS = 8, 2
+# A sample has at least this many echoes, so that it is likely to notice a loss of a few percent.
+_MIN_ECHOES = 28
+# The TCP probes of one sample, for each network.
+_MAX_CONNECTIONS = 16
 # Limits of one sample: balancers of services, and probes to each of them.
 _MAX_BALANCERS, _MAX_BACKENDS = 6, 16
 
@@ -80,7 +86,7 @@ class _SuspectPath:
     """A suspect path to a node. It is probed through the task that lost a probe, for as long as that task is ready."""
 
     target: _Target
-    history: LossHistory = field(default_factory=LossHistory)
+    history: PathHistory = field(default_factory=PathHistory)
 
 
 class DataPathProber:
@@ -149,6 +155,7 @@ class DataPathProber:
                 sources[network_id],
                 [target for target in targets if target.peer.network_id == network_id],
                 [balancer for balancer in balancers if balancer.network_id == network_id],
+                padding=max(0, _MIN_ECHOES // max(1, len(targets)) - 1),
             )
             for network_id in {one.peer.network_id for one in targets} | {one.network_id for one in balancers}
         )
@@ -207,7 +214,7 @@ class DataPathProber:
     def _sample_balancers(self, networks: Iterable[str]) -> list[_Balancer]:
         of_services: list[_Balancer] = []
         of_proxy: list[_Balancer] = []
-        for network_id in networks if not self._paths else ():
+        for network_id in networks if not self._has_failing_path() else ():
             in_use = self._versions(network_id)
             for service in self._sampler.some(self._model.by_id(network_id)[1].values(), _MAX_BALANCERS):
                 of_services += (one for one in self._balancers_of(service) if one.version in in_use)
@@ -217,6 +224,9 @@ class DataPathProber:
             return [one for one in balancers if one not in self._balancers and self._backends(one)]
 
         return self._sampler.some(new(of_services), _MAX_BALANCERS) + new(of_proxy)
+
+    def _has_failing_path(self) -> bool:
+        return any(suspect.history.affects_balancers for suspect in self._paths.values())
 
     def _balancers_of(self, service: NetworkService) -> Iterator[_Balancer]:
         """A service's virtual addresses, or one of its published ports."""
@@ -270,51 +280,51 @@ class DataPathProber:
         return {4: unfragmented_mtu(network, self._wanted.underlay), 6: network_mtu(network, self._wanted.underlay)}
 
     async def _probe_network(
-        self, network_id: str, source: str, targets: list[_Target], balancers: list[_Balancer]
+        self, network_id: str, source: str, targets: list[_Target], balancers: list[_Balancer], padding: int
     ) -> None:
-        """Probe tasks and balancers of one network, and record the results. Raises OverlayError, OSError."""
+        """Probe tasks and balancers of one network, and record the results. Raises OverlayError, OSError.
+
+        `padding` is the number of small echoes for each task that is not suspect.
+        """
         ingress = None if source else await self._ingress.namespace()
         network = self._model.networks.get(network_id)
         if network is None or not (source or ingress):
             return
-        sizes = self._probe_sizes(network)
-        echoes: list[Echo] = []
-        ports: dict[int, list[int]] = {4: [], 6: []}
-        # The positions of each target's probes in `echoes` or `ports`. A suspect also gets one small echo.
-        of_targets: list[tuple[range, int | None]] = []
-        of_balancers: list[range] = []
-        for peer, version in targets:
-            small, is_suspect = self._new_flow(_address(peer, version)), peer.node_id in self._paths
-            large = range(len(echoes), len(echoes) + (_BURST_SIZE if is_suspect else 1))
-            echoes += [small._replace(size=sizes[version])] * len(large) + [small] * is_suspect
-            of_targets.append((large, large.stop if is_suspect else None))
+        sizes, probes = self._probe_sizes(network), Round()
+        trains = dict.fromkeys(self._paths, 1) | dict.fromkeys(islice(self._paths, _MAX_TRAINS), TRAIN_SIZE)
+        for number, (peer, version) in enumerate(targets):
+            echo, is_suspect = self._new_flow(_address(peer, version)), peer.node_id in self._paths
+            probes.echoes.add(
+                (number, "large"), [echo._replace(size=sizes[version])] * (_BURST_SIZE if is_suspect else 1)
+            )
+            probes.echoes.add((number, "small"), [echo] * trains.get(peer.node_id, padding))
+            by_tcp = version == 4 and len(probes.connections.all) < _MAX_CONNECTIONS and self._admits_tcp(peer, source)
+            probes.connections.add(number, [echo.address] * by_tcp)
         for balancer in balancers:
-            number, start = self._backends(balancer), len(ports[balancer.version] if balancer.port else echoes)
-            of_balancers.append(range(start, start + number))
             if balancer.port:
-                ports[balancer.version] += [balancer.port] * number
+                probes.syns[balancer.version].add(balancer, [balancer.port] * self._backends(balancer))
             else:
-                echoes += (
-                    self._new_flow(balancer.address)._replace(size=sizes[balancer.version]) for _ in range(number)
-                )
+                flows = (self._new_flow(balancer.address) for _ in range(self._backends(balancer)))
+                probes.echoes.add(balancer, (one._replace(size=sizes[balancer.version]) for one in flows))
         namespace = ingress.namespace if ingress else task_namespace(self._run_directory, source)
-        near = ingress.node_addresses if ingress else {}
-        echoed, *answers = await asyncio.gather(
-            send_echoes(self._threads, namespace, echoes),
-            *(send_syns(self._threads, address, ports[version], sizes[version]) for version, address in near.items()),
-        )
+        await probes.send(self._threads, namespace, ingress.node_addresses if ingress else {}, sizes)
         if source and not self._is_ready(network_id, source):
             return
-        for target, (large, small_one) in zip(targets, of_targets, strict=True):
-            small_passes = None if small_one is None else small_one in echoed
-            self._record_path(target, Burst(len(large), len(set(large) - echoed), small_passes))
-        accepted = dict(zip(near, answers, strict=True))
-        for balancer, positions in zip(balancers, of_balancers, strict=True):
-            answered = accepted.get(balancer.version, set(positions)) if balancer.port else echoed
-            self._record_balancer(balancer, Burst(len(positions), len(set(positions) - answered)))
+        for number, target in enumerate(targets):
+            large, small = (probes.echoes.result((number, size)) for size in ("large", "small"))
+            large = large._replace(small_passes=small.lost < small.sent if small.sent else None)
+            self._record_path(target, PathResult(large, small, probes.connections.result(number)))
+        for balancer in balancers:
+            sent = probes.syns[balancer.version] if balancer.port else probes.echoes
+            self._record_balancer(balancer, sent.result(balancer))
         # Clear conditions carried over from the previous worker, because a restart often repairs a balancer.
         for balancer in balancers if not self._balancers else ():
             conditions.clear(Code.BALANCER_LOSS, self._balancer_name(balancer))
+
+    def _admits_tcp(self, peer: NetworkPeer, source: str) -> bool:
+        """`allow_from` would drop a TCP probe from another task, and list it as a denial."""
+        service = self._model.by_id(peer.network_id)[1].get(peer.service_id)
+        return service is not None and not (source and service.allow_from)
 
     def _new_flow(self, address: str) -> Echo:
         """Return an echo that is a new connection to conntrack, so that it passes the NAT and return route rules."""
@@ -322,15 +332,15 @@ class DataPathProber:
 
     # Results.
 
-    def _record_path(self, target: _Target, burst: Burst) -> None:
+    def _record_path(self, target: _Target, result: PathResult) -> None:
         peer = target.peer
         if not self._is_ready(peer.network_id, peer.task_id):
             return
         suspect = self._paths.get(peer.node_id)
-        if suspect is None and burst.lost and len(self._paths) < _MAX_SUSPECTS:
+        if suspect is None and result.has_loss and len(self._paths) < _MAX_SUSPECTS:
             suspect = self._paths[peer.node_id] = _SuspectPath(target)
         if suspect is not None and suspect.target is target:
-            suspect.history.record(burst)
+            suspect.history.record(result)
             if suspect.history.has_recovered:
                 del self._paths[peer.node_id]
 
@@ -346,42 +356,35 @@ class DataPathProber:
         paths = {node_id: self._path_cause(one) for node_id, one in self._paths.items() if one.history.is_lossy}
         # Report a port that fails for both IP versions as one condition, with the IPv4 cause.
         balancers = {
-            self._balancer_name(balancer): f"{_share(history, balancer.version)} got no answer"
+            self._balancer_name(balancer): f"{history.lost_probes(balancer.version)} got no answer"
             for balancer, history in sorted(self._balancers.items(), key=lambda one: -one[0].version)
-            if history.is_lossy and not self._paths
+            if history.is_lossy and not self._has_failing_path()
         }
         for code, causes in ((Code.PATH_LOSS, paths), (Code.BALANCER_LOSS, balancers)):
             conditions.retain(code, causes)
             for subject, cause in causes.items():
-                conditions.report(code, subject, cause, after=0)
+                degraded = code == Code.PATH_LOSS and not self._paths[subject].history.is_broken
+                conditions.report(code, subject, cause, after=0, degraded=degraded)
 
     def _path_cause(self, suspect: _SuspectPath) -> str:
         network = self._model.networks.get(suspect.target.peer.network_id)
         if network is None:
             return "the network was removed"
-        where = f"on network {network.spec.annotations.name}"
-        if suspect.history.loses_only_large_packets:
-            size = self._probe_sizes(network)[suspect.target.version]
-            return f"{where}, packets of {size} bytes are lost and small ones pass (MTU)"
-        return f"{where}, {_share(suspect.history, suspect.target.version)} are lost"
+        version = suspect.target.version
+        loss = suspect.history.describe(version, self._probe_sizes(network)[version])
+        return f"on network {network.spec.annotations.name}, {loss}"
 
     def _balancer_name(self, balancer: _Balancer) -> str:
         if not balancer.service_id:
             return f"port {balancer.port} {conditions.OF_REVERSE_PROXY}"
         service = self._model.by_id(balancer.network_id)[1].get(balancer.service_id)
         what = f"published port {balancer.port}" if balancer.port else f"virtual address {balancer.address}"
-        return f"{what} of service {service.service_name if service is not None else balancer.service_id}"
+        return f"{what}{conditions.OF_SERVICE}{service.service_name if service is not None else balancer.service_id}"
 
 
 def _address(peer: NetworkPeer, version: int) -> str:
     """A task's address of an IP version; empty if it has none."""
     return next((one.partition("/")[0] for one in peer.addresses if version_of(one) == version), "")
-
-
-def _share(history: LossHistory, version: int) -> str:
-    """Describe the loss. Mentions IPv6 only for a total loss, because a random loss may hit an IPv6 probe first."""
-    share = history.share()
-    return f"{share} of the {'IPv6 ' if version == 6 and share == 'all' else ''}probes"
 
 
 def _is_open_tcp_port(port: PortConfig) -> bool:

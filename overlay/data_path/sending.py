@@ -1,16 +1,22 @@
 """Sends the probes of one network and waits for their answers."""
 
 import asyncio
-from collections.abc import Sequence
-from contextlib import closing
+import errno
+import socket
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
+from typing import Generic, TypeVar
 
 import structlog
 
+from flota.overlay.data_path.loss import Burst
 from flota.overlay.data_path.syn import SynBatch
 from flota.overlay.diagnostics.echo import Echo, EchoBatch
 from flota.overlay.kernel.threads import NamespaceThreads
 
+T = TypeVar("T")
 _log = structlog.get_logger("overlay")
 
 # Seconds to wait for an answer.
@@ -19,30 +25,84 @@ TIMEOUT = 2.0
 _SLICE, _SLICE_PAUSE = 32, 0.1
 # Differs from the marker of liveness probes, which tasks drop while they are not ready.
 _MARKER = b"path"
+# No program can listen on this port, so the task's kernel answers with a reset.
+_CLOSED_PORT = 0
 
 
-async def send_echoes(threads: NamespaceThreads, namespace: Path, echoes: Sequence[Echo]) -> set[int]:
-    """Send the echoes, and return the indexes of the answered ones. Raises OverlayError, OSError."""
-    if not echoes:
-        return set()
-    with closing(EchoBatch(_MARKER, echoes)) as batch:
-        for sent in range(0, len(echoes), _SLICE):
-            await asyncio.sleep(_SLICE_PAUSE if sent else 0)
-            await threads.quickly_inside(namespace, lambda: batch.send(_SLICE))
-        await asyncio.sleep(TIMEOUT)
-        return batch.answered()
+class Probes(Generic[T]):
+    """The probes of one kind, in groups that each have a key."""
+
+    def __init__(self) -> None:
+        self.all: list[T] = []
+        self.answered: set[int] = set()
+        self._groups: dict[object, range] = {}
+
+    def add(self, key: object, probes: Iterable[T]) -> None:
+        start = len(self.all)
+        self.all += probes
+        self._groups[key] = range(start, len(self.all))
+
+    def result(self, key: object) -> Burst:
+        group = self._groups[key]
+        return Burst(len(group), len(set(group) - self.answered))
 
 
-async def send_syns(threads: NamespaceThreads, address: str, ports: Sequence[int], size: int) -> set[int]:
-    """Send SYNs to `ports` at this node's `address`, and return the indexes of the answered ones."""
-    if not ports:
-        return set()
-    with closing(SynBatch(address, ports, size)) as batch:
+class Round:
+    """The probes that are sent together. Add them, call `send`, and then read their results."""
+
+    def __init__(self) -> None:
+        self.echoes = Probes[Echo]()
+        # IPv4 addresses of tasks.
+        self.connections = Probes[str]()
+        # Ports of this node, by IP version.
+        self.syns = {4: Probes[int](), 6: Probes[int]()}
+
+    async def send(
+        self, threads: NamespaceThreads, namespace: Path, near: Mapping[int, str], sizes: Mapping[int, int]
+    ) -> None:
+        """`near` has this node's addresses for SYNs, and `sizes` their sizes. Raises OverlayError, OSError."""
+        with ExitStack() as stack:
+            echoes = stack.enter_context(closing(EchoBatch(_MARKER, self.echoes.all)))
+            connections: list[socket.socket] = []
+
+            def send_slice(addresses: Iterable[str]) -> None:
+                echoes.send(_SLICE)
+                for address in addresses:
+                    # Unlike a raw socket, a TCP socket leaves its checksum to the network card.
+                    one = stack.enter_context(socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
+                    one.connect_ex((address, _CLOSED_PORT))
+                    connections.append(one)
+
+            for sent in range(0, len(self.echoes.all), _SLICE):
+                if sent:
+                    await asyncio.sleep(_SLICE_PAUSE)
+                await threads.quickly_inside(namespace, partial(send_slice, () if sent else self.connections.all))
+            batches = {
+                version: stack.enter_context(closing(SynBatch(address, self.syns[version].all, sizes[version])))
+                for version, address in near.items()
+                if self.syns[version].all
+            }
+            if batches:
+                batches = await threads.inside(None, partial(_send_syns, batches))
+            await asyncio.sleep(TIMEOUT)
+            self.echoes.answered = echoes.answered()
+            self.connections.answered = {number for number, one in enumerate(connections) if _was_reset(one)}
+            for version, syns in self.syns.items():
+                # A SYN that could not be sent says nothing about clients' connections, so it does not count as lost.
+                syns.answered = batches[version].answered() if version in batches else set(range(len(syns.all)))
+
+
+def _send_syns(batches: Mapping[int, SynBatch]) -> dict[int, SynBatch]:
+    """Return the batches that were sent."""
+    sent = {}
+    for version, batch in batches.items():
         try:
-            await threads.inside(None, batch.send)
+            batch.send()
+            sent[version] = batch
         except OSError as error:
-            # A send error says nothing about clients' connections, so it does not count as a loss.
             _log.debug("cannot probe published ports", reason=str(error))
-            return set(range(len(ports)))
-        await asyncio.sleep(TIMEOUT)
-        return batch.answered()
+    return sent
+
+
+def _was_reset(connection: socket.socket) -> bool:
+    return connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNREFUSED

@@ -31,12 +31,14 @@ class TaskServers:
         """Answer the task's queries on these sockets."""
         # The server must not forward queries to itself.
         nameservers = [one for one in task.spec.container.dns.nameservers if one != ADDRESS]
+        # The own servers of a standalone container must not be reported as the node's.
+        owner = task.service_id or task.id
         server = self._servers[task.id] = Server(
             sockets,
             networks=[attachment.network_id for attachment in task.networks],
             nameservers=nameservers,
             resolver=self.resolver,
-            upstream=Upstream(self._opener(task.id)) if nameservers else self._upstream,
+            upstream=Upstream(self._opener(task.id), service_id=owner) if nameservers else self._upstream,
             host=self.host,
         )
         server.links, server.task_id = links_of(task), task.id

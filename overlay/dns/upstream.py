@@ -19,6 +19,7 @@ from pathlib import Path
 
 from flota.base.background import cancel
 from flota.overlay.dns import wire
+from flota.overlay.dns.outages import Outages
 
 # In seconds: the total timeout, the delay before the next server is queried, and the retransmission interval. Clients
 # retry after five seconds (resolv.conf(5), timeout), so the answer must arrive sooner.
@@ -94,15 +95,23 @@ class HostConfiguration:
 
 
 class Upstream:
-    """Queries upstream servers on `port`. `open_socket` determines the source namespace; `clock` returns seconds."""
+    """Queries upstream servers on `port`. `open_socket` determines the source namespace; `clock` returns seconds.
+
+    `service_id` is set if the servers are a service's own.
+    """
 
     def __init__(
-        self, open_socket: Open = open_here, port: int = _PORT, clock: Callable[[], float] = time.monotonic
+        self,
+        open_socket: Open = open_here,
+        port: int = _PORT,
+        clock: Callable[[], float] = time.monotonic,
+        service_id: str = "",
     ) -> None:
         self._open = open_socket
         self._port = port
         self._clock = clock
         self._unreachable_until: dict[str, float] = {}
+        self._outages = Outages(clock, service_id)
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
         self._cache: OrderedDict[tuple[object, ...], tuple[float, float, bytes, wire.Times]] = OrderedDict()
 
@@ -120,8 +129,13 @@ class Upstream:
             return cached
         if self._slots.locked():
             return wire.reply(question, wire.SERVFAIL)
+        unanswered: set[str] = set()
         async with self._slots:
-            answer = await self._first_good(data, self._in_order(servers), stream)
+            answer = await self._first_good(data, self._in_order(servers), stream, unanswered)
+        self._outages.retain(servers)
+        # A name without a dot is usually that of a service which does not exist yet.
+        for server in unanswered if "." in question.name else ():
+            self._outages.missed(server, servers)
         if answer is None:
             return wire.reply(question, wire.SERVFAIL)
         self._keep(key, question, answer)
@@ -132,8 +146,11 @@ class Upstream:
         now = self._clock()
         return sorted(servers, key=lambda server: self._unreachable_until.get(server, 0) > now)
 
-    async def _first_good(self, data: bytes, servers: list[str], stream: bool) -> bytes | None:
-        """Return the first answer that is not SERVFAIL or REFUSED, or else the first such error, or else None."""
+    async def _first_good(self, data: bytes, servers: list[str], stream: bool, unanswered: set[str]) -> bytes | None:
+        """Return the first answer that is not SERVFAIL or REFUSED, or else the first such error, or else None.
+
+        Adds the servers that were asked in vain to `unanswered`.
+        """
         loop = asyncio.get_running_loop()
         end = loop.time() + TIMEOUT
         refusal: bytes | None = None
@@ -141,7 +158,7 @@ class Upstream:
         try:
             while (left := end - loop.time()) > 0 and (servers or asked):
                 if servers:
-                    asked.add(loop.create_task(self._exchange(data, servers.pop(0), stream)))
+                    asked.add(loop.create_task(self._exchange(data, servers.pop(0), stream, unanswered)))
                 pause = min(STAGGER, left) if servers else left
                 done, asked = await asyncio.wait(asked, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
                 for answer in (one.result() for one in done):
@@ -152,9 +169,10 @@ class Upstream:
         finally:
             await cancel(*asked)
 
-    async def _exchange(self, data: bytes, server: str, stream: bool) -> bytes | None:
+    async def _exchange(self, data: bytes, server: str, stream: bool, unanswered: set[str]) -> bytes | None:
         """Query one server; None on failure. A server that fails or exceeds STAGGER is marked as unreachable."""
         query = struct.pack("!H", secrets.randbits(16)) + data[2:]
+        unanswered.add(server)
         idle_time = asyncio.get_running_loop().call_later(STAGGER, self._mark_unreachable, server)
         try:
             answer = await (self._over_tcp(query, server) if stream else self._over_udp(query, server))
@@ -164,6 +182,8 @@ class Upstream:
         finally:
             idle_time.cancel()
         self._unreachable_until.pop(server, None)
+        unanswered.discard(server)
+        self._outages.answered(server)
         return data[:2] + answer[2:]
 
     def _mark_unreachable(self, server: str) -> None:

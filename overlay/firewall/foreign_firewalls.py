@@ -6,7 +6,8 @@ where such a firewall exists, flota lets its networks' packets through: with its
 firewalld's zone `trusted`.
 
 An administrator's rules in DOCKER-USER and from `ufw route` come first, and Docker's rules still decide about traffic
-to Docker's containers. `repair` restores exceptions that a firewall reload has removed.
+to Docker's containers. `repair` restores exceptions that a firewall reload has removed. It never changes hand-written
+nftables chains, but reports those that drop clients' connections.
 
 While the node has tunnels to other nodes, a second chain in INPUT accepts tunnelled traffic to flota's own ports. An
 administrator's rules for the other nodes' addresses do not match that traffic, and a machine behind a router has no
@@ -19,6 +20,7 @@ import re
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,6 +29,7 @@ import structlog
 from flota.base import blocking_programs, conditions
 from flota.base.conditions import Code
 from flota.overlay.errors import KernelRefused
+from flota.overlay.firewall.dropping_chains import dropping_chains, is_unmanaged_forward_chain
 from flota.overlay.firewall.rules import TRANSFER_PORTS, UPLINK_PREFIX, WAN_PREFIX
 from flota.overlay.kernel import libnftables
 from flota.overlay.wireguard.keys import PORTS
@@ -149,6 +152,7 @@ class FirewallExceptions:
             self._add(place, listing)
         if (there := _firewalld()) is not None and UPLINK_PREFIX not in there:
             self._change_firewalld("add")
+        _report_dropping_chains()
 
     def repair_legacy(self) -> None:
         """Like `repair`, but only for the legacy tables, whose changes cause no kernel notification."""
@@ -164,6 +168,7 @@ class FirewallExceptions:
         """Remove all exceptions."""
         self.is_wanted = False
         with self._lock:
+            conditions.retain(Code.FIREWALL_DROPS)
             for place, listing in _listings():
                 self._restore(place, rules_to_remove(listing))
             if UPLINK_PREFIX in (_firewalld() or ""):
@@ -184,6 +189,28 @@ class FirewallExceptions:
             conditions.report(Code.NETWORK_NOT_APPLIED, subject, error, ttl=_REFUSAL_TTL)
         else:
             conditions.clear(Code.NETWORK_NOT_APPLIED, subject)
+
+
+def _report_dropping_chains() -> None:
+    found: list[str] = []
+    try:
+        chains = [item["chain"] for item in libnftables.listed("chains") if is_unmanaged_forward_chain(item)]
+        for table in {f"{one['family']} {one['table']}" for one in chains}:
+            found += dropping_chains(libnftables.listed(f"table {table}"), _default_interface())
+    except (KernelRefused, ValueError) as error:
+        # The table may have been deleted meanwhile, which causes another check.
+        _log.debug("cannot read the rules of other firewalls", reason=str(error))
+        return
+    conditions.retain(Code.FIREWALL_DROPS, found)
+    for chain in found:
+        conditions.report(Code.FIREWALL_DROPS, chain, "routes and published ports do not answer")
+
+
+def _default_interface() -> str:
+    """The interface of the first IPv4 route, which is the default route if there is one; empty without routes."""
+    with open("/proc/thread-self/net/route", errors="replace") as routes:
+        names = (line.partition("\t")[0] for line in islice(routes, 1, None))
+        return next((name for name in names if not name.startswith(UPLINK_PREFIX)), "")
 
 
 def _listings(*, legacy: bool = False) -> Iterator[tuple[Tables, str]]:

@@ -8,18 +8,22 @@ This module does not interpret the commands. Blocking: call it on a thread in th
 """
 
 import ctypes
+import json
 import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from flota.base.small_files import write_all
 from flota.overlay.errors import KernelRefused
 from flota.overlay.kernel.nf_tables import MAX_CLOSING, closer
 
 _NAME = "libnftables.so.1"
+# NFT_CTX_OUTPUT_JSON and NFT_CTX_OUTPUT_TERSE.
+_JSON, _TERSE = 1 << 4, 1 << 11
 
 
 class _Address(ctypes.Structure):
@@ -64,6 +68,7 @@ def _copy() -> ctypes.CDLL:
     library.nft_ctx_new.restype = ctypes.c_void_p
     library.nft_ctx_new.argtypes = [ctypes.c_uint32]
     library.nft_ctx_free.argtypes = [ctypes.c_void_p]
+    library.nft_ctx_output_set_flags.argtypes = [ctypes.c_void_p, ctypes.c_uint]
     library.nft_ctx_buffer_output.argtypes = [ctypes.c_void_p]
     library.nft_ctx_buffer_error.argtypes = [ctypes.c_void_p]
     library.nft_ctx_get_output_buffer.argtypes = [ctypes.c_void_p]
@@ -115,7 +120,12 @@ def _close(library: ctypes.CDLL, context: int) -> None:
         _changed.notify()
 
 
-def load(commands: str) -> str:
+def listed(what: str) -> list[dict[str, Any]]:
+    """The objects of `list WHAT` (libnftables-json(5)), without the elements of named sets. Raises KernelRefused."""
+    return list(json.loads(load(f"list {what}", _JSON | _TERSE))["nftables"])
+
+
+def load(commands: str, output_flags: int = 0) -> str:
     """Run nft commands atomically in the calling thread's namespace, and return their output.
 
     The changes are in effect on return. Raises KernelRefused.
@@ -127,6 +137,7 @@ def load(commands: str) -> str:
         _give_back(library)
         raise KernelRefused("nftables", 0, "libnftables could not be opened")
     try:
+        library.nft_ctx_output_set_flags(context, output_flags)
         library.nft_ctx_buffer_output(context)
         library.nft_ctx_buffer_error(context)
         if library.nft_run_cmd_from_buffer(context, commands.encode()) != 0:

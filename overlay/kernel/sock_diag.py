@@ -18,6 +18,8 @@ _TCP_LISTEN, _INET_DIAG_SKV6ONLY = 10, 11
 # struct nlmsghdr, struct inet_diag_req_v2 and struct nlattr; and the local port and address in struct inet_diag_msg.
 _HEADER, _REQUEST, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=BB2xI48x"), struct.Struct("=HH")
 _SOCKET = struct.Struct("!4xH2x16s48x")
+# For a listener: the connections that wait for accept(2), and its backlog.
+_QUEUE = struct.Struct("=56xII")
 _INODE = struct.Struct("=68xI")
 _TIMEOUT = 2.0
 ANY_ADDRESS = "0.0.0.0"
@@ -30,19 +32,25 @@ class Listener(NamedTuple):
     port: int
 
 
-def ipv4_listeners() -> set[Listener]:
-    """The sockets that accept IPv4 connections, including dual-stack ones. Raises OSError."""
-    found = set()
+def ipv4_listeners() -> dict[Listener, bool]:
+    """The sockets that listen for IPv4, including dual-stack ones, and whether their queue is full. Raises OSError."""
+    found: dict[Listener, bool] = {}
+
+    def add(address: bytes, port: int, message: bytes) -> None:
+        listener, (waiting, backlog) = Listener(socket.inet_ntoa(address), port), _QUEUE.unpack_from(message)
+        # With SO_REUSEPORT, several sockets share the port.
+        found[listener] = found.get(listener, False) or waiting > backlog
+
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink:
         netlink.settimeout(_TIMEOUT)
         for message in _dump(netlink, socket.AF_INET):
             port, address = _SOCKET.unpack_from(message)
-            found.add(Listener(socket.inet_ntoa(address[:4]), port))
+            add(address[:4], port, message)
         for message in _dump(netlink, socket.AF_INET6):
             port, address = _SOCKET.unpack_from(message)
             # The wildcard address "::", or an IPv4-mapped one.
             if (not any(address) or address[:12] == bytes(10) + b"\xff\xff") and not _is_ipv6_only(message):
-                found.add(Listener(socket.inet_ntoa(address[12:]), port))
+                add(address[12:], port, message)
     return found
 
 

@@ -22,6 +22,7 @@ from flota.specs.syntax.units import format_size
 from flota.v1.local_pb2 import DiskItem
 from flota.worker.agent.node_pressure import RELIEF, disk_thresholds
 from flota.worker.disk.eviction import Measurement, victim
+from flota.worker.disk.spare_space import SpareSpace
 from flota.worker.disk.usage_scan import LAYER, LOG, TIME_LIMIT, VOLUME, Survey
 from flota.worker.logs.archive import Archive
 from flota.worker.tasks.tasks import Tasks
@@ -76,9 +77,15 @@ class DiskGuard:
     """Watches the file system of `state`. `collect` removes unused images and build cache."""
 
     def __init__(
-        self, state: Path, survey: Survey, tasks: Tasks, collect: Callable[[], Awaitable[None]], archive: Archive
+        self,
+        state: Path,
+        survey: Survey,
+        tasks: Tasks,
+        collect: Callable[[], Awaitable[None]],
+        archive: Archive,
+        spare: SpareSpace,
     ) -> None:
-        self._archive = archive
+        self._archive, self._spare = archive, spare
         self._state, self._survey, self._tasks, self._collect = state, survey, tasks, collect
         # Earlier measurements by unit, oldest first.
         self._baselines: dict[str, deque[Measurement]] = defaultdict(lambda: deque(maxlen=_BASELINES))
@@ -98,6 +105,7 @@ class DiskGuard:
                 if all(space.free >= space.reserve * RELIEF for space in spaces):
                     examination = _Due()
                     conditions.retain(Code.DISK_FULL)
+                    await self._spare.hold()
                 await self._keep_baselines(now(), spaces)
             headroom = spaces[0].free - spaces[0].reserve
             await asyncio.sleep(min(max(headroom / _FASTEST_WRITER, _MIN_POLL), _MAX_POLL))

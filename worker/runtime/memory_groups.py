@@ -115,7 +115,7 @@ class MemoryGroups:
     def shortage(self, container_id: str) -> Shortage | None:
         """Return the cause of an OOM kill in the container; None if there was none."""
         group = self._parent / container_id
-        events = read_table(f"{group}/{'memory.events' if self._unified else 'memory.oom_control'}")
+        events = self._events(container_id)
         if not events.get("oom_kill"):
             return None
         if self._unified:
@@ -125,6 +125,13 @@ class MemoryGroups:
             limit = self._limit(group)
             is_own = bool(limit) and read_number(f"{group}/memory.max_usage_in_bytes") + _PEAK_SLACK >= limit
         return Shortage.OWN_LIMIT if is_own else Shortage.NODE
+
+    def oom_kills(self, container_id: str) -> int:
+        """Return how many of a container's processes the kernel has killed for lack of memory."""
+        return self._events(container_id).get("oom_kill", 0)
+
+    def _events(self, container_id: str) -> dict[str, int]:
+        return read_table(f"{self._parent}/{container_id}/{'memory.events' if self._unified else 'memory.oom_control'}")
 
     def _limit(self, group: Path) -> int:
         """Return the group's memory limit in bytes; 0 if it has none."""

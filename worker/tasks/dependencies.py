@@ -157,6 +157,8 @@ class TaskDependencies:
     managers_take_over: Callable[[str, TaskStatus, float], Awaitable[bool]] = _never_restarted_here
     # Archives the log of a task whose files are about to be deleted. Never raises.
     archive_log: Callable[[Task, TaskStatus], Awaitable[None]] = _no_archive
+    # Lets a one-off task start on a full disk. Never raises.
+    free_spare_space: Callable[[], Awaitable[None]] | None = None
     endings: Endings = field(default_factory=Endings)
     # The overlay serves attachments in FIFO order, so a stack's backlog must wait in this fair queue instead.
     attachments: FairLimiter = field(default_factory=lambda: FairLimiter(_MAX_ATTACHMENTS, _MAX_STACK_ATTACHMENTS))

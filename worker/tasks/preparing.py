@@ -98,6 +98,8 @@ async def prepare_with_steps(
         volume_data or {},
     )
     described = [_step(task, step, of_steps.get(step.image, image), main, parts) for step in steps]
+    if task.HasField("one_off") and parts.free_spare_space is not None:
+        await parts.free_spare_space()
     await parts.containers.create(main)
     return prepared, described
 

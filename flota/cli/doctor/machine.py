@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from flota.base import blocking_programs
+from flota.base.file_systems import file_systems
 from flota.base.port_holders import holder
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.specs.syntax.units import format_size
@@ -196,6 +197,13 @@ def disk(machine: Machine) -> Iterator[Finding]:
     folder = machine.state
     while not folder.exists() and folder != folder.parent:
         folder = folder.parent
+    yield from _free_space(folder)
+    for mounted in file_systems(machine.state)[1:]:
+        yield from _free_space(Path(mounted.directory))
+    yield from _sync_time(folder)
+
+
+def _free_space(folder: Path) -> Iterator[Finding]:
     try:
         usage = shutil.disk_usage(folder)
         nodes = os.statvfs(folder)
@@ -216,7 +224,6 @@ def disk(machine: Machine) -> Iterator[Finding]:
         yield warning(
             "disk", f"{nodes.f_ffree:,} of {nodes.f_files:,} inodes free", "many small files: flota image prune"
         )
-    yield from _sync_time(folder)
 
 
 def _sync_time(folder: Path) -> Iterator[Finding]:

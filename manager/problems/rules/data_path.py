@@ -1,23 +1,36 @@
-"""Paths between nodes that lose traffic, as the nodes' probes find them (overlay/data_path)."""
+"""Paths between nodes and load balancers that lose traffic, as the nodes' probes find them (overlay/data_path)."""
 
 from flota.base import conditions
-from flota.manager.problems.model import CRITICAL, Code, Findings, View, whole_swarm
+from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, whole_swarm
+from flota.manager.problems.reports import Report, by_service, finding, grouped, observers, some_of
 from flota.specs.node_names import node_name
-from flota.v1.objects_pb2 import Node
+from flota.v1.objects_pb2 import Node, NodeCondition
 from flota.v1.types_pb2 import NodeState
-
-_MAX_NAMED = 5
 
 PATH_LOSS = Code(
     conditions.Code.PATH_LOSS.value,
     "network",
     CRITICAL,
-    meaning="Full-size probes from one node to tasks of another have been lost for about 20 seconds, while both nodes "
-    "reach the managers. Published ports, routes and connections between services lose traffic on that path. A node "
-    "with several such paths has one problem that names the other ends.",
+    meaning="Full-size or TCP probes from one node to tasks of another have been lost for about 20 seconds, while both "
+    "nodes reach the managers. Published ports, routes and connections between services lose traffic on that path. A "
+    "steady loss of a few percent is a warning. A node with several such paths has one problem that names the other "
+    "ends.",
     remedy="`flota network doctor` tells a firewall from a wrong MTU. Open UDP port 4789 between the nodes, and the "
     "WireGuard ports for encrypted networks. If only large packets are lost, lower the MTU of the nodes' interfaces, "
-    "and restart flota there.",
+    "and restart flota there. If only TCP is lost, turn off checksum offload on both nodes with "
+    "`ethtool -K INTERFACE tx off`.",
+)
+BALANCER_LOSS = Code(
+    conditions.Code.BALANCER_LOSS.value,
+    "network",
+    CRITICAL,
+    meaning="Probes to a published port, a virtual address or a port of the reverse proxy get no answer, although the "
+    "paths to other nodes work. If one node finds that, another program has probably changed its firewall rules. If "
+    "several find it for the same service, the problem is that service's.",
+    remedy="`flota network doctor` tries the ports on all nodes. Restarting flota on a node loads its rules again, "
+    "and `flota service update --force` replaces the tasks.",
+    # The other nodes need up to one probe interval to find the same loss, or its cause.
+    grace=10,
 )
 
 
@@ -25,8 +38,8 @@ PATH_LOSS = Code(
 def lossy_paths(view: View) -> Findings:
     """Report each lossy path once, although both of its ends usually report it."""
     nodes: dict[str, Node] = {}
-    # For each end of a path: the other ends, with the causes.
-    ends: dict[str, dict[str, str]] = {}
+    # For each end of a path: the other ends, with the more severe condition of each path.
+    ends: dict[str, dict[str, NodeCondition]] = {}
     for node in view.store.nodes:
         for condition in node.description.conditions:
             other = view.store.nodes.get(condition.subject) if condition.code == PATH_LOSS.name else None
@@ -37,17 +50,54 @@ def lossy_paths(view: View) -> Findings:
                 yield from map(PATH_LOSS.undecided, (node, other))
             else:
                 nodes |= {node.id: node, other.id: other}
-                ends.setdefault(node.id, {})[other.id] = condition.cause
-                ends.setdefault(other.id, {}).setdefault(node.id, condition.cause)
+                for near, far in ((node, other), (other, node)):
+                    if ends.setdefault(near.id, {}).setdefault(far.id, condition).degraded:
+                        ends[near.id][far.id] = condition
     named: set[str] = set()
     # The node with the most lossy paths is the likely cause.
     for node_id in sorted(ends, key=lambda one: (-len(ends[one]), node_name(nodes[one]), one)):
         named.add(node_id)
-        if others := sorted((node_name(nodes[one]), cause) for one, cause in ends[node_id].items() if one not in named):
-            names = ", ".join(name for name, _ in others[:_MAX_NAMED])
-            more = f" and {len(others) - _MAX_NAMED} more" if len(others) > _MAX_NAMED else ""
-            text = f"traffic between node {node_name(nodes[node_id])} and {names}{more} is lost: {others[0][1]}"
-            yield PATH_LOSS.problem(nodes[node_id], text, "flota network doctor")
+        if others := {node_name(nodes[one]): found for one, found in ends[node_id].items() if one not in named}:
+            degraded, _, cause = min((one.degraded, name, one.cause) for name, one in others.items())
+            text = f"traffic between node {node_name(nodes[node_id])} and {some_of(others)} is lost: {cause}"
+            severity = WARNING if degraded else CRITICAL
+            yield PATH_LOSS.problem(nodes[node_id], text, "flota network doctor", severity=severity)
+
+
+@whole_swarm("node", "service", every=3600)
+def lossy_balancers(view: View) -> Findings:
+    """Attribute a loss to the service if several nodes observe it, and otherwise to the observing node."""
+    hung = {service.id for service, _ in by_service(view, conditions.Code.TASK_NOT_ACCEPTING)}
+    of_nodes: dict[str, list[Report]] = {}
+    for name, reports in sorted(grouped(view, BALANCER_LOSS.name, _service_name).items()):
+        service = view.store.services.by_name(name)
+        if service is not None and service.id in hung:
+            continue
+        if service is not None and len({one.node.id for one in reports}) > 1:
+            first = reports[0].condition
+            text = f"{first.subject} loses traffic on {observers(reports)}: {first.cause}"
+            fix = f"flota network doctor; to replace the tasks: flota service update --force {name}"
+            yield finding(BALANCER_LOSS, service, reports, text, fix)
+        else:
+            for report in reports:
+                if name or not _is_proxy_down(report.node):
+                    of_nodes.setdefault(report.node.id, []).append(report)
+    for reports in of_nodes.values():
+        node, first = reports[0]
+        more = f"; and {len(reports) - 1} more" if reports[1:] else ""
+        text = f"node {node_name(node)}: {first.subject} loses traffic: {first.cause}{more}"
+        fix = f"flota network doctor; to load the rules again on {node_name(node)}: systemctl restart flota"
+        yield finding(BALANCER_LOSS, node, reports, text, fix)
+
+
+def _service_name(condition: NodeCondition) -> str:
+    """Empty for the reverse proxy. Nodes of release 0.3.0 identify the service only in the subject."""
+    return condition.subject.partition(conditions.OF_SERVICE)[2]
+
+
+def _is_proxy_down(node: Node) -> bool:
+    hangs = any(one.code == conditions.Code.PROXY_DOWN for one in node.description.conditions)
+    return hangs or bool(node.description.door_trouble)
 
 
 def _is_ready(node: Node) -> bool:

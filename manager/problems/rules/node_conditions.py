@@ -85,16 +85,44 @@ LOGS_NOT_SHIPPED = Code(
     meaning="A node cannot deliver log lines to a log collector. It buffers them on its disk, up to a limit.",
     remedy="Start the collector, or correct its address with `flota service update --log-opt`.",
 )
-BALANCER_LOSS = Code(
-    conditions.Code.BALANCER_LOSS.value,
+DISK_READ_ONLY = Code(
+    conditions.Code.DISK_READ_ONLY.value,
+    "disk",
+    CRITICAL,
+    meaning="A file system that flota writes to is read-only. The kernel does that after an I/O error.",
+    remedy="Read `dmesg` on the node. After an I/O error, drain the node and check the disk. Otherwise mount the file "
+    "system writable again.",
+)
+FIREWALL_DROPS = Code(
+    conditions.Code.FIREWALL_DROPS.value,
     "network",
     CRITICAL,
-    meaning="On one node, probes to a published port, a virtual address or a port of the reverse proxy get no answer, "
-    "although the paths to other nodes work. Either another program has changed the node's firewall rules, or a task "
-    "has stopped accepting connections and its queue is full.",
-    remedy="`flota network doctor` tries the ports on all nodes. Restarting flota on the node loads its rules again, "
-    "and `flota service update --force` replaces the tasks.",
+    meaning="An nftables chain of another program drops the connections that a node forwards to its tasks, so routes "
+    "and published ports do not answer there. A chain that admits some addresses or ports is not reported.",
+    remedy="Accept the interfaces `fl-*` with the command that the problem prints, and add the same rules to "
+    "`/etc/nftables.conf`.",
 )
+CONNECTION_TABLE_FULL = Code(
+    conditions.Code.CONNECTION_TABLE_FULL.value,
+    "network",
+    WARNING,
+    meaning="A node's connection tracking table is 90 % full. When it is full, the kernel drops new connections. The "
+    "problem ends below 80 %.",
+    remedy="Raise the sysctl `net.netfilter.nf_conntrack_max`, also in `/etc/sysctl.d`, or have clients reuse their "
+    "connections.",
+)
+# The conditions that other rules report.
+_ELSEWHERE = {
+    conditions.Code.BALANCER_LOSS,
+    conditions.Code.DISK_FULL,
+    conditions.Code.FILE_SYSTEM_FULL,
+    conditions.Code.NAME_SERVER_DOWN,
+    conditions.Code.PATH_LOSS,
+    conditions.Code.PROXY_DOWN,
+    conditions.Code.ROUTE_FAILING,
+    conditions.Code.TASK_NOT_ACCEPTING,
+    conditions.Code.TASK_OOM_KILLS,
+}
 
 
 class _Wording(NamedTuple):
@@ -143,9 +171,20 @@ _WORDINGS = {
             "on {node}: journalctl -u flota --grep 'log collector'; start the log collector",
         ),
         _Wording(
-            BALANCER_LOSS,
-            "{subject} loses traffic: {cause}",
-            "flota network doctor; to load the rules again on {node}: systemctl restart flota",
+            DISK_READ_ONLY,
+            "the disk at {subject} is read-only: {cause}",
+            "if dmesg shows no I/O error on {node}: mount -o remount,rw {subject}",
+        ),
+        _Wording(
+            FIREWALL_DROPS,
+            "firewall chain {subject} drops forwarded packets: {cause}",
+            """on {node}: nft insert rule {subject} 'iifname "fl-*" accept' && """
+            """nft insert rule {subject} 'oifname "fl-*" accept'; add the same rules to /etc/nftables.conf""",
+        ),
+        _Wording(
+            CONNECTION_TABLE_FULL,
+            "its connection tracking table (conntrack) is nearly full: {cause}",
+            "on {node}: sysctl -w net.netfilter.nf_conntrack_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))",
         ),
     )
 }
@@ -156,7 +195,7 @@ def reported_conditions(view: View, node: Node) -> Findings:
     """Yield one problem per condition code, however many subjects have it."""
     by_wording: dict[_Wording, list[NodeCondition]] = {}
     for condition in node.description.conditions:
-        if not _has_other_rule(node, condition):
+        if condition.code not in _ELSEWHERE:
             by_wording.setdefault(_WORDINGS.get(condition.code, _UNKNOWN), []).append(condition)
     name = node_name(node)
     for wording, found in by_wording.items():
@@ -174,14 +213,6 @@ def _episode(wording: _Wording, found: Sequence[NodeCondition]) -> str:
     Components fail independently, so one's alert or acknowledgement must not cover another.
     """
     return ", ".join(sorted(one.subject for one in found)) if wording.code is COMPONENT_FAILING else ""
-
-
-def _has_other_rule(node: Node, condition: NodeCondition) -> bool:
-    """Whether another rule reports the condition: data_path.py (lossy paths), routes.py (proxy) or nodes.py (disk)."""
-    if condition.code == BALANCER_LOSS.name and condition.subject.endswith(conditions.OF_REVERSE_PROXY):
-        hangs = any(one.code == conditions.Code.PROXY_DOWN for one in node.description.conditions)
-        return hangs or bool(node.description.door_trouble)
-    return condition.code in (conditions.Code.PATH_LOSS, conditions.Code.PROXY_DOWN, conditions.Code.DISK_FULL)
 
 
 def _sentences(wording: _Wording, found: Sequence[NodeCondition]) -> Iterable[str]:

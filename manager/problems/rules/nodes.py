@@ -22,7 +22,7 @@ from flota.specs.reboots import is_expected_back
 from flota.v1.node_addresses import node_address
 from flota.v1.node_reach import is_private
 from flota.v1.objects_pb2 import Node
-from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState
+from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 
 # A manager that starts with a new address finds its nodes down within this many seconds.
 _DOWN_AFTER_MOVE = 120
@@ -55,16 +55,6 @@ OFFLINE = Code(
     ADVICE,
     meaning="A node is down on purpose: it has left the swarm, or was drained before it stopped.",
     remedy="Start it again, or run `flota node rm NODE`.",
-)
-DISK_FULL = Code(
-    "node-disk-full",
-    "disk",
-    WARNING,
-    meaning="A node has less than 5 % and less than 1 GiB of its disk left, or is short of inodes. It gets no new "
-    "tasks until it has one and a half times that. The text names the volumes, logs and writable layers that take a "
-    "tenth of the used space or more.",
-    remedy="`flota system df -v` shows what takes the space. `flota image prune` and `flota volume prune` free some.",
-    short_id=True,
 )
 CLONE = Code(
     "node-clone",
@@ -143,16 +133,6 @@ def _new_manager_address(view: View, node: Node) -> str:
         addresses = {member.node_id: member.address for member in view.facts.members()}
         return addresses.get(ready[0].id, ready[0].manager_status.address).removesuffix(":2377")
     return ""
-
-
-@each_node
-def disk_full(view: View, node: Node) -> Findings:
-    if NodePressure.NODE_PRESSURE_DISK in node.description.pressures:
-        text = f"the disk of node {node_name(node)} is nearly full: it gets no new tasks"
-        causes = [
-            f"{one.subject} takes {one.cause}" for one in node.description.conditions if one.code == DISK_FULL.name
-        ]
-        yield DISK_FULL.problem(node, "; ".join([text, *causes]), "flota system df -v" if causes else "flota system df")
 
 
 @whole_swarm(every=0)

@@ -355,22 +355,30 @@ class NodeCondition(_message.Message):
     CODE_FIELD_NUMBER: _builtins.int
     SUBJECT_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    DEGRADED_FIELD_NUMBER: _builtins.int
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """The kind of failure, such as "network-not-applied". A newer node may report codes that the leader does not know."""
     subject: _builtins.str
     """What is affected, such as a network or a task; for "data-path-loss" the id of the other node."""
     cause: _builtins.str
     """One line, usually the error message."""
+    degraded: _builtins.bool
+    """The subject is impaired but still works, so the problem is at most a warning. Unset before 0.4.0."""
+    service_id: _builtins.str
+    """The service that has the condition, if it belongs to one. Unset before 0.4.0."""
     def __init__(
         self,
         *,
         code: _builtins.str = ...,
         subject: _builtins.str = ...,
         cause: _builtins.str = ...,
+        degraded: _builtins.bool = ...,
+        service_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "code", b"code", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "code", b"code", "degraded", b"degraded", "service_id", b"service_id", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

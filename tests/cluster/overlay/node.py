@@ -39,7 +39,7 @@ async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
         case "probe":
             if not request.get("real_time"):
                 prober.INTERVAL, prober._BURST_INTERVAL, sending.TIMEOUT = 0.25, 0.1, 0.05
-                listeners.INTERVAL = 0.1
+                listeners.INTERVAL, sending._SLICE_PAUSE = 0.1, 0.005
             PROBING.append(asyncio.create_task(network.data_path.run(READINESS.ready, lambda: True)))
             PROBING.append(
                 asyncio.create_task(network.listeners.run(lambda: set().union(*READINESS.ready.values()), lambda: None))

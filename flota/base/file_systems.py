@@ -1,0 +1,50 @@
+"""Finds the file systems that flota writes to. An operator may mount a disk at any folder of the state directory."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from flota.base import small_files
+
+
+class FileSystem(NamedTuple):
+    # The first of flota's directories that is on it.
+    directory: str
+    usage: os.statvfs_result
+    is_read_only: bool
+
+
+def file_systems(state: Path, *others: Path) -> list[FileSystem]:
+    """Those of `state`, of its folders and of `others`, each once. Unreadable directories are omitted. Blocks."""
+    directories = [str(state)]
+    with suppress(OSError), os.scandir(state) as entries:
+        directories += sorted(entry.path for entry in entries if entry.is_dir())
+    found: dict[tuple[int, bool], FileSystem] = {}
+    for directory in (*directories, *map(str, others)):
+        with suppress(OSError):
+            device, usage = os.stat(directory).st_dev, os.statvfs(directory)
+            # A bind mount can be read-only on a writable file system.
+            is_read_only = bool(usage.f_flag & os.ST_RDONLY)
+            if (device, is_read_only) not in found:
+                found[device, is_read_only] = FileSystem(directory, usage, is_read_only or _has_failed(device))
+    return list(found.values())
+
+
+def mount_point(directory: str) -> str:
+    """The directory at which the file system of `directory` is mounted. Raises OSError."""
+    path = Path(directory).resolve()
+    # os.path.ismount does not recognize bind mounts.
+    mounted = {
+        os.fsdecode(line.split()[1]).replace("\\040", " ") for line in small_files.read("/proc/mounts").splitlines()
+    }
+    return next((str(one) for one in (path, *path.parents) if str(one) in mounted), "/")
+
+
+def _has_failed(device: int) -> bool:
+    """Since Linux 6.15, ext4 refuses writes after an error without marking its mounts as read-only."""
+    try:
+        name = os.readlink(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").rpartition("/")[2]
+        return b"emergency_ro" in small_files.read(f"/proc/fs/ext4/{name}/options")
+    except OSError:
+        return False

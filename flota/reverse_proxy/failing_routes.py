@@ -1,0 +1,174 @@
+"""Finds the HTTP routes whose requests mostly fail, and reports them as node conditions.
+
+The source is HAProxy's statistics (management.txt, 9.1, version 2.6). Those of the routes are read only while the
+frontends show errors or open connections, so an idle proxy costs the same for any number of routes.
+"""
+
+import asyncio
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from flota.base import conditions
+from flota.base.conditions import Code
+from flota.reverse_proxy.admin import HAProxyError, ask
+from flota.reverse_proxy.model import Target
+from flota.v1.reverse_proxy import BY_SERVER_NAME, DASHBOARD
+
+# Seconds between readings: usually, and while a route is suspect.
+_INTERVAL, _SUSPECT_INTERVAL = 10.0, 5.0
+# A route is reported after this many failures, in this many readings, over this many seconds.
+_MIN_FAILURES, _MIN_READINGS, _MIN_DURATION = 10, 4, 24.0
+# Seconds after the last failed reading at which a route has recovered: if requests succeed, and if there are none.
+_RECOVERY, _EXPIRY = 9.0, 90.0
+# HAProxy waits five minutes for an answer, which few clients do. New requests therefore count as failed once the
+# route's tasks have answered nothing for this many seconds.
+_MAX_SILENCE = 14.0
+_STATUSES = ("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx")
+_COLUMNS = (*_STATUSES, "econ", "eresp", "stot", "scur")
+_BACKEND = "BACKEND"
+_FROM_TASKS = "got a 5xx status (500 to 599) from its tasks"
+_NO_CONNECTION = "got 503 because no connection to a task succeeded"
+_NO_VALID_ANSWER = "got 504 or 502 because its tasks gave no valid answer in time"
+_FROM_PROXY = "got a 5xx status from the reverse proxy before they reached a task"
+_WAITING = "still wait for an answer from its tasks"
+
+
+def _rows(statistics: str) -> Iterator[tuple[str, str, Counter[str]]]:
+    """Yield the proxy, server and counters of each row that has had a session. The csv module is too slow for this."""
+    header, *lines = statistics.splitlines() or [""]
+    places = {name: place for place, name in enumerate(header.split(",")) if name in _COLUMNS}
+    last = max(places.values(), default=0)
+    for line in lines if len(places) == len(_COLUMNS) else ():
+        cells = line.split(",", last + 1)
+        if len(cells) > last and cells[places["stot"]] != "0":
+            yield cells[0], cells[1], Counter({name: int(cells[place] or 0) for name, place in places.items()})
+
+
+@dataclass
+class _Streak:
+    """A route's requests since they began to fail."""
+
+    began: float
+    failed_at: float
+    readings: int = 0
+    requests: int = 0
+    failures: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def is_confirmed(self) -> bool:
+        is_long = self.readings >= _MIN_READINGS and self.failed_at - self.began >= _MIN_DURATION
+        return is_long and self.failures.total() >= _MIN_FAILURES
+
+    def cause(self) -> str:
+        return ", and ".join(
+            f"{count} of {self.requests} requests {how}" for how, count in self.failures.most_common(2)
+        )
+
+
+class FailureRates:
+    """Judges routes by consecutive readings of the statistics. Pure."""
+
+    def __init__(self) -> None:
+        self._process = 0
+        self._counters: dict[tuple[str, str], Counter[str]] = {}
+        # Both by backend.
+        self._silent_since: dict[str, float] = {}
+        self._streaks: dict[str, _Streak] = {}
+
+    @property
+    def has_suspects(self) -> bool:
+        return bool(self._streaks or self._silent_since)
+
+    def read(self, process: int, statistics: str, targets: Iterable[Target], now: float) -> list[tuple[Target, str]]:
+        """Take the rows of backends and servers from an HAProxy process. Return the failing routes with the causes."""
+        judged = {one.backend: one for one in targets if _should_answer(one)}
+        to_clients, from_tasks = self._increases(process, statistics)
+        silent_before, self._silent_since = self._silent_since, {}
+        for backend in judged.keys() & to_clients.keys():
+            sent, received = to_clients[backend], from_tasks[backend]
+            requests, failures = sum(sent[one] for one in _STATUSES), _failures(sent, received)
+            is_waiting = self._counters[backend, _BACKEND]["scur"] and (sent["stot"] or backend in silent_before)
+            if is_waiting and not requests and not any(received[one] for one in _STATUSES):
+                since = self._silent_since[backend] = silent_before.get(backend, now)
+                if now - since >= _MAX_SILENCE:
+                    requests = failures[_WAITING] = sent["stot"]
+            if requests:
+                self._record(backend, requests, failures, now)
+        self._streaks = {
+            backend: one
+            for backend, one in self._streaks.items()
+            if backend in judged and now - one.failed_at < _EXPIRY
+        }
+        return [(judged[backend], one.cause()) for backend, one in self._streaks.items() if one.is_confirmed]
+
+    def _increases(self, process: int, statistics: str) -> tuple[dict[str, Counter[str]], dict[str, Counter[str]]]:
+        """By backend: how much its own counters, and those of its servers, have risen since the last reading."""
+        before = self._counters if process == self._process else {}
+        self._process, self._counters = process, {(proxy, server): row for proxy, server, row in _rows(statistics)}
+        own, of_servers = defaultdict[str, Counter[str]](Counter), defaultdict[str, Counter[str]](Counter)
+        for (backend, server), row in self._counters.items():
+            (own if server == _BACKEND else of_servers)[backend] += row - before.get((backend, server), Counter())
+        return own, of_servers
+
+    def _record(self, backend: str, requests: int, failures: Counter[str], now: float) -> None:
+        if 2 * failures.total() >= requests:
+            failing = self._streaks.setdefault(backend, _Streak(now, now))
+            failing.failed_at = now
+            failing.readings += 1
+        if (streak := self._streaks.get(backend)) is not None:
+            streak.requests += requests
+            streak.failures += failures
+            if now - streak.failed_at >= _RECOVERY or 2 * streak.failures.total() < streak.requests:
+                del self._streaks[backend]
+
+
+def _failures(sent: Counter[str], received: Counter[str]) -> Counter[str]:
+    """Divide the 5xx statuses that clients got among their causes."""
+    left, found = sent["hrsp_5xx"], Counter[str]()
+    counts = {_FROM_TASKS: received["hrsp_5xx"], _NO_CONNECTION: sent["econ"], _NO_VALID_ANSWER: sent["eresp"]}
+    for cause, count in (*counts.items(), (_FROM_PROXY, left)):
+        found[cause] = min(count, left)
+        left -= found[cause]
+    return found
+
+
+def _should_answer(target: Target) -> bool:
+    """The managers know why a route has no tasks, and whether that is intended."""
+    is_http = target.route.protocol not in BY_SERVER_NAME and target.service_id != DASHBOARD
+    return is_http and bool(target.tasks) and not target.route.maintenance
+
+
+async def watch_routes(admin: Path, process_id: Callable[[], int], targets: Callable[[], Iterable[Target]]) -> None:
+    """Run until cancelled. `process_id` returns the id of the HAProxy that serves `targets`, or 0 if none does."""
+    rates, errors = FailureRates(), (0, 0)
+    try:
+        while True:
+            await asyncio.sleep(_SUSPECT_INTERVAL if rates.has_suspects else _INTERVAL)
+            if not (pid := process_id()):
+                rates = FailureRates()
+                conditions.retain(Code.ROUTE_FAILING)
+                continue
+            # self_check.py reports an HAProxy that does not answer.
+            with suppress(HAProxyError):
+                if not rates.has_suspects:
+                    frontends = [row for _, _, row in _rows(await ask(admin, "show stat -1 1 -1"))]
+                    before, errors = errors, (pid, sum(row["hrsp_5xx"] for row in frontends))
+                    # One connection may be that of self_check.py.
+                    if errors == before and sum(row["scur"] for row in frontends) <= 1:
+                        continue
+                statistics = await ask(admin, "show stat -1 6 -1")
+                # During a handover between processes, the statistics could come from either one.
+                if pid == process_id():
+                    _report(rates.read(pid, statistics, targets(), time.monotonic()))
+    finally:
+        conditions.retain(Code.ROUTE_FAILING)
+
+
+def _report(failing: list[tuple[Target, str]]) -> None:
+    conditions.retain(Code.ROUTE_FAILING, {target.place for target, _ in failing})
+    for target, cause in failing:
+        conditions.report(Code.ROUTE_FAILING, target.place, cause, after=0, service_id=target.service_id)

@@ -1,0 +1,95 @@
+"""Failures that nodes observe while all tasks run: of requests, connections, name lookups and single processes.
+
+Each problem belongs to the service or server that fails, however many nodes observe it.
+"""
+
+import shlex
+
+from flota.base import conditions
+from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, Subject, View, whole_swarm
+from flota.manager.problems.reports import by_service, finding, grouped, observers, some_of
+from flota.manager.problems.rules.routes import backends
+from flota.specs.node_names import node_name
+from flota.specs.services.service_tasks import is_idle
+
+ROUTE_FAILING = Code(
+    conditions.Code.ROUTE_FAILING.value,
+    "route",
+    CRITICAL,
+    meaning="At least half of an HTTP route's requests through one node have failed for 25 seconds, and at least ten. "
+    "The text says whether the tasks answered with a status of 500 or above, could not be connected to, or did not "
+    "answer. Statuses below 500 and routes in maintenance do not count. The problem ends when requests succeed for 10 "
+    "seconds, or 90 seconds after the last failure.",
+    remedy="Read `flota logs SERVICE`, and check the route's port, protocol and timeout. If an update is the cause, "
+    "run `flota service rollback SERVICE`.",
+)
+NOT_ACCEPTING = Code(
+    conditions.Code.TASK_NOT_ACCEPTING.value,
+    "network",
+    CRITICAL,
+    meaning="A program listens on a published or routed port, but its queue of connections has been full for 10 "
+    "seconds, so new connections time out. The program hangs or is overloaded. The problem ends 30 seconds after the "
+    "queue has drained.",
+    remedy="`flota service update --force SERVICE` replaces the tasks; with a health check, flota does that by itself. "
+    "Scale an overloaded service up.",
+)
+OOM_KILLS = Code(
+    conditions.Code.TASK_OOM_KILLS.value,
+    "replicas",
+    WARNING,
+    meaning="The kernel has killed three processes of a task for lack of memory within ten minutes, and the task "
+    "still runs. A task whose main process is killed has `service-crashing`.",
+    remedy="Raise `--limit-memory`, or `--reserve-memory` if the node is full.",
+)
+NAME_SERVER_DOWN = Code(
+    conditions.Code.NAME_SERVER_DOWN.value,
+    "network",
+    CRITICAL,
+    meaning="A name server to which a node forwards its tasks' queries has answered none for 20 seconds, and has "
+    "missed at least five. It is a warning if another server answers instead. The problem ends with the first answer, "
+    "or 90 seconds after the last query.",
+    remedy="Start the server, or replace it in the node's `/etc/resolv.conf` or the service's `--dns`. A change of "
+    "the file applies to running tasks.",
+)
+
+
+@whole_swarm("node", "service")
+def failing_services(view: View) -> Findings:
+    hung = set()
+    for service, reports in by_service(view, NOT_ACCEPTING.name):
+        name = service.spec.annotations.name
+        hung.add(service.id)
+        text = f"service {name} hangs or is overloaded on {observers(reports)}: {reports[0].condition.cause}"
+        yield finding(NOT_ACCEPTING, service, reports, text, f"flota service update --force {name}")
+    for service, reports in by_service(view, ROUTE_FAILING.name):
+        # A program that hangs or does not listen has a more precise problem.
+        if service.id not in hung and not is_idle(service) and not any(backends.check(view, service)):
+            name, routes = service.spec.annotations.name, some_of(one.condition.subject for one in reports)
+            text = f"route {routes} of service {name} fails on {observers(reports)}: {reports[0].condition.cause}"
+            fix = f"flota logs {name}; repair the program, or correct the route's port, protocol or timeout"
+            yield finding(ROUTE_FAILING, service, reports, text, fix)
+
+
+@whole_swarm("node", "service", every=3600)
+def oom_kills(view: View) -> Findings:
+    for service, reports in by_service(view, OOM_KILLS.name):
+        name, limit = service.spec.annotations.name, service.spec.task.resources.limits.memory_bytes
+        text = f"service {name} runs out of memory on {observers(reports)}: {reports[0].condition.cause}"
+        flag = f"--limit-memory {2 * limit >> 20}M" if limit else "--reserve-memory SIZE"
+        yield finding(OOM_KILLS, service, reports, text, f"flota service update {flag} {name}")
+
+
+@whole_swarm("node", "service", every=3600)
+def name_servers(view: View) -> Findings:
+    for address, reports in grouped(view, NAME_SERVER_DOWN.name, lambda one: one.subject).items():
+        node, first = reports[0]
+        service = view.store.services.get(first.service_id)
+        if not first.service_id:
+            fix = f"start it, or replace it in this file on {node_name(node)}: cat /etc/resolv.conf"
+        elif service is not None and address in service.spec.task.container.dns.nameservers:
+            command = f"flota service update --dns-rm {shlex.quote(address)} {service.spec.annotations.name}"
+            fix = f"start it, or stop using it: {command}"
+        else:
+            continue
+        text = f"name server {address} does not answer DNS queries from {observers(reports)}: {first.cause}"
+        yield finding(NAME_SERVER_DOWN, Subject("address", address), reports, text, fix)

@@ -1,0 +1,64 @@
+"""Reports upstream name servers that have stopped answering, as node conditions.
+
+Any answer ends an outage, so a server that only times out for one broken domain among others is not reported.
+"""
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+
+from flota.base import conditions
+from flota.base.conditions import Code
+
+# A server is reported once it has missed this many queries in a row, over at least this many seconds.
+_MIN_MISSED, _MIN_DURATION = 5, 20.0
+# Seconds without a query after which an outage is forgotten.
+_EXPIRY = 90.0
+
+
+@dataclass
+class _Outage:
+    began: float
+    missed_at: float
+    missed: int = 0
+
+
+class Outages:
+    """The outages of the node's name servers, or with `service_id`, of a task's own."""
+
+    def __init__(self, clock: Callable[[], float], service_id: str) -> None:
+        self._clock, self._service_id = clock, service_id
+        self._outages: dict[str, _Outage] = {}
+
+    def answered(self, server: str) -> None:
+        if self._outages.pop(server, None) is not None:
+            conditions.clear(Code.NAME_SERVER_DOWN, server)
+
+    def retain(self, servers: Collection[str]) -> None:
+        """Forget the servers that are not in use."""
+        for server in self._outages.keys() - servers:
+            self.answered(server)
+
+    def missed(self, server: str, servers: Collection[str]) -> None:
+        """Count a query that one of `servers` has not answered."""
+        now = self._clock()
+        outage = self._outages.get(server)
+        if outage is None or now - outage.missed_at > _EXPIRY:
+            outage = self._outages[server] = _Outage(now, now)
+        outage.missed_at = now
+        outage.missed += 1
+        if self._is_down(server):
+            has_fallback = not all(map(self._is_down, servers))
+            cause = "lookups wait for the next server" if has_fallback else "tasks cannot resolve outside names"
+            conditions.report(
+                Code.NAME_SERVER_DOWN,
+                server,
+                cause,
+                after=0,
+                ttl=_EXPIRY,
+                degraded=has_fallback,
+                service_id=self._service_id,
+            )
+
+    def _is_down(self, server: str) -> bool:
+        outage = self._outages.get(server)
+        return outage is not None and outage.missed >= _MIN_MISSED and outage.missed_at - outage.began >= _MIN_DURATION

@@ -1,0 +1,85 @@
+"""Finds the nftables chains that drop every new connection from a client to a task. Pure.
+
+The rules (libnftables-json(5)) are evaluated for a packet of which only the interfaces and the connection's state are
+known. A rule that may accept it counts as accepting it, because an administrator's allow list must raise no alarm.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+from flota.overlay.firewall.rules import UPLINK_PREFIX
+
+Json = Mapping[str, Any]
+_NO_EFFECT = {"counter", "log", "comment"}
+# Statements after which the packet may be accepted.
+_MAY_ACCEPT = {"accept", "vmap", "queue", "xt"}
+
+
+def dropping_chains(table: Sequence[Json], outside: str) -> Iterator[str]:
+    """Yield `FAMILY TABLE CHAIN` for a table's listing. `outside` is the clients' interface; empty if unknown."""
+    rules: dict[str, list[Sequence[Json]]] = defaultdict(list)
+    for item in table:
+        if "dormant" in item.get("table", {}).get("flags", ()):
+            return
+        if "rule" in item:
+            rules[item["rule"]["chain"]].append(item["rule"]["expr"])
+    packet = {"iifname": outside, "iif": outside, "oifname": f"{UPLINK_PREFIX}0", "oif": f"{UPLINK_PREFIX}0"}
+    packet |= {"state": "new", "status": "dnat", "l4proto": "tcp", "protocol": "tcp"}
+    for chain in (item["chain"] for item in table if is_unmanaged_forward_chain(item)):
+        verdicts = _verdicts(chain["name"], rules, packet)
+        if "accept" not in verdicts and ("return" not in verdicts or chain.get("policy") == "drop"):
+            yield f"{chain['family']} {chain['table']} {chain['name']}"
+
+
+def is_unmanaged_forward_chain(item: Json) -> bool:
+    """Whether the item is a chain for forwarded IPv4 packets to which foreign_firewalls.py adds no exception."""
+    chain = item.get("chain", {})
+    if chain.get("hook") != "forward" or chain["family"] not in ("ip", "inet"):
+        return False
+    is_iptables = (chain["family"], chain["name"]) == ("ip", "FORWARD")
+    return not is_iptables and not chain["table"].startswith(("flota", "firewalld"))
+
+
+def _verdicts(chain: str, rules: Mapping[str, Iterable[Sequence[Json]]], packet: Mapping[str, str]) -> set[str]:
+    """What a chain may do with the packet other than drop it: `accept` and `return`. The kernel forbids loops."""
+    found: set[str] = set()
+    for rule in rules[chain]:
+        is_certain = True
+        for kind, value in (pair for statement in rule for pair in statement.items()):
+            if kind in _MAY_ACCEPT:
+                return {"accept"}
+            if kind in ("drop", "reject", "return", "jump", "goto"):
+                ends = _verdicts(value["target"], rules, packet) if kind in ("jump", "goto") else {kind} & {"return"}
+                continues = kind == "jump" and "return" in ends
+                found |= ends - {"return"} if continues else ends
+                if is_certain and not continues:
+                    return found
+            elif kind not in _NO_EFFECT:
+                matches = _matches(value, packet) if kind == "match" else None
+                if matches is False:
+                    break
+                is_certain &= bool(matches)
+    return found | {"return"}
+
+
+def _matches(match: Json, packet: Mapping[str, str]) -> bool | None:
+    """None if the result depends on something unknown."""
+    left, right = match["left"], match["right"]
+    if "payload" in left:
+        if left["payload"].get("protocol") in ("icmp", "icmpv6"):
+            return False
+        key = left["payload"].get("field")
+    else:
+        key = (left.get("meta") or left.get("ct") or {}).get("key")
+        # Unlike `ip protocol`, `meta protocol` is the Ethernet type.
+        key = None if key == "protocol" else key
+    values = right.get("set", right) if isinstance(right, dict) else right
+    values = values if isinstance(values, list) else [values]
+    is_literal = all(isinstance(one, str) and not one.startswith("@") for one in values)
+    if not packet.get(key) or not is_literal or match["op"] not in ("==", "!=", "in"):
+        return None
+    if any(one.startswith(UPLINK_PREFIX) and one != f"{UPLINK_PREFIX}*" for one in values):
+        return None
+    return any(fnmatchcase(packet[key], one) for one in values) != (match["op"] == "!=")
