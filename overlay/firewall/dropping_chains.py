@@ -24,7 +24,7 @@ def dropping_chains(table: Sequence[Json], outside: str) -> Iterator[str]:
         if "dormant" in item.get("table", {}).get("flags", ()):
             return
         if "rule" in item:
-            rules[item["rule"]["chain"]].append(item["rule"]["expr"])
+            rules[item["rule"]["chain"]].extend(_without_verdict_map(item["rule"]["expr"]))
     packet = {"iifname": outside, "iif": outside, "oifname": f"{UPLINK_PREFIX}0", "oif": f"{UPLINK_PREFIX}0"}
     packet |= {"state": "new", "status": "dnat", "l4proto": "tcp", "protocol": "tcp"}
     for chain in (item["chain"] for item in table if is_unmanaged_forward_chain(item)):
@@ -40,6 +40,17 @@ def is_unmanaged_forward_chain(item: Json) -> bool:
         return False
     is_iptables = (chain["family"], chain["name"]) == ("ip", "FORWARD")
     return not is_iptables and not chain["table"].startswith(("flota", "firewalld"))
+
+
+def _without_verdict_map(rule: Sequence[Json]) -> list[Sequence[Json]]:
+    """Replace a rule that ends in a literal verdict map by one rule for each of its entries."""
+    vmap = rule[-1].get("vmap") if rule else None
+    if vmap is None or isinstance(vmap["data"], str):
+        return [rule]
+    return [
+        [*rule[:-1], {"match": {"op": "==", "left": vmap["key"], "right": key}}, verdict]
+        for key, verdict in vmap["data"]["set"]
+    ]
 
 
 def _verdicts(chain: str, rules: Mapping[str, Iterable[Sequence[Json]]], packet: Mapping[str, str]) -> set[str]:

@@ -119,6 +119,16 @@ def test_a_volume_that_fills_the_disk_is_named_and_its_stack_can_be_removed(mach
     wait_until(lambda: "the disk of node m1" not in status(), "the end of the problem", step=0.5)
 
 
+def test_a_one_off_task_deletes_a_file_from_the_volume_that_fills_the_disk(machine) -> None:
+    script = "echo precious >/data/rows; cat /dev/zero >/data/dump; exec sleep 1d"
+    machine.run("db", script, "--mount", "source=rows,target=/data")
+    wait_until(lambda: "critical node-disk-full" in machine.node.flota("status", check=False), "the problem", step=2)
+    machine.flota("service", "stop", "db")
+    machine.node.exec(["sh", "-c", f"! cat /dev/zero >>{machine.disk}/volumes/rows/_data/dump"])
+    assert machine.flota("run", "--volumes", "db", "sh", "-c", "rm /data/dump; cat /data/rows") == "precious\n"
+    wait_until(lambda: not machine.refusal("config", "create", "freed", "-", input="x"), "a change", step=0.3)
+
+
 def test_archived_logs_are_deleted_for_space_starting_with_the_noisiest_service(machine) -> None:
     machine.run("quiet", "echo the only line")
     machine.run("noisy", "yes $(printf %01000d 0) | head -c 20000000; echo; echo last")

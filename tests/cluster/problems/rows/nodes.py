@@ -28,7 +28,7 @@ def node_that_left(scene):
     yield
 
 
-@row("node-disk-full", "nodes", "w2", "the disk of node w2 is nearly full", stage=1, shows=r"w2 .*\b(9\d|100) ?%")
+@row("node-disk-full", "nodes", "w2", "the disk of node w2 is (nearly )?full", stage=1, shows=r"w2 .*\b(9\d|100) ?%")
 def full_disk(scene):
     w2 = scene.nodes["w2"]
     state = w2.disk / "flota"

@@ -5,24 +5,34 @@ from copy import deepcopy
 
 import pytest
 
-from flota.base.conditions import Code
+from flota.base.conditions import STATE_DIRECTORY, Code
 from flota.manager.problems.evaluator import Evaluator
-from flota.manager.problems.model import Undecided, View
-from flota.v1.objects_pb2 import Node, NodeCondition
+from flota.manager.problems.model import CRITICAL, WARNING, Undecided, View
+from flota.v1.objects_pb2 import Node, NodeCondition, Service
 from flota.v1.types_pb2 import NodePressure, NodeState
 from tests.unit.manager.control.cluster import Cluster
 from tests.unit.manager.problems.support import found
 
 
 class Swarm(Cluster):
-    async def report(self, hostname, *conditions, state=NodeState.NODE_STATE_READY):
+    async def report(self, hostname, *conditions, state=NodeState.NODE_STATE_READY, **fields):
         node = Node.FromString(self.node(hostname).SerializeToString())
         node.status.state = state
-        node.description.conditions.extend(NodeCondition(code=c, subject=s, cause=why) for c, s, why in conditions)
+        node.description.conditions.extend(
+            NodeCondition(code=c, subject=s, cause=why, **fields) for c, s, why in conditions
+        )
         await self.put(node)
 
     async def loses(self, hostname, *others):
         await self.report(hostname, *((Code.PATH_LOSS, self.node(other).id, "why") for other in others))
+
+    async def add_web(self):
+        service = Service(id="web-id", spec={"annotations": {"name": "web"}, "replicated": {"replicas": 1}})
+        await self.store.update(lambda tx: tx.create(service))
+        return service.id
+
+    async def graded(self):
+        return [(one.code, one.name, one.severity) for one in await found(self.store, time.time(), *Code)]
 
     async def said(self):
         return sorted((one.code, one.text) for one in await found(self.store, time.time(), *Code))
@@ -47,9 +57,10 @@ async def test_the_largest_disk_user_is_named_only_while_the_disk_is_full(swarm)
     assert await swarm.said() == [("node-disk-full", text)]
 
 
-@pytest.mark.parametrize("code", [code for code in Code if code != Code.DISK_FULL])
+@pytest.mark.parametrize("code", [code for code in Code if code not in (Code.DISK_FULL, Code.FILE_SYSTEM_FULL)])
 async def test_every_condition_has_a_problem_with_its_code(swarm, code):
-    await swarm.report("w1", (code, swarm.node("w2").id, "the {cause}"))
+    owner = "" if code == Code.NAME_SERVER_DOWN else await swarm.add_web()
+    await swarm.report("w1", (code, swarm.node("w2").id, "the {cause}"), service_id=owner)
     [(listed, text)] = await swarm.said()
     assert listed == code
     assert "w1" in text
@@ -110,3 +121,37 @@ async def test_a_hanging_proxy_is_not_also_reported_as_load_balancer_loss(swarm)
     await swarm.report("w1", (Code.PROXY_DOWN, "4321", "no answer"))
     [problem] = await found(swarm.store, time.time(), *Code)
     assert (problem.code, problem.fix) == ("proxy-down", "on w1: kill -KILL 4321")
+
+
+async def test_a_hung_program_is_one_problem_of_its_service(swarm):
+    web = await swarm.add_web()
+    for name in ("w1", "w2", "w3"):
+        await swarm.report(name, (Code.BALANCER_LOSS, "published port 80 of service web", "lost"))
+    assert await swarm.graded() == [("load-balancer-loss", "web", CRITICAL)]
+    await swarm.report("w1", (Code.ROUTE_FAILING, "web.test", "503"), service_id=web)
+    await swarm.report("w2", (Code.TASK_NOT_ACCEPTING, "task", "full"), service_id=web)
+    assert await swarm.graded() == [("task-not-accepting", "web", CRITICAL)]
+
+
+async def test_a_name_server_is_one_problem_with_the_severity_of_its_worst_report(swarm):
+    for name, degraded, severity in (("w1", True, WARNING), ("w2", False, CRITICAL)):
+        await swarm.report(name, (Code.NAME_SERVER_DOWN, "192.0.2.53", "why"), degraded=degraded)
+        assert await swarm.graded() == [("name-server-down", "192.0.2.53", severity)]
+
+
+async def test_a_slight_loss_is_a_warning_unless_the_other_end_finds_worse(swarm):
+    await swarm.report("w1", (Code.PATH_LOSS, swarm.node("w2").id, "3 %"), degraded=True)
+    assert await swarm.graded() == [("data-path-loss", "w1", WARNING)]
+    await swarm.loses("w2", "w1")
+    assert await swarm.graded() == [("data-path-loss", "w1", CRITICAL)]
+
+
+async def test_a_disk_with_nothing_free_is_critical(swarm):
+    node = deepcopy(swarm.node("w1"))
+    node.description.pressures.append(NodePressure.NODE_PRESSURE_DISK)
+    await swarm.put(node)
+    assert await swarm.graded() == [("node-disk-full", "w1", WARNING)]
+    await swarm.report("w1", (Code.FILE_SYSTEM_FULL, STATE_DIRECTORY, "0B"))
+    await swarm.report("w1", (Code.FILE_SYSTEM_FULL, "/images", "1MiB"), degraded=True)
+    await swarm.report("w1", (Code.FILE_SYSTEM_FULL, "/volumes", "0B"))
+    assert await swarm.graded() == [("node-disk-full", "w1", one) for one in (CRITICAL, WARNING, CRITICAL)]

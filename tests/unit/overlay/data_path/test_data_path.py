@@ -1,5 +1,6 @@
 """Which paths are probed, and when lost probes count as lost traffic."""
 
+import select
 import socket
 from random import Random
 
@@ -7,7 +8,7 @@ import pytest
 
 from flota.manager.dispatcher.networks.peers import services_of
 from flota.overlay.data_path.listeners import without_ranges
-from flota.overlay.data_path.loss import Burst, LossHistory
+from flota.overlay.data_path.loss import TRAIN_SIZE, Burst, LossHistory, PathHistory, PathResult
 from flota.overlay.data_path.sampling import MAX_EXTRA_NETWORKS, MAX_NETWORKS, MAX_NODES, Sampler
 from flota.overlay.kernel.sock_diag import ipv4_listeners
 from flota.v1.dispatcher_pb2 import NetworkPeer
@@ -84,7 +85,36 @@ def test_only_sockets_that_listen_for_ipv4_are_listed():
         for one in (plain, only_bound):
             one.bind(("127.0.0.1", 0))
         plain.listen()
-        assert {plain.getsockname(), only_bound.getsockname()} & ipv4_listeners() == {plain.getsockname()}
+        assert {plain.getsockname(), only_bound.getsockname()} & ipv4_listeners().keys() == {plain.getsockname()}
+
+
+def test_a_listener_whose_queue_is_full_is_recognized():
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
+        assert not ipv4_listeners()[server.getsockname()]
+        with socket.create_connection(server.getsockname()):
+            select.select([server], [], [], 30)
+            assert ipv4_listeners()[server.getsockname()]
+
+
+@pytest.mark.parametrize(("share", "least", "most"), [(0.005, 0, 0), (0.03, 80, 100), (0.05, 98, 100)])
+def test_a_few_percent_of_loss_are_reported_within_ten_rounds_and_less_is_not(share, least, most):
+    random, reported = Random(1), 0
+    for _ in range(100):
+        history = PathHistory()
+        for _ in range(10):
+            lost = sum(random.random() < share for _ in range(TRAIN_SIZE))
+            history.record(PathResult(Burst(5, 0), Burst(TRAIN_SIZE, lost), Burst(1, 0)))
+        reported += history.is_lossy
+        assert not history.is_broken
+    assert least <= reported <= most
+
+
+def test_a_short_outage_is_no_steady_loss():
+    history = PathHistory()
+    for is_down in (1, 1, 1, 1, 0, 0, 0):
+        history.record(PathResult(*(Burst(size, size * is_down) for size in (5, TRAIN_SIZE, 1))))
+        assert not history.is_lossy
+    assert history.has_recovered
 
 
 def test_a_range_of_ports_needs_no_listener():

@@ -12,6 +12,7 @@ from dnslib import EDNS0, QTYPE, RCODE, RR, SOA, A, DNSHeader, DNSQuestion, DNSR
 from hypothesis import given
 from hypothesis import strategies as st
 
+from flota.base import conditions
 from flota.overlay.dns import wire
 from flota.overlay.dns.resolver import Resolver
 from flota.overlay.dns.upstream import HostResolver, Upstream, parse_resolv_conf
@@ -285,6 +286,25 @@ async def test_a_timeout_for_one_name_does_not_disable_the_only_server() -> None
         server.silent = False
         answer = await upstream.ask(*a_query("well.example.org"), ["127.0.0.1"], stream=False)
         assert DNSRecord.parse(answer).header.rcode == RCODE.NOERROR
+
+
+@pytest.mark.usefixtures("quick")
+@pytest.mark.parametrize("has_fallback", [False, True])
+async def test_a_server_that_stays_silent_is_reported_until_it_answers(has_fallback: bool) -> None:
+    async def reported_after(queries: int, pause: float) -> list[tuple[str, bool]]:
+        clock.now += pause
+        names = (f"n{number}-{clock.now:.0f}.example.org" for number in range(queries))
+        await asyncio.gather(*(upstream.ask(*a_query(name), servers, stream=False) for name in names))
+        return [(one.subject, one.degraded) for one in conditions.listed() if one.code == "name-server-down"]
+
+    clock, servers = Hand(), ["127.0.0.2", "127.0.0.1"][: 1 + has_fallback]
+    async with serving("127.0.0.2", unreachable=True) as (server, port), serving("127.0.0.1", port):
+        upstream = Upstream(port=port, clock=clock)
+        assert await reported_after(10, pause=0) == []
+        assert await reported_after(1, pause=600) == await reported_after(1, pause=30) == []
+        assert await reported_after(3, pause=11) == [("127.0.0.2", has_fallback)]
+        server.silent = False
+        assert await reported_after(1, pause=11) == []
 
 
 async def test_a_lost_datagram_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,80 @@
+"""When the reverse proxy's counters mean that a route fails."""
+
+from collections import Counter
+
+import pytest
+
+from flota.reverse_proxy.failing_routes import FailureRates
+from flota.reverse_proxy.model import Target
+from flota.v1.routes_pb2 import HttpRoute
+
+COLUMNS = ("scur", "stot", "econ", "eresp", *(f"hrsp_{digit}xx" for digit in range(1, 6)))
+# The counters of the backend and of the server that one request raises.
+EFFECTS = {
+    "ok": ("hrsp_2xx", "hrsp_2xx"),
+    "not_found": ("hrsp_4xx", "hrsp_4xx"),
+    "error": ("hrsp_5xx", "hrsp_5xx"),
+    "refused": ("hrsp_5xx econ", "econ"),
+    "timeout": ("hrsp_5xx eresp", "eresp"),
+    "waiting": ("scur", "scur"),
+    "websocket": ("scur", "scur hrsp_1xx"),
+}
+
+
+class Route:
+    def __init__(self, tasks=("task",), **options):
+        self.target = Target("web", HttpRoute(host="web.test", **options), dict.fromkeys(tasks, "10.0.0.2"))
+        self.rates, self.now, self.process = FailureRates(), 0, 0
+        self.reload()
+
+    def reload(self):
+        self.process += 1
+        self.rows = {"BACKEND": Counter(), "task": Counter()}
+
+    def after(self, seconds, **requests):
+        """The reported cause, or "", after these requests in every five seconds."""
+        for _ in range(seconds // 5):
+            self.now += 5
+            lines = [",".join(("# pxname", "svname", *COLUMNS))]
+            for place, (name, row) in enumerate(self.rows.items()):
+                for kind, count in requests.items():
+                    row.update(dict.fromkeys(("stot", *EFFECTS[kind][place].split()), count))
+                lines.append(",".join((self.target.backend, name, *(str(row[one]) for one in COLUMNS))))
+            found = self.rates.read(self.process, "\n".join(lines), [self.target], self.now)
+        return "".join(cause for _, cause in found)
+
+
+@pytest.mark.parametrize(("kind", "status"), [("error", "a 5xx status"), ("refused", "503"), ("timeout", "504")])
+def test_a_failing_route_is_reported_with_its_status_until_it_recovers(kind, status):
+    route = Route()
+    route.after(5, ok=100_000)
+    assert not route.after(20, ok=1, **{kind: 4})
+    route.reload()
+    assert route.after(10, ok=1, **{kind: 4}).startswith(f"24 of 30 requests got {status}")
+    assert route.after(5, ok=5)
+    assert not route.after(5, ok=5)
+
+
+def test_requests_that_no_task_answers_count_before_they_time_out():
+    route = Route()
+    assert not route.after(40, waiting=5)
+    assert "still wait" in route.after(5, waiting=5)
+
+
+def test_a_report_ends_without_requests():
+    route = Route()
+    route.after(30, error=5)
+    assert route.after(60)
+    assert not route.after(30)
+    assert not route.rates.has_suspects
+
+
+def test_what_raises_nothing():
+    assert not Route().after(45, error=1)
+    assert not Route().after(60, not_found=100)
+    assert not Route().after(60, ok=60, error=40)
+    assert not Route().after(60, websocket=10)
+    assert not Route(maintenance=True).after(60, refused=100)
+    assert not Route(tasks=()).after(60, refused=100)
+    uploads = Route()
+    assert not uploads.after(5, waiting=100) + uploads.after(60)
