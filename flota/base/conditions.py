@@ -111,10 +111,9 @@ class Conditions:
                 return
             if entry is None or entry.expires_at <= now:
                 entry = self._entries[code, subject] = _Entry(now + after, ttl == math.inf, now + ttl, cause, now)
-            entry.expires_at = now + ttl
+            entry.expires_at, entry.service_id = now + ttl, service_id
             if not entry.is_listed(now) or now - entry.cause_at >= CAUSE_INTERVAL or degraded != entry.degraded:
-                entry.cause, entry.cause_at = cause, now
-                entry.degraded, entry.service_id = degraded, service_id
+                entry.cause, entry.cause_at, entry.degraded = cause, now, degraded
             entry.is_confirmed |= entry.listed_from <= now
 
     def clear(self, code: Code, subject: str) -> None:

@@ -17,10 +17,11 @@ SAME_OBJECT: dict[str, tuple[str, ...]] = {
     "route-no-backend": ("service-crashing",),
     "port-no-backend": ("service-crashing", "route-no-backend"),
     "commit-failed": ("rollback-failed",),
-    "manager-unreachable": ("node-down", "node-disk-full"),
+    "manager-unreachable": ("node-down", "node-disk-full", "node-disk-read-only"),
     "node-disconnected": ("manager-unreachable",),
     "reboot-failed": ("node-down", "node-disconnected"),
-    "node-component-failing": ("node-disk-full",),
+    "node-component-failing": ("node-disk-full", "node-disk-read-only"),
+    "route-failing": ("service-crashing", "task-oom-kills"),
 }
 # The same for problems of any object of the same stack.
 SAME_STACK: dict[str, tuple[str, ...]] = {

@@ -36,13 +36,13 @@ def by_service(view: View, code: str) -> list[tuple[Service, list[Report]]]:
 
 
 def finding(
-    code: Code, thing: Subject | Node | Service, reports: Sequence[Report], text: str, fix: str, part: str = ""
+    code: Code, thing: Subject | Node | Service, reports: Sequence[Report], text: str, fix: str, cause: str = ""
 ) -> Finding:
     """The problem for `reports`. It is undecided while all their nodes register again, as they do with a new leader."""
     if all(one.node.status.state != NodeState.NODE_STATE_READY for one in reports):
-        return code.undecided(thing, part)
+        return code.undecided(thing)
     worst = WARNING if all(one.condition.degraded for one in reports) else CRITICAL
-    return code.problem(thing, text, fix, part=part, severity=min(worst, code.severity))
+    return code.problem(thing, text, fix, cause=cause, severity=min(worst, code.severity))
 
 
 def observers(reports: Iterable[Report]) -> str:

@@ -93,4 +93,4 @@ def _matches(match: Json, packet: Mapping[str, str]) -> bool | None:
         return None
     if any(one.startswith(UPLINK_PREFIX) and one != f"{UPLINK_PREFIX}*" for one in values):
         return None
-    return any(fnmatchcase(packet[key], one) for one in values) != (match["op"] == "!=")
+    return any(fnmatchcase(packet[key], one) for one in values) != bool(match["op"] == "!=")

@@ -34,8 +34,7 @@ BALANCER_LOSS = Code(
 )
 
 
-@whole_swarm("node", every=3600)
-def lossy_paths(view: View) -> Findings:
+def path_findings(view: View) -> Findings:
     """Report each lossy path once, although both of its ends usually report it."""
     nodes: dict[str, Node] = {}
     # For each end of a path: the other ends, with the more severe condition of each path.
@@ -62,6 +61,9 @@ def lossy_paths(view: View) -> Findings:
             text = f"traffic between node {node_name(nodes[node_id])} and {some_of(others)} is lost: {cause}"
             severity = WARNING if degraded else CRITICAL
             yield PATH_LOSS.problem(nodes[node_id], text, "flota network doctor", severity=severity)
+
+
+lossy_paths = whole_swarm("node", every=3600)(path_findings)
 
 
 @whole_swarm("node", "service", every=3600)

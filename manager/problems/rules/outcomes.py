@@ -4,13 +4,17 @@ Each problem belongs to the service or server that fails, however many nodes obs
 """
 
 import shlex
+from collections.abc import Iterable
 
 from flota.base import conditions
+from flota.manager.orchestrator.tasks import serves
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, Subject, View, whole_swarm
-from flota.manager.problems.reports import by_service, finding, grouped, observers, some_of
+from flota.manager.problems.reports import Report, by_service, finding, grouped, observers, some_of
+from flota.manager.problems.rules.data_path import PATH_LOSS, path_findings
 from flota.manager.problems.rules.routes import backends
 from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import is_idle
+from flota.v1.objects_pb2 import Service
 
 ROUTE_FAILING = Code(
     conditions.Code.ROUTE_FAILING.value,
@@ -67,7 +71,19 @@ def failing_services(view: View) -> Findings:
             name, routes = service.spec.annotations.name, some_of(one.condition.subject for one in reports)
             text = f"route {routes} of service {name} fails on {observers(reports)}: {reports[0].condition.cause}"
             fix = f"flota logs {name}; repair the program, or correct the route's port, protocol or timeout"
-            yield finding(ROUTE_FAILING, service, reports, text, fix)
+            yield finding(ROUTE_FAILING, service, reports, text, fix, _broken_path(view, service, reports))
+
+
+def _broken_path(view: View, service: Service, reports: Iterable[Report]) -> str:
+    """The id of a `data-path-loss` problem between an observing node and the service's tasks; empty if it has none."""
+    hosts = {task.node_id for task in filter(serves, view.store.tasks.by("service", service.id))}
+    for node, _ in reports:
+        for one in node.description.conditions:
+            if one.code == PATH_LOSS.name and not one.degraded and one.subject in hosts:
+                # The path is listed under one of its ends.
+                ends = {PATH_LOSS.id_of(end) for end in (node, view.store.nodes.get(one.subject) or node)}
+                return next((found.id for found in path_findings(view) if found.id in ends), "")
+    return ""
 
 
 @whole_swarm("node", "service", every=3600)

@@ -132,3 +132,10 @@ def test_a_background_task_that_keeps_raising_is_a_condition(monkeypatch):
 @pytest.mark.parametrize(("leader_time", "ahead"), [(100.0, 0), (129.0, 0), (95.0, 5), (137.0, -7)])
 def test_a_slow_heartbeat_does_not_count_as_clock_skew(leader_time, ahead):
     assert skew(100.0, leader_time, 130.0) == ahead
+
+
+def test_a_condition_has_its_service_and_gets_worse_without_delay():
+    conditions = Conditions()
+    for cause, degraded in (("down", False), ("slow", True), ("down again", False)):
+        conditions.report(Code.NAME_SERVER_DOWN, "192.0.2.53", cause, after=0, degraded=degraded, service_id="web")
+        assert [(one.cause, one.degraded, one.service_id) for one in conditions.listed()] == [(cause, degraded, "web")]

@@ -8,7 +8,7 @@ import pytest
 from flota.base.conditions import STATE_DIRECTORY, Code
 from flota.manager.problems.evaluator import Evaluator
 from flota.manager.problems.model import CRITICAL, WARNING, Undecided, View
-from flota.v1.objects_pb2 import Node, NodeCondition, Service
+from flota.v1.objects_pb2 import Node, NodeCondition, Service, Task
 from flota.v1.types_pb2 import NodePressure, NodeState
 from tests.unit.manager.control.cluster import Cluster
 from tests.unit.manager.problems.support import found
@@ -155,3 +155,14 @@ async def test_a_disk_with_nothing_free_is_critical(swarm):
     await swarm.report("w1", (Code.FILE_SYSTEM_FULL, "/images", "1MiB"), degraded=True)
     await swarm.report("w1", (Code.FILE_SYSTEM_FULL, "/volumes", "0B"))
     assert await swarm.graded() == [("node-disk-full", "w1", one) for one in (CRITICAL, WARNING, CRITICAL)]
+
+
+async def test_a_route_that_fails_behind_a_broken_path_is_its_consequence(swarm):
+    web, running = await swarm.add_web(), "TASK_STATE_RUNNING"
+    task = Task(id="t", service_id=web, slot=1, desired_state=running, status={"state": running})
+    task.node_id = swarm.node("w1").id
+    await swarm.store.update(lambda tx: tx.create(task))
+    await swarm.report("w2", (Code.ROUTE_FAILING, "web.test", "503"), service_id=web)
+    await swarm.loses("w2", "w1")
+    problems = {one.code: one for one in await found(swarm.store, time.time(), *Code)}
+    assert problems["route-failing"].cause == problems["data-path-loss"].id
