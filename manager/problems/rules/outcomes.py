@@ -92,6 +92,8 @@ def oom_kills(view: View) -> Findings:
         name, limit = service.spec.annotations.name, service.spec.task.resources.limits.memory_bytes
         text = f"service {name} runs out of memory on {observers(reports)}: {reports[0].condition.cause}"
         flag = f"--limit-memory {2 * limit >> 20}M" if limit else "--reserve-memory SIZE"
+        if (swap := service.spec.task.resources.memory_swap_bytes) > 0:
+            flag += f" --memory-swap {(swap + limit) >> 20}M"
         yield finding(OOM_KILLS, service, reports, text, f"flota service update {flag} {name}")
 
 
