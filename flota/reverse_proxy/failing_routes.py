@@ -26,7 +26,7 @@ _MIN_FAILURES, _MIN_READINGS, _MIN_DURATION = 10, 4, 24.0
 _RECOVERY, _EXPIRY = 9.0, 90.0
 # HAProxy waits five minutes for an answer, which few clients do. New requests therefore count as failed once the
 # route's tasks have answered nothing for this many seconds.
-_MAX_SILENCE = 14.0
+_MAX_WAIT = 14.0
 _STATUSES = ("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx")
 _COLUMNS = (*_STATUSES, "econ", "eresp", "stot", "scur")
 _BACKEND = "BACKEND"
@@ -76,25 +76,25 @@ class FailureRates:
         self._process = 0
         self._counters: dict[tuple[str, str], Counter[str]] = {}
         # Both by backend.
-        self._silent_since: dict[str, float] = {}
+        self._waiting_since: dict[str, float] = {}
         self._streaks: dict[str, _Streak] = {}
 
     @property
     def has_suspects(self) -> bool:
-        return bool(self._streaks or self._silent_since)
+        return bool(self._streaks or self._waiting_since)
 
     def read(self, process: int, statistics: str, targets: Iterable[Target], now: float) -> list[tuple[Target, str]]:
         """Take the rows of backends and servers from an HAProxy process. Return the failing routes with the causes."""
         judged = {one.backend: one for one in targets if _should_answer(one)}
         to_clients, from_tasks = self._increases(process, statistics)
-        silent_before, self._silent_since = self._silent_since, {}
+        waiting_before, self._waiting_since = self._waiting_since, {}
         for backend in judged.keys() & to_clients.keys():
             sent, received = to_clients[backend], from_tasks[backend]
             requests, failures = sum(sent[one] for one in _STATUSES), _failures(sent, received)
-            is_waiting = self._counters[backend, _BACKEND]["scur"] and (sent["stot"] or backend in silent_before)
+            is_waiting = self._counters[backend, _BACKEND]["scur"] and (sent["stot"] or backend in waiting_before)
             if is_waiting and not requests and not any(received[one] for one in _STATUSES):
-                since = self._silent_since[backend] = silent_before.get(backend, now)
-                if now - since >= _MAX_SILENCE:
+                since = self._waiting_since[backend] = waiting_before.get(backend, now)
+                if now - since >= _MAX_WAIT:
                     requests = failures[_WAITING] = sent["stot"]
             if requests:
                 self._record(backend, requests, failures, now)

@@ -437,7 +437,7 @@ def fullness(info: NodeInfo) -> float:
 def statically_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
     """Whether a node passes the filters that do not depend on its running tasks."""
     return (
-        info.ready
+        (info.available if demand.despite_pressure else info.ready)
         and info.id not in nodes.set_aside
         and info.id not in demand.avoided
         and (not (demand.volumes or demand.homes) or has_data(demand, info, nodes))

@@ -146,6 +146,7 @@ class Placement:
             demand.feature,
             demand.plain_networks,
             demand.avoided,
+            demand.despite_pressure,
         )
         found = self._trees.get(key)
         if found is None:

@@ -93,6 +93,13 @@ def test_a_node_under_resource_pressure_gets_no_new_tasks() -> None:
     ]
 
 
+def test_only_a_task_that_ignores_pressure_is_placed_on_a_full_node() -> None:
+    full = node("full")
+    full.description.pressures.append(NodePressure.NODE_PRESSURE_DISK)
+    cluster = Cluster(full)
+    assert [len(cluster.place(1, despite_pressure=one).placed) for one in (False, True, False)] == [0, 1, 0]
+
+
 def test_reservations_never_exceed_a_nodes_capacity() -> None:
     cluster = Cluster(node("a", cpus=2), node("b", cpus=1))
     outcome = cluster.place(4, cpu=10**9)
