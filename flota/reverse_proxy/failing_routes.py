@@ -31,8 +31,8 @@ _STATUSES = ("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx")
 _COLUMNS = (*_STATUSES, "econ", "eresp", "stot", "scur")
 _BACKEND = "BACKEND"
 _FROM_TASKS = "got a 5xx status (500 to 599) from its tasks"
-_NO_CONNECTION = "got 503 because no connection to a task succeeded"
-_NO_VALID_ANSWER = "got 504 or 502 because its tasks gave no valid answer in time"
+_NO_CONNECTION = "got 503: no connection with its port and protocol"
+_NO_VALID_ANSWER = "got 504 or 502: no valid answer from its tasks"
 _FROM_PROXY = "got a 5xx status from the reverse proxy before they reached a task"
 _WAITING = "still wait for an answer from its tasks"
 

@@ -70,7 +70,7 @@ def failing_services(view: View) -> Findings:
         if service.id not in hung and not is_idle(service) and not any(backends.check(view, service)):
             name, routes = service.spec.annotations.name, some_of(one.condition.subject for one in reports)
             text = f"route {routes} of service {name} fails on {observers(reports)}: {reports[0].condition.cause}"
-            fix = f"flota logs {name}; repair the program, or correct the route's port, protocol or timeout"
+            fix = f"flota logs {name}"
             yield finding(ROUTE_FAILING, service, reports, text, fix, _broken_path(view, service, reports))
 
 
