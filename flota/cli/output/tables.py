@@ -40,7 +40,8 @@ def print_rows(
     listed = list(rows)
     if quiet and form is None:
         for row in listed:
-            click.echo(row[key])
+            if row[key] != "":
+                click.echo(row[key])
         return
     if form in (None, "table", ""):
         lines = [[column.header for column in columns]]

@@ -8,6 +8,7 @@ from click.shell_completion import ShellComplete
 
 from flota.cli.arguments.filters import Filters
 from flota.cli.main import root
+from flota.cli.output.tables import print_rows
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -135,3 +136,8 @@ def test_a_log_size_is_stored_as_every_release_reads_it(
     assert flota("stack", "deploy", "-d", "-c", str(file), "shop").status == 0
     for name in ("web", "shop_web"):
         assert swarm.cluster.service(name).spec.task.log_driver.options["max-size"] == stored
+
+
+def test_quiet_leaves_out_rows_without_a_name(capsys) -> None:
+    print_rows([], [{"Name": ""}, {"Name": "data"}], quiet=True, key="Name")
+    assert capsys.readouterr().out == "data\n"
