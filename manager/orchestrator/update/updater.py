@@ -3,7 +3,7 @@
 Pure and level-triggered: all state is in the service's `update_status` and its tasks. verdicts.py evaluates each slot.
 
 A slot is busy until its new task runs or fails, and then for the configured delay. At most `parallelism` slots are busy
-at once, including moves. Slots without a running task go first, so that a newer spec first takes over the slots that a
+at once, including moves. Slots without a working task go first, so that a newer spec first takes over the slots that a
 superseded update was changing. No further slot starts until the first batch has been ready for the monitor time. A slot
 without a node is skipped, unless the update stopped its task or no other slot can verify the version.
 
@@ -42,10 +42,12 @@ from flota.manager.orchestrator.update.verdicts import (
     in_words,
     is_overdue,
     is_skippable,
+    is_unproven,
     judge,
     proof_of,
     reported_by,
 )
+from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
@@ -187,7 +189,7 @@ class _Step:
         under_way = any(not is_unschedulable(self.verdicts[key].task) for key in self.busy)
         stuck: list[tuple[Slot, Task]] = []
         excluded = {slot.key: slot for slot in to_do if is_excluded(service, slot, world)}
-        for slot in sorted(to_do, key=lambda slot: _turn(slot, world)):
+        for slot in sorted(to_do, key=lambda slot: _turn(slot, plan, world)):
             if slot.key in excluded:
                 continue
             if slot.key not in self.resting:
@@ -350,12 +352,18 @@ def _serves(slot: Slot) -> bool:
     return any(map(serves, slot.live))
 
 
-def _turn(slot: Slot, world: World) -> tuple[bool, bool, bool]:
-    """The sort key for slots: slots without a running task come first, and slots on paused nodes last."""
+def _turn(slot: Slot, plan: Plan, world: World) -> tuple[bool, ...]:
+    """The sort key for slots: the least reliable come first, and working slots on paused nodes last.
+
+    A task in a crash loop runs part of the time. If it counted as working, each bad version would cost another replica.
+    """
     task = slot.live[0]
     node = world.node(task.node_id)
     is_paused = node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE
-    return _serves(slot), not has_ended(task, world), is_paused
+    running = list(filter(serves, slot.live))
+    recent = [one for one in running if is_unproven(one, max(plan.monitor, STABLE_AFTER), world.now)]
+    is_failing = any(one.status.unready for one in running) or any(one.restarts.attempts for one in recent)
+    return _serves(slot), not has_ended(task, world), not is_failing, is_paused, not recent
 
 
 def _newest_clean(service: Service, slot: Slot, world: World) -> Task | None:

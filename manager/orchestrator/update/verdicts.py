@@ -27,7 +27,7 @@ from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Service, Task, VolumeMove
-from flota.v1.task_states import is_presumed_lost, is_terminal, short_name, slot_name
+from flota.v1.task_states import is_presumed_lost, is_terminal, is_wanted, short_name, slot_name
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import is_moving
 
@@ -90,10 +90,39 @@ def _is_excused(service: Service, task: Task) -> bool:
 
 
 def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> Verdict | None:
-    """Return the slot's current outcome, or None if the update has not created a task in it."""
-    task = first_new_task(service, slot.tasks)
-    if task is None:
+    """Return the slot's current outcome, or None if it has no task that the update must monitor."""
+    if (task := first_new_task(service, slot.tasks)) is not None:
+        return _judge_task(service, slot, task, plan, world, decision)
+    if (task := _inherited_task(service, slot, plan, world)) is None:
         return None
+    if is_terminal(task):
+        # The change may repair this failure, for example with new registry credentials, so the replacement decides.
+        return Verdict(Outcome.STARTING, task)
+    return _judge_task(service, slot, task, plan, world, decision)
+
+
+def is_unproven(task: Task, monitor: float, at: float) -> bool:
+    """Whether the task replaces another, and had not run for `monitor` seconds at the Unix time `at`."""
+    if not task.replaces or task.proven:
+        return False
+    return not task.HasField("running_since") or at - ran_since(task) < monitor
+
+
+def _inherited_task(service: Service, slot: Slot, plan: Plan, world: World) -> Task | None:
+    """The slot's task if a superseded update left it up to date but unproven. It belongs to the first batch."""
+    task, status = slot.live[0], service.update_status
+    if len(slot.live) > 1 or not is_unproven(task, plan.monitor, seconds(status.started_at)):
+        return None
+    if is_rolling_back(service) or status.HasField("completed_at"):
+        return None
+    if task.moves or not is_wanted(task) or is_unschedulable(task):
+        return None
+    return None if is_outdated(service, task, world.node(task.node_id)) else task
+
+
+def _judge_task(
+    service: Service, slot: Slot, task: Task, plan: Plan, world: World, decision: Decision
+) -> Verdict | None:
     if _is_excused(service, task):
         if task.desired_state <= TaskState.TASK_STATE_RUNNING:
             # The task's replacement is about to be created.

@@ -366,3 +366,15 @@ def test_a_task_whose_start_was_never_reported_is_judged_by_its_run_time(ran_for
     update.tables.tasks.put(told)
     update.go(seconds=30)
     assert update.state == state
+
+
+@pytest.mark.parametrize("trouble", ["unready", "restarted", "unproven"])
+def test_an_update_begins_with_the_running_task_that_is_least_reliable(trouble: str) -> None:
+    update = Update(3)
+    task = update.tables.wanted()[1]
+    task.running_since.FromSeconds(int(update.tables.now))
+    task.status.unready = trouble == "unready"
+    task.restarts.attempts = int(trouble == "restarted")
+    task.replaces = "" if trouble == "unready" else "earlier"
+    update.image("app:2")
+    assert [one.slot for one in update.tables.wanted() if one.spec.container.image == "app:2"] == [2]
