@@ -38,7 +38,7 @@ from flota.specs.rollout.canaries import comparison
 from flota.specs.rollout.slots import is_failed_job
 from flota.specs.rollout.updates import is_unsuccessful
 from flota.specs.rules.routes import route_key
-from flota.specs.services.service_tasks import is_job, is_outdated, is_scheduled
+from flota.specs.services.service_tasks import is_another, is_job, is_outdated, is_scheduled
 from flota.v1 import features
 from flota.v1.generated_names import made_up_name
 from flota.v1.objects_pb2 import Service
@@ -173,7 +173,10 @@ def _note_follower(tx: Transaction, op: Operation, service: Service, stored: Ser
 def _with_update_status(changed: Service, stored: Service, now: float) -> Service:
     """Set the update status. A new task spec supersedes an unfinished update, while other changes let it continue."""
     new, old = changed.spec, stored.spec
-    same_tasks = (new.task, new.endpoint, new.stopped) == (old.task, old.endpoint, old.stopped)
+    # A failed version must prove itself again if it returns with new credentials, or as another client encodes it.
+    is_same_version = not is_another(old.task, new.task) and new.task.placement == old.task.placement
+    same_tasks = is_same_version if update_status.has_failed(stored) else new.task == old.task
+    same_tasks &= (new.endpoint, new.stopped) == (old.endpoint, old.stopped)
     if not same_tasks or not (update_status.is_under_way(stored) or update_status.is_paused(stored)):
         changed.ClearField("update_status")
     elif new == old or (update_status.has_failed(stored) and not _only_scales(old, new)):

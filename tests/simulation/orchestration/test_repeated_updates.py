@@ -1,10 +1,12 @@
 """With default settings, further attempts with a bad version cost no more replicas than the first one did."""
 
 import asyncio
+import copy
 
 import pytest
 
 from flota.manager.clock import seconds
+from flota.manager.operations import services
 from flota.specs.rollout import updates
 from flota.v1.types_pb2 import TaskState
 from tests.simulation.orchestration.followed import Followed, followed
@@ -14,6 +16,7 @@ from tests.simulation.scenes import on_virtual_time
 CHANGES = {
     "another bad version": lambda spec: spec.task.container.env.append("TRY=2"),
     "a constraint": lambda spec: spec.task.placement.constraints.append("node.id!=none"),
+    "credentials": lambda spec: setattr(spec.task.container, "registry_auth", "e30="),
     "the encoding of Docker's client": lambda spec: spec.task.resources.limits.SetInParent(),
 }
 
@@ -24,6 +27,11 @@ class Swarm(Followed):
     def lifetime(self, task_id):
         task = self.store.tasks.get(task_id)
         return seconds(task.running_since) + 3 - self.clock.now() if task.spec.container.image == "app:bad" else None
+
+    async def update(self, service_id, change):
+        spec = copy.deepcopy(self.store.services.get(service_id).spec)
+        change(spec)
+        await self.do(services.update_service, service_id, spec, None)
 
     def end_of(self, task_id):
         return TaskState.TASK_STATE_FAILED
@@ -45,3 +53,20 @@ async def test_a_second_change_leaves_the_working_replicas_alone(change, after):
         assert running(world, "web").count("app:1") == 2
         assert (await deploy(world, stack(web={"image": "app:2", "deploy": {"replicas": 3}}))).end == "ok"
         assert running(world, "web") == ["app:2"] * 3
+
+
+@pytest.mark.parametrize("condition", ["any", "none"])
+@on_virtual_time
+async def test_a_failed_version_that_another_client_sends_again_is_no_rollback_target(condition):
+    async with followed(kind=Swarm) as world:
+        policy = {"deploy": {"restart_policy": {"condition": condition}}}
+        await deploy(world, stack(web=policy))
+        assert (await deploy(world, stack(web=policy | {"image": "app:bad"}))).end == "fails"
+        web = world.service("shop_web").id
+        for change in ("the encoding of Docker's client", "another bad version"):
+            await world.update(web, CHANGES[change])
+            await asyncio.sleep(30)
+            assert updates.has_failed(world.service("shop_web"))
+        await world.do(services.roll_back_service, web)
+        await asyncio.sleep(20)
+        assert running(world, "web") == ["app:1"]
