@@ -16,6 +16,7 @@ from flota.client.names import STACK_LABEL
 from flota.client.problems import list_problems
 from flota.rpc.errors import FlotaError
 from flota.specs.problems import NO_LEADER_CODE, no_leader
+from flota.specs.rollout.status import is_updating
 from flota.specs.volumes.backup_status import state
 from flota.v1.control_pb2 import (
     GetClusterRequest,
@@ -26,10 +27,9 @@ from flota.v1.control_pb2 import (
 )
 from flota.v1.objects_pb2 import ManagerStatus, Node, Service
 from flota.v1.problems_pb2 import Problem
-from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, UpdateStatus
+from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 
 _BACKUPS_TIMEOUT = 3.0
-_UPDATING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
 
 
 async def overview(session: Session) -> tuple[dict[str, Any], list[Problem]]:
@@ -60,7 +60,7 @@ async def overview(session: Session) -> tuple[dict[str, Any], list[Problem]]:
         },
         "Services": {
             "Total": len(services),
-            "Updating": sorted(one.spec.annotations.name for one in services if one.update_status.state in _UPDATING),
+            "Updating": sorted(one.spec.annotations.name for one in services if is_updating(one)),
         },
         "Tasks": {key: sum(stack[key] for stack in stacks) for key in ("Running", "Desired")},
         "Stacks": stacks,

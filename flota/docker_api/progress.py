@@ -7,12 +7,11 @@ running or completed ones (docker/cli, cli/command/service/progress).
 import copy
 from collections.abc import Collection, Mapping
 
+from flota.specs.rollout.status import is_updating
 from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_replica, is_terminal, is_wanted
-from flota.v1.types_pb2 import TaskState, UpdateStatus
-
-_UNDER_WAY = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+from flota.v1.types_pb2 import TaskState
 
 
 def docker_slot(task: Task) -> int:
@@ -40,7 +39,7 @@ def with_readiness(tasks: Collection[Task], services: Mapping[str, Service], nod
     has_outdated, has_proven = set(), set()
     for task in tasks:
         service = services.get(task.service_id)
-        if service is None or task.slot or service.update_status.state not in _UNDER_WAY or not is_wanted(task):
+        if service is None or task.slot or not is_updating(service) or not is_wanted(task):
             continue
         if is_outdated(service, task, nodes.get(task.node_id)):
             has_outdated.add(service.id)

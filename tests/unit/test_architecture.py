@@ -221,9 +221,12 @@ def test_the_unit_tests_mirror_the_packages() -> None:
 
 
 def test_readers_of_rollouts_do_not_interpret_the_state_of_an_update() -> None:
-    readers = (
-        "flota/specs/services/convergence.py flota/specs/services/stability.py flota/client/waiting.py "
-        "flota/cli/recovery/outcome.py flota/dashboard/view_models.py manager/controllers/stacks/verdict.py "
-        "manager/controllers/stacks/waits.py manager/orchestrator/dependencies.py manager/problems/rules/stalls.py"
+    packages = (
+        "flota/cli flota/client flota/dashboard flota/docker_api flota/specs/services manager/controllers/stacks "
+        "manager/controllers/notifications manager/controllers/git_sync"
     )
-    assert [name for name in readers.split() if "UpdateStatus.STATE_" in (ROOT / name).read_text()] == []
+    readers = {file for package in packages.split() for file in (ROOT / package).rglob("*.py")}
+    readers |= {ROOT / "manager/orchestrator/dependencies.py", ROOT / "manager/problems/rules/stalls.py"}
+    # This one only prints the status.
+    readers.remove(ROOT / "flota/cli/output/pretty_service.py")
+    assert [file for file in readers if "UpdateStatus.STATE_" in file.read_text()] == []

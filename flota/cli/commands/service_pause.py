@@ -38,8 +38,8 @@ async def resume(
     session: Session, services: tuple[str, ...], detach: bool, stall_timeout: float | None, quiet: bool
 ) -> None:
     """Resume updates that were paused by `service pause` or by a failure. Failed slots are evaluated again."""
+    from flota.specs.rollout import updates
     from flota.v1.control_pb2 import ResumeUpdateRequest
-    from flota.v1.types_pb2 import UpdateStatus
 
     options = FollowOptions(detach, quiet, stall_timeout=stall_timeout)
     found = await lookup.every(session, lookup.service, services)
@@ -48,6 +48,6 @@ async def resume(
     for service, name in zip(found, services, strict=True):
         resumed.append((await session.control.ResumeUpdate(ResumeUpdateRequest(service_id=service.id))).service)
         click.echo(name)
-    rollbacks = [each for each in resumed if each.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED]
+    rollbacks = [each for each in resumed if updates.is_rolling_back(each)]
     await options.wait(session, [each for each in resumed if each not in rollbacks], history)
     await options.wait(session, rollbacks, history, rollback_wanted=True)

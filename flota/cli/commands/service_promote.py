@@ -42,14 +42,11 @@ async def promote(
 @talks
 async def abort(session: Session, service: str, detach: bool, stall_timeout: float | None, quiet: bool) -> None:
     """Abort the unfinished update or canary of SERVICE, and roll back to the previous version."""
+    from flota.specs.rollout import updates
     from flota.v1.control_pb2 import UpdateServiceRequest
-    from flota.v1.types_pb2 import UpdateStatus
 
     found = await lookup.service(session, service)
-    if not found.gate.stage and found.update_status.state not in (
-        UpdateStatus.STATE_UPDATING,
-        UpdateStatus.STATE_PAUSED,
-    ):
+    if not found.gate.stage and not updates.is_unfinished(found):
         raise CommandFailed(f"service {service} has no unfinished update; to go back: flota service rollback {service}")
     request = UpdateServiceRequest(
         service_id=found.id, version=found.meta.version, rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS

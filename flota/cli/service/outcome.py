@@ -61,12 +61,11 @@ class FollowOptions(NamedTuple):
     ) -> None:
         """Wait until services are stable, unless detached. `history`: earlier tasks. Raises NotConverged."""
         from flota.cli.progress import wait_for
-        from flota.v1.types_pb2 import UpdateStatus
+        from flota.specs.rollout import updates
 
-        paused = (UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED)
-        for name in (each.spec.annotations.name for each in services if each.update_status.state in paused):
+        for name in (each.spec.annotations.name for each in services if updates.is_paused(each)):
             click.echo(f"Warning: the update of {name} stays paused; to go on: flota service resume {name}", err=True)
-        services = [each for each in services if each.update_status.state not in paused]
+        services = [each for each in services if not updates.is_paused(each)]
         # Changing a scheduled job starts no tasks, so there is nothing to wait for.
         scheduled = [each for each in services if each.HasField("schedule_status") and not each.spec.stopped]
         services = [each for each in services if each not in scheduled]

@@ -61,7 +61,7 @@ class Evaluation:
 
 
 def says_it_awaits_a_volume(task: Task) -> bool:
-    """Whether the task's status says that it waits for a volume move. For clients, which cannot see the moves."""
+    """Whether the task's status says that it waits for a volume move. For swarms without stored rollouts."""
     return MOVES_TO in task.status.error
 
 
@@ -214,13 +214,14 @@ def _is_decided_by_update(service: Service, found: Survey, update_counts: bool |
 
 def _take_update_result(rollout: Rollout, service: Service) -> None:
     status = service.update_status
-    why = status.message if status.paused_by_user else status.failure or status.message
     rollout.phase = Rollout.PHASE_BLOCKED if updates.awaits_user(service) else Rollout.PHASE_FAILED
     rollout.failed_task_id = status.failed_task_id
     if updates.is_paused(service):
+        why = status.message if status.paused_by_user else status.failure or status.message
         rollout.cause = updates.cause_of(service)
         rollout.message = f"service {'rollback' if updates.is_rolling_back(service) else 'update'} paused: {why}"
     else:
+        why = status.failure or "its update was aborted"
         rollout.cause, rollout.message = RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK, f"service rolled back: {why}"
 
 

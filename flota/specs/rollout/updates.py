@@ -27,6 +27,16 @@ def has_failed(service: Service) -> bool:
     return is_paused(service) and not service.update_status.paused_by_user
 
 
+def is_unfinished(service: Service) -> bool:
+    """Whether an update, as opposed to a rollback, is in progress or paused."""
+    return service.update_status.state in (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
+
+
+def is_completed(service: Service) -> bool:
+    """Whether an update, as opposed to a rollback, has completed."""
+    return service.update_status.state == UpdateStatus.STATE_COMPLETED
+
+
 def is_rolling_back(service: Service) -> bool:
     """Whether a rollback is in progress or paused."""
     return service.update_status.state in (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)

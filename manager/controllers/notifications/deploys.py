@@ -10,11 +10,11 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.store import Store
 from flota.specs.notifications import DEPLOYED
 from flota.specs.ownership import STACK
+from flota.specs.rollout import updates
 from flota.stacks.records import CONVERGED, unpack
 from flota.v1.notifications_pb2 import Notice, Notifier
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import StackRevision
-from flota.v1.types_pb2 import UpdateStatus
 
 # Seconds between two searches of the store for deploys.
 POLL_INTERVAL = 5.0
@@ -48,7 +48,7 @@ def _of_stacks(store: Store, since: float) -> Iterator[Deploy]:
 
 def _of_services(store: Store, since: float) -> Iterator[Deploy]:
     for service in store.services:
-        if service.update_status.state != UpdateStatus.STATE_COMPLETED or service.spec.muted:
+        if not updates.is_completed(service) or service.spec.muted:
             continue
         finished_at = seconds(service.update_status.completed_at)
         if finished_at > since and not _is_awaited_by_stack(store, service, finished_at):

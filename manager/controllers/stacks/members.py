@@ -4,8 +4,8 @@ import copy
 from collections.abc import Iterable
 
 from flota.manager.orchestrator.rollout.gate_status import is_new_version
-from flota.manager.orchestrator.update import update_status
 from flota.manager.store import ReadTables, tasks_of
+from flota.specs.rollout import updates
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.stack_releases import is_active
@@ -16,14 +16,12 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import Release
 from flota.v1.task_states import REPLICAS, is_replica, is_wanted
-from flota.v1.types_pb2 import TaskState, UpdateStatus
+from flota.v1.types_pb2 import TaskState
 
 # The size limit for keeping the specs of removed services in a release. A Raft entry contains the release twice.
 _MAX_BYTES = 200_000
 # Changes of these fields affect no task.
 _WITHOUT_EFFECT = ("annotations", "update", "rollback")
-_UNFINISHED_ROLLBACKS = (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
-_ROLLBACKS = (*_UNFINISHED_ROLLBACKS, UpdateStatus.STATE_ROLLBACK_COMPLETED)
 _WITHOUT_COMPLETED_ROLLBACK = (Release.STATE_ROLLING_BACK, Release.STATE_ROLLBACK_FAILED)
 
 
@@ -85,8 +83,7 @@ def add_written(tables: ReadTables, release: Release, old: Service | None, new: 
         release.members.add(id=new.id, name=name, version=new.spec_version.index, judged=True)
         return
     fields = differing_fields(old.spec, new.spec)
-    is_unfinished = old.update_status.state in (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
-    is_unfinished = is_unfinished or bool(old.gate.stage)
+    is_unfinished = updates.is_unfinished(old) or bool(old.gate.stage)
     if member is not None and member.left:
         if not fields and not is_unfinished:
             return
@@ -113,8 +110,7 @@ def add_written(tables: ReadTables, release: Release, old: Service | None, new: 
 def _is_partly_rolled_back(tables: ReadTables, service: Service) -> bool:
     """Whether replicas still run the version that a rollback replaces."""
     replicas = (task for task in tasks_of(tables, service.id, REPLICAS) if is_wanted(task))
-    is_unfinished = service.update_status.state in _UNFINISHED_ROLLBACKS
-    return is_unfinished and any(is_outdated(service, task, None) for task in replicas)
+    return updates.is_rolling_back(service) and any(is_outdated(service, task, None) for task in replicas)
 
 
 def add_removed(tables: ReadTables, release: Release, service: Service) -> None:
@@ -125,7 +121,7 @@ def add_removed(tables: ReadTables, release: Release, service: Service) -> None:
         return
     if member is None:
         member = release.members.add(id=service.id, name=service.spec.annotations.name)
-    is_completed = service.update_status.state not in (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
+    is_completed = not updates.is_unfinished(service)
     spec = service.spec if is_completed else service.previous_spec
     before = None if member.left else spec_at(tables, service, member.before)
     if before is not None and not has_written_data(tables, service):
@@ -144,7 +140,7 @@ def has_written_data(tables: ReadTables, service: Service) -> bool:
     """
     if not written_storage(service.spec):
         return False
-    if service.update_status.state == UpdateStatus.STATE_COMPLETED:
+    if updates.is_completed(service):
         return True
     if not _asks_for_tasks(service.spec) and not service.gate.stage:
         # The service is stopped or scaled to zero, so its tasks may have been removed. Use the spec history instead.
@@ -152,7 +148,7 @@ def has_written_data(tables: ReadTables, service: Service) -> bool:
         return any(map(_asks_for_tasks, same_tasks))
     tasks = tables.tasks.by("service", service.id)
     current = [task for task in tasks if is_replica(task) and not is_outdated(service, task, None)]
-    if update_status.has_failed(service):
+    if updates.has_failed(service):
         return any(task.proven for task in current)
     # A task with desired state RUNNING may have started before its status reaches the leader.
     return any(task.desired_state == TaskState.TASK_STATE_RUNNING and task.node_id for task in current) or any(
@@ -167,7 +163,8 @@ def _asks_for_tasks(spec: ServiceSpec) -> bool:
 def is_reverted(member: Release.Member, service: Service) -> bool:
     """Whether the service has been rolled back, by its failure action or by a user, since the release wrote it."""
     version = service.spec_version.index
-    return version < member.version or (version != member.version and service.update_status.state in _ROLLBACKS)
+    goes_back = updates.is_rolling_back(service) or updates.is_rolled_back(service)
+    return version < member.version or (version != member.version and goes_back)
 
 
 def spec_at(tables: ReadTables, service: Service, version: int) -> ServiceSpec | None:

@@ -6,6 +6,7 @@ from flota.manager.operations.signatures import Unproven
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.store import Transaction
 from flota.rpc.errors import FlotaError
+from flota.specs.rollout import updates
 from flota.specs.schedules import asks_for_runs
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.volumes.writers import written_storage
@@ -13,7 +14,7 @@ from flota.stacks.difference import differing_fields, merged
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import Release, StackRun
 from flota.v1.task_states import is_release
-from flota.v1.types_pb2 import TaskState, UpdateStatus, Version
+from flota.v1.types_pb2 import TaskState, Version
 
 _WROTE_DATA = "its new version has written to a volume"
 _RUNS_AGAIN = "a rollback would run the job again"
@@ -74,7 +75,7 @@ def _restore(tx: Transaction, op: Operation, member: Release.Member, service: Se
         if written is not None:
             fields -= differing_fields(written, service.spec)
     target = merged(service.spec, before, fields)
-    is_unfinished = service.gate.stage or service.update_status.state == UpdateStatus.STATE_PAUSED
+    is_unfinished = service.gate.stage or (updates.is_paused(service) and updates.is_unfinished(service))
     if not differing_fields(target, service.spec) and not is_unfinished:
         return ""
     if is_job(service) and not is_scheduled(service):
