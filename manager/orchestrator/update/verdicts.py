@@ -91,8 +91,9 @@ def _is_excused(service: Service, task: Task) -> bool:
 
 def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> Verdict | None:
     """Return the slot's current outcome, or None if it has no task that the update must monitor."""
-    if (task := first_new_task(service, slot.tasks)) is not None:
-        return _judge_task(service, slot, task, plan, world, decision)
+    task = first_new_task(service, slot.tasks)
+    if task is not None and (verdict := _judge_task(service, slot, task, plan, world, decision)):
+        return verdict
     if (task := _inherited_task(service, slot, plan, world)) is None:
         return None
     if is_terminal(task):
@@ -109,7 +110,7 @@ def is_unproven(task: Task, monitor: float, at: float) -> bool:
 
 
 def _inherited_task(service: Service, slot: Slot, plan: Plan, world: World) -> Task | None:
-    """The slot's task if a superseded update left it up to date but unproven. It belongs to the first batch."""
+    """The slot's task if an earlier attempt left it up to date but unproven. It belongs to the first batch."""
     task, status = slot.live[0], service.update_status
     if len(slot.live) > 1 or not is_unproven(task, plan.monitor, seconds(status.started_at)):
         return None

@@ -17,7 +17,7 @@ CHANGES = {
     "another bad version": lambda spec: spec.task.container.env.append("TRY=2"),
     "a constraint": lambda spec: spec.task.placement.constraints.append("node.id!=none"),
     "credentials": lambda spec: setattr(spec.task.container, "registry_auth", "e30="),
-    "the encoding of Docker's client": lambda spec: spec.task.resources.limits.SetInParent(),
+    "the encoding of Docker's client": lambda spec: spec.task.ClearField("resources"),
 }
 
 
@@ -31,6 +31,7 @@ class Swarm(Followed):
     async def update(self, service_id, change):
         spec = copy.deepcopy(self.store.services.get(service_id).spec)
         change(spec)
+        assert spec != self.store.services.get(service_id).spec
         await self.do(services.update_service, service_id, spec, None)
 
     def end_of(self, task_id):
@@ -70,3 +71,17 @@ async def test_a_failed_version_that_another_client_sends_again_is_no_rollback_t
         await world.do(services.roll_back_service, web)
         await asyncio.sleep(20)
         assert running(world, "web") == ["app:1"]
+
+
+@pytest.mark.parametrize("pause", [0, 6])
+@on_virtual_time
+async def test_clients_that_take_turns_with_a_bad_version_leave_the_working_replica_alone(pause):
+    async with followed(kind=Swarm) as world:
+        await deploy(world, stack(web={"deploy": {"replicas": 2}}))
+        assert (await deploy(world, stack(web={"image": "app:bad", "deploy": {"replicas": 2}}))).end == "fails"
+        web = copy.deepcopy(world.service("shop_web"))
+        for change in [CHANGES["the encoding of Docker's client"], lambda spec: spec.CopyFrom(web.spec)] * 2:
+            await asyncio.sleep(pause)
+            await world.update(web.id, change)
+            await world.until(lambda: updates.has_failed(world.service("shop_web")), 200)
+            assert "app:1" in running(world, "web")

@@ -219,6 +219,9 @@ def test_a_rollback_is_a_failure_unless_it_was_asked_for() -> None:
     web.update_status.state, web.update_status.message = UpdateStatus.STATE_ROLLBACK_STARTED, "task t1 failed"
     assert watch(web, task(1), old_update=mark).progress().message == "rollback: task t1 failed"
     web.update_status.state = UpdateStatus.STATE_ROLLBACK_COMPLETED
+    web.update_status.message = "rollback completed"
+    assert watch(web, task(1), old_update=mark).progress().failure == "service rolled back: its update was aborted"
+    web.update_status.failure = "task t1 failed"
     assert watch(web, task(1), old_update=mark).progress().failure == "service rolled back: task t1 failed"
     assert watch(web, task(1), old_update=mark, rollback_wanted=True).progress().converged
 
