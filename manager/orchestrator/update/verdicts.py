@@ -96,7 +96,7 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         return verdict
     if (task := _inherited_task(service, slot, plan, world)) is None:
         return None
-    if is_terminal(task):
+    if is_terminal(task) and is_wanted(task):
         # The change may repair this failure, for example with new registry credentials, so the replacement decides.
         return Verdict(Outcome.STARTING, task)
     return _judge_task(service, slot, task, plan, world, decision)
@@ -116,7 +116,8 @@ def _inherited_task(service: Service, slot: Slot, plan: Plan, world: World) -> T
         return None
     if is_rolling_back(service) or status.HasField("completed_at"):
         return None
-    if task.moves or not is_wanted(task) or is_unschedulable(task):
+    has_ended_since = ended_by_itself(task) and stopped_at(task) >= seconds(status.started_at)
+    if task.moves or is_unschedulable(task) or not (is_wanted(task) or has_ended_since):
         return None
     return None if is_outdated(service, task, world.node(task.node_id)) else task
 

@@ -56,11 +56,11 @@ async def test_a_second_change_leaves_the_working_replicas_alone(change, after):
         assert running(world, "web") == ["app:2"] * 3
 
 
-@pytest.mark.parametrize("condition", ["any", "none"])
+@pytest.mark.parametrize("restart", [{}, {"condition": "none"}, {"max_attempts": 1}])
 @on_virtual_time
-async def test_a_failed_version_that_another_client_sends_again_is_no_rollback_target(condition):
+async def test_a_failed_version_that_another_client_sends_again_is_no_rollback_target(restart):
     async with followed(kind=Swarm) as world:
-        policy = {"deploy": {"restart_policy": {"condition": condition}}}
+        policy = {"deploy": {"restart_policy": restart}}
         await deploy(world, stack(web=policy))
         assert (await deploy(world, stack(web=policy | {"image": "app:bad"}))).end == "fails"
         web = world.service("shop_web").id
