@@ -64,7 +64,7 @@ class Outcome:
             await asyncio.sleep(_POLL_INTERVAL)
         for problem in (one for one in critical if one not in blocking):
             click.echo(f"Warning: {problem.text}", err=True)
-        return [f"{one.code}: {problem_line(one)}" for one in blocking]
+        return list(map(problem_line, blocking))
 
     def _is_relevant(self, problem: Problem) -> bool:
         is_open = problem.severity >= Problem.SEVERITY_CRITICAL and not problem.HasField("acknowledgement")
