@@ -22,6 +22,9 @@ SAME_OBJECT: dict[str, tuple[str, ...]] = {
     "reboot-failed": ("node-down", "node-disconnected"),
     "node-component-failing": ("node-disk-full", "node-disk-read-only"),
     "route-failing": ("service-crashing", "task-oom-kills"),
+    "task-oom-kills": ("service-crashing",),
+    "load-balancer-loss": ("node-firewall-drops", "network-not-applied", "node-connection-table-full"),
+    "data-path-loss": ("network-not-applied", "node-connection-table-full"),
 }
 # The same for problems of any object of the same stack.
 SAME_STACK: dict[str, tuple[str, ...]] = {

@@ -11,6 +11,7 @@ from flota.manager.orchestrator.tasks import serves
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, Subject, View, whole_swarm
 from flota.manager.problems.reports import Report, by_service, finding, grouped, observers, some_of
 from flota.manager.problems.rules.data_path import PATH_LOSS, path_findings
+from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.routes import backends
 from flota.specs.node_names import node_name
 from flota.specs.services.service_tasks import is_idle
@@ -71,7 +72,8 @@ def failing_services(view: View) -> Findings:
             name, routes = service.spec.annotations.name, some_of(one.condition.subject for one in reports)
             text = f"route {routes} of service {name} fails on {observers(reports)}: {reports[0].condition.cause}"
             fix = f"flota logs {name}"
-            yield finding(ROUTE_FAILING, service, reports, text, fix, _broken_path(view, service, reports))
+            cause = _broken_path(view, service, reports) or failed_update_id(view, service)
+            yield finding(ROUTE_FAILING, service, reports, text, fix, cause)
 
 
 def _broken_path(view: View, service: Service, reports: Iterable[Report]) -> str:

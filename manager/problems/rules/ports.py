@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_service
+from flota.manager.problems.rules.deploys import failed_update_id
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.v1.objects_pb2 import Service, Task
@@ -36,7 +37,8 @@ def published_ports(view: View, service: Service) -> Findings:
         where = f"port {min(closed)} in {closed.count(min(closed))} of {len(running)} tasks of service {name}"
         text = f"{_named(affected)} refuses connections: no program listens at {where}"
         is_down = len(closed) == len(running) and len({one.target_port for one in ports}) == 1
-        yield NO_BACKEND.problem(service, text, f"flota service ps {name}", severity=CRITICAL if is_down else WARNING)
+        severity, cause = CRITICAL if is_down else WARNING, failed_update_id(view, service)
+        yield NO_BACKEND.problem(service, text, f"flota service ps {name}", severity=severity, cause=cause)
     elif service.spec.HasField("replicated") and not replicas_of(service):
         text = f"{_named(ports)} refuses connections: service {name} is scaled to zero"
         yield NO_BACKEND.problem(service, text, f"flota service scale {name}=1", part="replicas", severity=ADVICE)

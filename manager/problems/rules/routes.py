@@ -19,6 +19,7 @@ from flota.manager.problems.model import (
     each_service,
     whole_swarm,
 )
+from flota.manager.problems.rules.deploys import failed_update_id
 from flota.specs.constraints import node_fits
 from flota.specs.dashboard import as_service, host_of
 from flota.specs.node_names import node_name
@@ -87,7 +88,8 @@ def backends(view: View, service: Service) -> Findings:
         text = f"no program listens at port {ports[0]}, where a route leads, in {len(ports)} of {len(running)} tasks"
         severity = CRITICAL if len(ports) == len(running) else WARNING
         fix = f"flota service ps {name}; name the program's port in the route, and have it listen on 0.0.0.0"
-        yield NO_BACKEND.problem(service, f"{text} of service {name}", fix, severity=severity)
+        cause = failed_update_id(view, service)
+        yield NO_BACKEND.problem(service, f"{text} of service {name}", fix, severity=severity, cause=cause)
     elif not any(map(is_wanted, tasks)):
         text = f"route {place_of(route)} answers 503: service {name} has no replicas"
         ended = at_rest(service, tasks).values()

@@ -202,6 +202,9 @@ async def test_a_route_to_a_closed_port_is_reported(swarm):
     await swarm.change(swarm.node("m1"), f'description {{ silent_ports {{ key: "{task.id}" value: 80 }} }}')
     (line,) = await swarm.said("route-no-backend")
     assert line.startswith("critical: no program listens at port 80, where a route leads, in 1 of 1 tasks")
+    await swarm.change(swarm.service("web"), 'update_status { state: STATE_PAUSED failure: "exit 1" }')
+    update, route = await found(swarm.store, time.time(), "update-failed", "route-no-backend")
+    assert route.cause == update.id
 
 
 @pytest.mark.parametrize(
