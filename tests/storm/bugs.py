@@ -93,7 +93,7 @@ _FAILOVER = (
 )  # fmt: skip
 _OUTAGE = (
     Bug("new tasks of an update get no traffic", "requests failed|services and nodes", "a request to|every node answers", "manager.dispatcher.networks.peers",
-        *_before("    return runs and task.desired_state", "    runs = runs and 'VERSION=v1' not in task.spec.container.env\n")),
+        "ready=ready and is_replica(task),", "ready=ready and is_replica(task) and 'VERSION=v1' not in task.spec.container.env,"),
     Bug("status lists no problem", "failures of over a minute", "named no cause", "cli.commands.status",
         '"Attention": list(map(problem_data, problems))', '"Attention": []'),
 )  # fmt: skip
