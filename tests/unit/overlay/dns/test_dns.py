@@ -290,7 +290,7 @@ async def test_a_timeout_for_one_name_does_not_disable_the_only_server() -> None
 
 @pytest.mark.usefixtures("quick")
 @pytest.mark.parametrize("has_fallback", [False, True])
-async def test_a_server_that_stays_silent_is_reported_until_it_answers(has_fallback: bool) -> None:
+async def test_an_unreachable_server_is_reported_until_it_answers(has_fallback: bool) -> None:
     async def reported_after(queries: int, pause: float) -> list[tuple[str, bool]]:
         clock.now += pause
         names = (f"n{number}-{clock.now:.0f}.example.org" for number in range(queries))
