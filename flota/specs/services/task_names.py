@@ -23,10 +23,11 @@ from flota.v1.types_pb2 import NodeState, TaskState
 
 # Lists shorten ids to this length. A shorter prefix only ever means a task's id.
 _SHORT_ID = 12
+_LONGEST_NAME = 1024
 
 
 class BadTaskName(ValueError):
-    """The name is empty or ambiguous."""
+    """The name is empty, too long or ambiguous."""
 
 
 @dataclass(frozen=True)
@@ -68,6 +69,8 @@ class TaskResolver:
         name, _, node = name.partition("@")
         if not name:
             raise BadTaskName("no task is named: give a task's id, SERVICE.SLOT, or a service's name")
+        if len(name) > _LONGEST_NAME:
+            raise BadTaskName(f"invalid task name of {len(name)} characters: at most {_LONGEST_NAME} are allowed")
         match = self._match(name)
         tasks = [task for task in match.tasks if not node or self._is_on(task, node)]
         return Match(self.by_preference(tasks), match.service, match.slot)

@@ -87,6 +87,7 @@ async def test_a_reference_resolves_to_a_running_task(store: Store, wanted: str,
         ("none", FailedPrecondition, "service none has no running task"),
         ("nope", NotFound, "no such task or service: nope"),
         ("nope.1", NotFound, "no such task or service: nope.1"),
+        ("." * 1025, InvalidArgument, "at most 1024 are allowed"),
         ("aaa", InvalidArgument, "task 'aaa' is ambiguous"),
     ],
 )
