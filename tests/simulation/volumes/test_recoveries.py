@@ -128,8 +128,8 @@ def _nothing(*_):
 
 # Name → the first seed to try, words of the expected error, and the functions that do nothing.
 BUGS = {
-    "ServicesAreNoChange": (0, "lacks the changes", [(state_digest, "_of_service")]),
-    "IgnoresLaterBackups": (0, "given up", [(evidence, "_conflicts")]),
+    "ServicesAreNoChange": (1, "lacks the changes", [(state_digest, "_of_service")]),
+    "IgnoresLaterBackups": (2, "given up", [(evidence, "_conflicts")]),
     "IgnoresSurvivors": (0, "older data", [(Catalog, "survivors")]),
     "ForgetsRestores": (0, "given up", [(in_place, "_request_backups"), (inventory, "_trace")]),
 }
