@@ -240,7 +240,8 @@ class Repository:
         times = {one["id"]: datetime.fromisoformat(one["time"]) for one in _parsed(listed) or ()}
         # After a clock was set back, restic would keep the later dates and remove the new backup.
         later = _count_later(id, times)
-        if len(times) <= counts.get("last", 1):
+        # The swarm is backed up often, so avoid a needless exclusive lock, which a lost leader would leave behind.
+        if not self._access.volume and len(times) <= counts.get("last", 1):
             return
         policy = ["--group-by", "host", *among, *(f"--keep-{unit}={count + later}" for unit, count in counts.items())]
         if times.keys().isdisjoint(protected):

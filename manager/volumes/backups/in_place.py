@@ -253,7 +253,7 @@ def _finish(tx: Transaction, restore: VolumeRestore, error: str, now: float) -> 
 
 def _request_backups(tx: Transaction, home: VolumeHome) -> None:
     """Have the volume backed up to all its targets, whose newest backups hold the data that the user has replaced."""
-    if any(map(is_isolated, tx.clusters)):
+    if any(is_isolated(one) or not features.supports(one, features.BACKUPS_AFTER_CHANGES) for one in tx.clusters):
         return
     for stored in list(tx.backup_statuses):
         is_used = stored.HasField("last") or stored.service

@@ -4,10 +4,14 @@ import asyncio
 
 import pytest
 
+from flota.cli.recovery.catalog import Catalog
+from flota.cli.recovery.inventory import State
+from flota.cli.recovery.plan import _gaps
 from flota.manager.volumes.backups import verification
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.backups_pb2 import BackupLocation, BackupSnapshot, BackupStatus, VerifyRequest
 from flota.v1.objects_pb2 import RestoreTest
+from flota.v1.recovery_pb2 import Recovery
 from tests.unit.manager.volumes.backups.test_backups import Restores, in_virtual_time
 
 
@@ -76,3 +80,6 @@ async def test_a_result_belongs_to_its_backup_and_reaches_the_retention(swarm):
     listed = (await swarm.calls.ListBackups(BackupLocation(volume="data"), None)).snapshots
     states = [BackupSnapshot.TestState.Name(one.test_state).removeprefix("TEST_STATE_") for one in listed]
     assert (states, await swarm.problems()) == (["UNTESTED", "PASSED", "FAILED"], ["backup-restore-failed"])
+    state = State.parse(b"".join(swarm.store.snapshot()()))
+    [warning] = _gaps(state, Recovery(volumes=[{"snapshot_id": one.id} for one in listed]), Catalog())
+    assert warning.startswith("backup corrupt ")
