@@ -128,7 +128,7 @@ BUGS = {
     "DoesNotSearchBackups": (13, [(homes, "backup_searches", lambda *_: ())]),
     "IgnoresForgottenCopies": (10, [(forgotten_copies, "holders", lambda *_: [])]),
     "IgnoresMarks": (0, [(storage_markers, "fault", lambda _: "")]),
-    "IgnoresLineage": (33, [(lineages, "difference", lambda *_: ""), (identities, "difference", lambda *_: "")]),
+    "IgnoresLineage": (42, [(lineages, "difference", lambda *_: ""), (identities, "difference", lambda *_: "")]),
 }
 
 

@@ -131,7 +131,7 @@ BUGS = {
     "ServicesAreNoChange": (1, "lacks the changes", [(state_digest, "_of_service")]),
     "IgnoresLaterBackups": (2, "given up", [(evidence, "_conflicts")]),
     "IgnoresSurvivors": (0, "older data", [(Catalog, "survivors")]),
-    "ForgetsRestores": (0, "given up", [(in_place, "_request_backups"), (inventory, "_trace")]),
+    "ForgetsRestores": (1, "given up", [(in_place, "_request_backups"), (inventory, "_trace")]),
 }
 
 
