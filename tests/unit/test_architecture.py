@@ -223,10 +223,10 @@ def test_the_unit_tests_mirror_the_packages() -> None:
 def test_readers_of_rollouts_do_not_interpret_the_state_of_an_update() -> None:
     packages = (
         "flota/cli flota/client flota/dashboard flota/docker_api flota/specs/services manager/controllers/stacks "
-        "manager/controllers/notifications manager/controllers/git_sync"
+        "manager/controllers/notifications manager/controllers/git_sync manager/problems"
     )
     readers = {file for package in packages.split() for file in (ROOT / package).rglob("*.py")}
-    readers |= {ROOT / "manager/orchestrator/dependencies.py", ROOT / "manager/problems/rules/stalls.py"}
+    readers.add(ROOT / "manager/orchestrator/dependencies.py")
     # This one only prints the status.
     readers.remove(ROOT / "flota/cli/output/pretty_service.py")
     assert [file for file in readers if "UpdateStatus.STATE_" in file.read_text()] == []

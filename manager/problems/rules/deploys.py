@@ -1,21 +1,13 @@
 """Reports failed or paused service updates and deploys from git."""
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.update.update_status import is_paused, is_under_way
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, Subject, View, each_service, whole_swarm
 from flota.specs.git_sync import short
 from flota.specs.ownership import STACK
+from flota.specs.rollout.updates import is_paused, is_rolled_back, is_rolling_back, is_under_way, is_unfinished
 from flota.specs.stack_releases import is_active
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import Release
-from flota.v1.types_pb2 import UpdateStatus
-
-_OUTCOMES = {
-    UpdateStatus.STATE_PAUSED: "has failed and is paused",
-    UpdateStatus.STATE_ROLLBACK_STARTED: "was rolled back",
-    UpdateStatus.STATE_ROLLBACK_COMPLETED: "was rolled back",
-    UpdateStatus.STATE_ROLLBACK_PAUSED: "has failed, and its rollback is paused",
-}
 
 UPDATE_FAILED = Code(
     "update-failed",
@@ -86,11 +78,11 @@ def updates(view: View, service: Service) -> Findings:
     status, name = service.update_status, service.spec.annotations.name
     if status.failure and _belongs_to_commit(view, service):
         yield UPDATE_FAILED.undecided(service)
-    elif status.failure and (outcome := _OUTCOMES.get(status.state)):
+    elif status.failure and (outcome := _outcome_of_failure(service)):
         text = f"the update of service {name} {outcome}: {status.failure}"
         episode = f"{status.failed_task_id or status.failure[:100]} {outcome}"
         fix = f"flota service explain {name}"
-        if status.state == UpdateStatus.STATE_PAUSED and service.HasField("previous_spec"):
+        if is_unfinished(service) and service.HasField("previous_spec"):
             fix += f"; to give the update up: flota service rollback {name}"
         yield UPDATE_FAILED.problem(service, text, fix, episode=episode)
     elif is_under_way(service):
@@ -99,10 +91,15 @@ def updates(view: View, service: Service) -> Findings:
         yield UPDATE_PAUSED.problem(service, f"the update of service {name} is paused", f"flota service resume {name}")
 
 
+def _outcome_of_failure(service: Service) -> str:
+    if is_paused(service):
+        return "has failed, and its rollback is paused" if is_rolling_back(service) else "has failed and is paused"
+    return "was rolled back" if is_rolling_back(service) or is_rolled_back(service) else ""
+
+
 def failed_update_id(view: View, service: Service) -> str:
     """The id of the problem of a failed update whose tasks the service still has; empty if there is none."""
-    status = service.update_status
-    if not status.failure or status.state == UpdateStatus.STATE_ROLLBACK_COMPLETED:
+    if not service.update_status.failure or is_rolled_back(service):
         return ""
     stack = view.store.followed_stacks.by_name(Subject.of(service).stack)
     if stack is not None and _belongs_to_commit(view, service):
