@@ -26,7 +26,7 @@ import stat
 import sys
 import tarfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
@@ -105,22 +105,36 @@ class _Received(BoundedTar):
     extraction_filter = staticmethod(lambda member, _: member)
 
     def makefile(self, tarinfo: tarfile.TarInfo, targetpath: Any) -> None:
-        how = os.O_EXCL
+        content = self.extractfile(tarinfo)
+        assert content is not None
+        # A temporary name keeps the old file intact if the disk is full or the archive is cut short.
+        new = Path(targetpath).with_name(f".flota-{os.urandom(8).hex()}")
         try:
-            os.unlink(targetpath)
-        except FileNotFoundError:
-            pass
+            _store(content, new, os.O_CREAT | os.O_EXCL)
+            _replace(new, Path(targetpath))
         except OSError as error:
-            if error.errno != errno.EBUSY:
-                raise
-            # The file is a mount point, like /etc/hosts, so overwrite it in place.
-            how = os.O_TRUNC
-        descriptor = os.open(targetpath, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | how, 0o600)
-        with os.fdopen(descriptor, "wb") as target:
-            _check_regular(descriptor, targetpath)
-            content = self.extractfile(tarinfo)
-            assert content is not None
-            shutil.copyfileobj(content, target)
+            raise OSError(f"cannot write {targetpath}: {error.strerror or error}") from None
+        finally:
+            with suppress(OSError):
+                new.unlink()
+
+
+def _replace(new: Path, path: Path) -> None:
+    try:
+        new.replace(path)
+    except OSError as error:
+        if error.errno != errno.EBUSY:
+            raise
+        # The file is a mount point, like /etc/hosts, so overwrite it in place.
+        with _content(new) as content:
+            _store(content, path, os.O_TRUNC)
+
+
+def _store(content: IO[bytes], path: Path, flags: int) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK | flags, 0o600)
+    with os.fdopen(descriptor, "wb") as file:
+        _check_regular(descriptor, path)
+        shutil.copyfileobj(content, file)
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """Runs archive.py in a container's root, and connects its input and output to the caller."""
 
+import asyncio
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AbstractAsyncContextManager, suppress
@@ -11,6 +12,8 @@ from flota.v1.containers_pb2 import ReadArchiveMessage
 from flota.worker.calls.archive import MISSING
 
 _PROGRAM = "flota.worker.calls.archive"
+# Seconds for an interrupted copy to remove its partial file, before it is killed.
+_CLEANUP_TIMEOUT = 3.0
 
 
 async def read(root: Path, path: str, *, only_stat: bool) -> AsyncGenerator[ReadArchiveMessage, None]:
@@ -39,11 +42,15 @@ async def write(root: Path, path: str, data: AsyncIterator[bytes], *, keep_kinds
     """Unpack a tar into the directory `path`, owned by `owner` if given. Raises NotFound, InvalidArgument."""
     more = (*(("keep-kinds",) if keep_kinds else ()), *((f"owner={owner}",) if owner else ()))
     async with _run(root, "write", path, *more) as child:
-        # A child that exits before it has read everything reports the reason itself.
-        with suppress(ConnectionError):
-            async for part in data:
-                await child.write(part)
+        try:
+            # A child that exits before it has read everything reports the reason itself.
+            with suppress(ConnectionError):
+                async for part in data:
+                    await child.write(part)
+        finally:
             child.close_input()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(child.wait(), _CLEANUP_TIMEOUT)
         await _check(child)
 
 

@@ -1,5 +1,6 @@
 """Copying files into and out of a container, without loading its code or opening its devices. Needs root."""
 
+import asyncio
 import io
 import json
 import os
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.worker.calls import archives
 from tests.unit.worker.images.making import tar
 
 pytestmark = pytest.mark.needs("root")
@@ -103,3 +105,24 @@ def test_a_huge_header_is_refused(root: Path) -> None:
     done = run(root, "write", "/", data=tar([large]))
     assert done.returncode == 3
     assert b"the header of an entry is larger than 1 MiB" in done.stderr
+
+
+def test_a_file_that_does_not_fit_leaves_the_old_one(root: Path) -> None:
+    command = ["prlimit", "--fsize=1000", sys.executable, "-BP", "-m", PROGRAM, str(root), "write", "/etc"]
+    done = subprocess.run(command, input=tar([("passwd", bytes(5000))]), capture_output=True)
+    assert (done.returncode, done.stderr) == (3, b"cannot write /etc/passwd: File too large\n")
+    assert "container" in (root / "etc/passwd").read_text()
+    assert sorted(os.listdir(root / "etc")) == ["group", "passwd"]
+
+
+async def test_an_interrupted_copy_leaves_the_old_file(root: Path) -> None:
+    async def half():
+        yield tar([("passwd", bytes(8 << 20))])[: 4 << 20]
+        copy.cancel()
+        await asyncio.Event().wait()
+
+    copy = asyncio.create_task(archives.write(root, "/etc", half(), keep_kinds=True))
+    with pytest.raises(asyncio.CancelledError):
+        await copy
+    assert "container" in (root / "etc/passwd").read_text()
+    assert sorted(os.listdir(root / "etc")) == ["group", "passwd"]
