@@ -135,7 +135,7 @@ class Term:
                 return
             if options.archived and not has_archive:
                 subscription.note(node_id, f"{release}, which keeps no logs of removed tasks: lines may be missing")
-            if options.tail and options.HasField("until") and not options.text:
+            if options.tail and options.tail_in_range and not options.text:
                 subscription.note(node_id, f"{release}, which applies --tail before --until: lines may be missing")
         listener.tell(subscription.question(node_id))
 

@@ -85,7 +85,7 @@ class Reader:
             log.path,
             tail=None if matches else tail,
             since=since,
-            until=self._until if options.HasField("until") else None,
+            until=self._until if options.tail_in_range and options.HasField("until") else None,
             first=after.time if after else None,
             earlier_lines=options.search.after,
             streams=options.streams,

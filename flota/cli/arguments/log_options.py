@@ -92,7 +92,7 @@ class LogFlags(NamedTuple):
         if self.tail != "all":
             if not self.tail.isascii() or not self.tail.isdigit() or int(self.tail) >= 2**63:
                 raise BadFlag(f"invalid --tail {self.tail!r}: a number of lines is needed, or all")
-            options.tail = int(self.tail)
+            options.tail, options.tail_in_range = int(self.tail), self.until is not None
         if self.raw and self.form:
             raise BadFlag("--raw and --format cannot be combined: choose one")
         return options

@@ -49,7 +49,8 @@ if TYPE_CHECKING:
     help="With --availability drain: show what would happen, and change nothing.",
 )
 @click.option("--wait", is_flag=True, help="With --availability drain: wait until tasks and volumes have left.")
-@click.option("--timeout", "--wait-timeout", "wait_timeout", metavar="DURATION", help="Time limit for --wait (none).")
+@click.option("--timeout", metavar="DURATION", help="Time limit for --wait (default, or 0s: none).")
+@click.option("--wait-timeout", metavar="DURATION", help="Like --timeout, but 0s ends the wait at once.")
 @data_format_option
 @click.argument("node", shell_complete=completion.nodes)
 @talks
@@ -58,6 +59,7 @@ async def update(
     node: str,
     plan: bool,
     wait: bool,
+    timeout: str | None,
     wait_timeout: str | None,
     availability: str | None,
     role: str | None,
@@ -73,18 +75,18 @@ async def update(
     """
     from flota.cli.service.scalars import read_flag
     from flota.specs.syntax.pairs import key_value
-    from flota.specs.syntax.units import parse_duration
     from flota.v1.types_pb2 import NodeAvailability, NodeRole
 
     if availability is None and role is None and reserved_for is None and not label_add and not label_rm:
         raise BadFlag("nothing to change: give --availability, --role, --label-add, --label-rm or --reserved-for")
-    if (wait or wait_timeout) and availability != "drain":
+    limit = _time_limit(timeout, wait_timeout)
+    wait = wait or bool(timeout or wait_timeout)
+    if wait and availability != "drain":
         raise BadFlag("--wait goes with --availability drain only")
-    if plan and (availability != "drain" or any((wait, wait_timeout, role, label_add, label_rm, reserved_for))):
+    if plan and (availability != "drain" or any((wait, role, label_add, label_rm, reserved_for))):
         raise BadFlag("--plan goes with --availability drain alone")
     if form and not plan:
         raise BadFlag("--format goes with --dry-run")
-    limit = None if wait_timeout is None else read_flag("timeout", parse_duration, wait_timeout) / 1e9
     added = [read_flag("label-add", key_value, text) for text in label_add]
 
     def apply(spec: NodeSpec) -> None:
@@ -122,10 +124,22 @@ async def update(
         await print_plans(session, [await lookup.node(session, node)], drain=True, form=form)
         return
     click.echo(node)
-    if wait or limit is not None:
+    if wait:
         from flota.cli.swarm.draining import wait_until_empty
 
-        await wait_until_empty(session, await lookup.node(session, node), service_ids, limit or None)
+        await wait_until_empty(session, await lookup.node(session, node), service_ids, limit)
+
+
+def _time_limit(timeout: str | None, wait_timeout: str | None) -> float | None:
+    """The seconds to wait for a drain; None for no limit. Raises BadFlag."""
+    from flota.cli.service.scalars import read_flag
+    from flota.specs.syntax.units import NANO, parse_duration
+
+    if timeout is None:
+        return None if wait_timeout is None else read_flag("wait-timeout", parse_duration, wait_timeout) / NANO
+    if wait_timeout is not None:
+        raise BadFlag("--timeout and --wait-timeout cannot be combined: choose one")
+    return read_flag("timeout", parse_duration, timeout) / NANO or None
 
 
 async def _paths_in_use(session: Session, wanted: str) -> dict[str, str]:

@@ -90,10 +90,11 @@ class LogOptions(_message.Message):
     RESUME_FIELD_NUMBER: _builtins.int
     RESUMABLE_FIELD_NUMBER: _builtins.int
     SEARCH_FIELD_NUMBER: _builtins.int
+    TAIL_IN_RANGE_FIELD_NUMBER: _builtins.int
     follow: _builtins.bool
     """Keep streaming new lines, including those of tasks that are created later."""
     tail: _builtins.int
-    """Lines from the end per task; unset = all. It applies after the time range and the search."""
+    """Lines from the end per task; unset = all. It applies after a search, or else before `until`, as in Docker."""
     access: _builtins.bool
     """Return the reverse proxies' access logs for the selected services, instead of the tasks' output."""
     archived: _builtins.bool
@@ -104,6 +105,8 @@ class LogOptions(_message.Message):
     """`text` matches ASCII letters of either case, and `search` all letters."""
     resumable: _builtins.bool
     """The subscriber will resume a stream that breaks. It gets an empty message when the stream is open, and `starts`."""
+    tail_in_range: _builtins.bool
+    """Count `tail` back from `until`, also without a search. Workers before feature level 6 ignore it."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -137,10 +140,11 @@ class LogOptions(_message.Message):
         resume: Global___LogResume | None = ...,
         resumable: _builtins.bool = ...,
         search: Global___LogSearch | None = ...,
+        tail_in_range: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "resume", b"resume", "search", b"search", "since", b"since", "tail", b"tail", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "archived", b"archived", "follow", b"follow", "ignore_case", b"ignore_case", "resumable", b"resumable", "resume", b"resume", "search", b"search", "since", b"since", "streams", b"streams", "tail", b"tail", "text", b"text", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tail", b"_tail", "access", b"access", "archived", b"archived", "follow", b"follow", "ignore_case", b"ignore_case", "resumable", b"resumable", "resume", b"resume", "search", b"search", "since", b"since", "streams", b"streams", "tail", b"tail", "tail_in_range", b"tail_in_range", "text", b"text", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tail: _TypeAlias = _typing.Literal["tail"]  # noqa: Y015
     _WhichOneofArgType__tail: _TypeAlias = _typing.Literal["_tail", b"_tail"]  # noqa: Y015

@@ -153,6 +153,17 @@ def test_a_drain_timeout_lists_the_remaining_tasks_with_the_reason(working: Daem
     )  # fmt: skip
 
 
+def test_zero_ends_a_drains_wait_at_once_only_as_wait_timeout(working: Daemon, flota: Flota) -> None:
+    create(flota, "--name", "web", "--update-order", "start-first", "--constraint", "node.hostname==w1", "busybox:1")
+    drain = ("node", "update", "--availability", "drain", "w1")
+    done = flota(*drain, "--wait-timeout", "0s")
+    assert done.status == 1
+    assert "not drained within 0 s" in done.err
+    assert flota(*drain, "--wait-timeout", "0s", "--timeout", "0s").status == 125
+    flota("service", "rm", "web")
+    assert flota(*drain, "--timeout", "0s").lines[-1] == "Node w1 runs no tasks."
+
+
 def test_a_dependency_is_waited_for_and_a_cycle_is_refused(working: Daemon, flota: Flota) -> None:
     create(flota, "--name", "app", "-d", "--depends-on", "db", "busybox")
     working.until(lambda: bool(working.cluster.service("app").waits_for))

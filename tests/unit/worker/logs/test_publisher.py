@@ -71,6 +71,12 @@ async def test_until_excludes_later_lines(scene: Scene) -> None:
     assert await scene.subscribe(until=BEGIN + 1_000_000, follow=True).end() == ["a\n", "b\n"]
 
 
+async def test_the_tail_applies_before_until_as_in_docker_unless_it_is_in_range(scene: Scene) -> None:
+    (await scene.task("t1")).write("a", "b", "c")
+    assert await scene.subscribe(until=BEGIN + 1_000_000, tail=2).end() == ["b\n"]
+    assert await scene.subscribe(until=BEGIN + 1_000_000, tail=2, tail_in_range=True).end() == ["a\n", "b\n"]
+
+
 async def test_tasks_without_a_container_have_no_log_lines(scene: Scene) -> None:
     scene.logs["t1"] = TaskLog("t1", "web", scene.directory / "t1/log", ended=False)
     await scene.swarm.create(task("t1", "w1", state=TaskState.TASK_STATE_PREPARING))
@@ -321,7 +327,8 @@ async def test_a_node_that_would_ignore_a_search_is_left_out_with_a_warning(scen
     (await scene.task("t1")).write("a", "b")
     await scene.swarm.change("w1", lambda node: setattr(node.description.engine, "version", "0.3.0"), "nodes")
     assert await scene.subscribe(text="a").end() == ["a\n"]
-    search, tail = scene.subscribe(search={"texts": ["a", "c"]}), scene.subscribe(tail=1, until=BEGIN)
+    search = scene.subscribe(search={"texts": ["a", "c"]})
+    tail = scene.subscribe(tail=1, until=BEGIN, tail_in_range=True)
     assert await search.end() == []
     assert "can only search a task's log for one text" in search.warnings[0]
     await tail.end()

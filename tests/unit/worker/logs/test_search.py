@@ -113,7 +113,8 @@ def test_the_order_is_time_range_search_tail(tmp_path: Path, monkeypatch: pytest
         hits = [number for number in range(last, first - 1, -1) if text in lines[number]][:tail]
         expected = [f"{lines[n]}\n" for n in range(first, last + 1) if any(-before <= n - hit <= after for hit in hits)]
         wanted = {"texts": [text], "before": before, "after": after} if text else None
-        assert search(log.path, search=wanted, since=time_of(first), until=time_of(last), tail=tail) == expected
+        times = {"since": time_of(first), "until": time_of(last)}
+        assert search(log.path, search=wanted, tail=tail, tail_in_range=True, **times) == expected
 
 
 def test_a_resumed_search_continues_within_the_context(tmp_path: Path) -> None:
