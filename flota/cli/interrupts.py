@@ -1,32 +1,55 @@
 """Ctrl-C and --timeout: they end the wait, while the managers continue the operation."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 
 import click
 
 from flota.cli.failures import CommandFailed
 
+# A time limit cancels the wait as Ctrl-C does. This tells the two apart.
+_limit: ContextVar[asyncio.Timeout | None] = ContextVar("limit", default=None)
+
+
+class WaitTimedOut(CommandFailed):
+    """A wait has reached its --timeout."""
+
 
 def continue_in_background(command: str, *, succeed: bool = True) -> None:
     """Tell the user which command shows further progress. Call this while handling CancelledError.
 
-    With `succeed` the cancellation is withdrawn, so that the caller can return normally.
+    With `succeed` the cancellation is withdrawn, so that the caller can return normally. A cancellation by
+    `wait_limit` is raised again.
     """
+    if (limit := _limit.get()) is not None and limit.expired():
+        raise asyncio.CancelledError
     click.echo(f"Operation continuing in background.\nUse `{command}` to check progress.")
     if succeed and (task := asyncio.current_task()) is not None:
         task.uncancel()
 
 
 @asynccontextmanager
-async def wait_limit(seconds: float | None, what: str, command: str) -> AsyncIterator[None]:
-    """Raise CommandFailed if the block waits for `what` longer than `seconds`. `command` shows further progress."""
+async def wait_limit(
+    seconds: float | None, what: str, command: str, is_accepted: Callable[[], bool] = lambda: True
+) -> AsyncIterator[None]:
+    """Raise WaitTimedOut if the block waits for `what` longer than `seconds`. `command` shows further progress.
+
+    If the block also requests the operation, `is_accepted` tells whether the leader has taken it over.
+    """
     limit = asyncio.timeout(seconds)
+    token = _limit.set(limit)
     try:
         async with limit:
             yield
     except TimeoutError:
         if not limit.expired():
             raise
-        raise CommandFailed(f"{what} has not finished within {seconds:g} s; to check its progress: {command}") from None
+        if is_accepted():
+            outcome = f"has not finished within {seconds:g} s; to check its progress: {command}"
+        else:
+            outcome = f"was not confirmed within {seconds:g} s, and may not take place: run the command again"
+        raise WaitTimedOut(f"{what} {outcome}") from None
+    finally:
+        _limit.reset(token)

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     help="With --availability drain: show what would happen, and change nothing.",
 )
 @click.option("--wait", is_flag=True, help="With --availability drain: wait until tasks and volumes have left.")
-@click.option("--timeout", metavar="DURATION", help="Time limit for --wait (default, or 0s: none).")
+@click.option("--timeout", "within", metavar="DURATION", help="Time limit for --wait (default, or 0s: none).")
 @click.option("--wait-timeout", metavar="DURATION", help="Like --timeout, but 0s ends the wait at once.")
 @data_format_option
 @click.argument("node", shell_complete=completion.nodes)
@@ -59,7 +59,7 @@ async def update(
     node: str,
     plan: bool,
     wait: bool,
-    timeout: str | None,
+    within: str | None,
     wait_timeout: str | None,
     availability: str | None,
     role: str | None,
@@ -79,8 +79,8 @@ async def update(
 
     if availability is None and role is None and reserved_for is None and not label_add and not label_rm:
         raise BadFlag("nothing to change: give --availability, --role, --label-add, --label-rm or --reserved-for")
-    limit = _time_limit(timeout, wait_timeout)
-    wait = wait or bool(timeout or wait_timeout)
+    limit = _time_limit(within, wait_timeout)
+    wait = wait or bool(within or wait_timeout)
     if wait and availability != "drain":
         raise BadFlag("--wait goes with --availability drain only")
     if plan and (availability != "drain" or any((wait, role, label_add, label_rm, reserved_for))):

@@ -44,6 +44,6 @@ async def _decide(session: Session, name: str, detach: bool, quiet: bool, limit:
 
     with printing(name, quiet) as printer:
         what = f"the {'rollback' if aborts else 'release'} of stack {name}"
-        async with wait_limit(limit, what, f"flota stack ps {name}"):
+        async with wait_limit(limit, what, f"flota stack ps {name}", lambda: printer.accepted):
             await decide(session, name, printer, aborts=aborts, detach=detach)
     click.echo(name)

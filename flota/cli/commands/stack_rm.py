@@ -24,16 +24,25 @@ from flota.client.names import suggestion_from
 @talks
 async def rm(session: Session, names: tuple[str, ...], detach: bool, limit: float | None) -> None:
     """Remove stacks: their services, networks, secrets and configs. Volumes and generated secrets stay."""
-    from flota.cli.interrupts import wait_limit
+    failures: list[str] = []
+    for name in names:
+        failures += await _remove(session, name, detach, limit)
+    fail_with(failures)
+
+
+async def _remove(session: Session, name: str, detach: bool, limit: float | None) -> list[str]:
+    """Remove one stack, and return its failures."""
+    from flota.cli.interrupts import WaitTimedOut, wait_limit
     from flota.cli.stack.reporting import printing
     from flota.client.stacks.actions import remove
 
-    failures: list[str] = []
-    for name in names:
-        with printing(name) as printer:
-            async with wait_limit(limit, f"the removal of stack {name}", f"flota stack ps {name}"):
+    left, what = None, f"the removal of stack {name}"
+    with printing(name) as printer:
+        try:
+            async with wait_limit(limit, what, f"flota stack ps {name}", lambda: printer.accepted):
                 left = await remove(session, name, detach, printer)
-            if left is None:
-                click.echo(f"Nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}", err=True)
-            failures += left or []
-    fail_with(f"failed to remove {failure}" for failure in failures)
+        except WaitTimedOut as error:
+            return [str(error)]
+        if left is None:
+            click.echo(f"Nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}", err=True)
+    return [f"failed to remove {failure}" for failure in left or ()]

@@ -172,6 +172,8 @@ async def restore(
     from flota.cli.failures import BadFlag
     from flota.v1.backups_pb2 import RestoreVolumeRequest, UndoRestoreRequest
 
+    if limit is not None and not (in_place or undo):
+        raise BadFlag("--timeout limits the wait after --in-place or --undo, not the download: leave it out")
     if undo:
         if name or target or id or node:
             raise BadFlag("--undo cannot be combined with --from, --backup, --node or NEW_VOLUME")
@@ -205,10 +207,10 @@ async def _finish_in_place(session: Session, answer: RestoreVolumeResponse, limi
     for restored, kept in sorted(answer.kept.items()):
         click.echo(f"The former data of {restored} is in volume {kept}.")
     click.echo(f"To undo this, run: flota volume backup restore --undo {min(answer.kept.values())}")
-    if answer.service_ids:
-        async with wait_limit(limit, "the restart of the tasks", "flota service ls"):
+    async with wait_limit(limit, "the restart or backup after the restore", "flota status"):
+        if answer.service_ids:
             await _wait_for_restart(session, answer.service_ids)
-    await backups.wait_for_backups(session, answer.kept)
+        await backups.wait_for_backups(session, answer.kept)
 
 
 async def _wait_for_restart(session: Session, service_ids: Sequence[str]) -> None:

@@ -82,6 +82,8 @@ def test_flags_and_the_target_are_passed_in_the_request(swarm: Daemon, tasks: li
     assert (by_service.options.since.seconds, by_service.options.since.nanos) == (1_700_000_000, 250_000_000)
     assert list(by_task.selector.task_ids) == [tasks[1].id]
     assert not by_task.options.HasField("tail")
+    flota("service", "logs", "--tail", "7", "--until", "1m", "web")
+    assert swarm.logs.requests[-1].options.tail_in_range
     done = flota("service", "logs", "nope")
     assert (done.status, done.err) == (1, "flota: no such task or service: nope\n")
 

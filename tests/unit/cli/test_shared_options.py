@@ -1,5 +1,6 @@
 """What the options do that test_conventions.py requires."""
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 from click.shell_completion import ShellComplete
 
 from flota.cli.arguments.filters import Filters
+from flota.cli.interrupts import WaitTimedOut, continue_in_background, wait_limit
 from flota.cli.main import root
 from flota.cli.output.tables import print_rows
 from tests.unit.cli.conftest import Flota
@@ -141,3 +143,27 @@ def test_a_log_size_is_stored_as_every_release_reads_it(
 def test_quiet_leaves_out_rows_without_a_name(capsys) -> None:
     print_rows([], [{"Name": ""}, {"Name": "data"}], quiet=True, key="Name")
     assert capsys.readouterr().out == "data\n"
+
+
+async def test_a_timeout_fails_a_wait_that_ctrl_c_would_end_with_success() -> None:
+    async def wait() -> None:
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            continue_in_background("flota service ls")
+
+    with pytest.raises(WaitTimedOut, match="the restart has not finished"):
+        async with wait_limit(0.001, "the restart", "flota service ls"):
+            await wait()
+
+
+def test_a_timeout_before_the_request_promises_no_removal_and_skips_no_stack(swarm: Daemon, flota: Flota) -> None:
+    done = flota("stack", "rm", "--timeout", "1ns", "shop", "blog")
+    assert done.status == 1
+    assert all(f"flota: the removal of stack {name} was not confirmed" in done.err for name in ("shop", "blog"))
+
+
+def test_a_restore_refuses_a_timeout_that_would_have_no_effect(swarm: Daemon, flota: Flota) -> None:
+    done = flota("volume", "backup", "restore", "--timeout", "1m", "data", "new")
+    assert done.status == 125
+    assert "not the download" in done.err
