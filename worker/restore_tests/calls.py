@@ -67,7 +67,7 @@ class RestoreTestServicer:
 
     async def RunTest(self, request: RunTestRequest, context: Any) -> AsyncIterator[RunTestMessage]:
         """Raises FlotaError if this node cannot run the test."""
-        id, last = f"{_PREFIX}{secrets.token_hex(8)}", RunTestMessage()
+        id, last = f"{_PREFIX}{secrets.token_hex(8)}", RunTestMessage(data_unread=True)
         scratch = self._directory / f".{id}"
         async with self._lock:
             trial = Trial(id, request, self._runtime, self._parts)
@@ -75,6 +75,7 @@ class RestoreTestServicer:
                 private_directories.directory(self._directory)
                 scratch.mkdir(0o700)
                 await trial.provide_image()
+                last.data_unread = False
                 if request.copies:
                     data = await self._duplicate(request.copies, scratch)
                 else:

@@ -111,16 +111,16 @@ class RestoreTests:
         preferred -= set() if is_directory else {series.node_id}
         nodes = sorted(self._nodes(node_id), key=lambda node: node.id not in preferred)
         try:
-            last, has_run = await self._on_any(nodes, task, attempt), True
+            last = await self._on_any(nodes, task, attempt)
         except _NoNode as error:
             if not scheduled and (node_id or not status.HasField("last")):
                 # An unsuitable --node, or a volume that was never backed up, says nothing about the backups.
                 raise FailedPrecondition(f"the restore test could not run: {error}") from None
-            last, has_run = RunTestMessage(outcome=RestoreTest(error=f"no node could run it: {error}")), False
+            last = RunTestMessage(outcome=RestoreTest(error=f"no node could run it: {error}"), data_unread=True)
         last.outcome.error = last.outcome.error[:_MAX_ERROR]
         others = (one for one in planned(self._store).values() if one.volume in found and one.volume != series.volume)
         for one in (series, *(one for one in others if (one.plan.to, one.node_id) == (target, series.node_id))):
-            tested = (found[one.volume].id, commands, bool(command)) if has_run else ("", [], False)
+            tested = ("", [], False) if last.data_unread else (found[one.volume].id, commands, bool(command))
             await self._jobs.note(
                 one, partial(_note_outcome, last, verification.result_of(*tested, last.outcome.error))
             )

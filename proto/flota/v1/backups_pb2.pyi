@@ -1353,6 +1353,9 @@ class RunTestMessage(_message.Message):
 
     OUTCOME_FIELD_NUMBER: _builtins.int
     DAMAGE_FIELD_NUMBER: _builtins.int
+    DATA_UNREAD_FIELD_NUMBER: _builtins.int
+    data_unread: _builtins.bool
+    """The test failed before it read any data, so its error says nothing about the backups."""
     @_builtins.property
     def outcome(self) -> _objects_pb2.RestoreTest:
         """Has the duration and the warning, or the error."""
@@ -1366,10 +1369,11 @@ class RunTestMessage(_message.Message):
         *,
         outcome: _objects_pb2.RestoreTest | None = ...,
         damage: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        data_unread: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["damage", b"damage", "outcome", b"outcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["damage", b"damage", "data_unread", b"data_unread", "outcome", b"outcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -73,6 +73,7 @@ def test_a_restore_test_is_isolated_and_a_restore_in_place_keeps_the_former_data
 
     assert "has no health check" in refusal(m1, "volume", "backup", "verify", "app")
     assert (status(m1, "app")["State"], status(m1, "app")["Verified"]) == ("failed", "never")
+    assert "failed" not in m1.flota("volume", "backup", "ls", "app"), "a test that read no data blames no backup"
     wait_until(lambda: "backup-restore-failed" in problems(m1), "the problem", limit=120, step=1)
     assert "Restore test passed on w1" in m1.flota("volume", "backup", "verify", "--command", checks, "app")
     assert re.search(r"app +nas +ok +.* ago, in \d", m1.flota("status"))
