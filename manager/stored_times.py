@@ -45,7 +45,8 @@ AGES = frozenset({"VolumeCopy.taken_at"})
 CALENDAR = frozenset({
     "BackupStatus.due_at", "BackupStatus.overdue_at", "Cluster.removed_nodes", "JobRun.planned_at",
     "RemovedVolume.removed_at", "RestoreTest.due_at", "ScheduleStatus.next_at", "ScheduleStatus.planned_until",
-    "ScheduleStatus.queued", "User.expires_at", "NodeReboot.window",
+    "ScheduleStatus.queued", "User.expires_at", "NodeReboot.window", "LostVolume.last_backups",
+    "LostVolume.restored_at", "Recovery.began_at",
 })  # fmt: skip
 # Times that are only displayed, and readings of other nodes' clocks.
 DISPLAY = frozenset({
@@ -55,6 +56,7 @@ DISPLAY = frozenset({
     "Node.obsolete_copies", "NodeUsage.measured_at", "ScheduleStatus.succeeded_at", "Service.asleep_since",
     "Service.rebalance_asked", "ServiceRevision.since", "Task.running_since_on_node", "TaskStatus.timestamp",
     "User.created_at", "User.renewed_at", "Volume.created_at", "VolumeLineage.created_at", "Rollout.succeeded_at",
+    "Recovery.finished_at",
 })  # fmt: skip
 # The kinds whose Meta is clamped too, because waits count from it.
 _TIMED_BY_META = (Task, Notifier, StackRun, StackBatch)

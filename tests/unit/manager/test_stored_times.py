@@ -31,6 +31,7 @@ WALL_CLOCK_READERS = {
     "clock.py": "the source",
     "controllers/acme/client.py": "dates in the CA's answers",
     "logbroker/subscription.py": "--until is a time of day",
+    "metrics/services.py": "display",
     "metrics/store_gauges.py": "display",
     "nodecalls/checks.py": "compares the nodes' clocks",
 }
