@@ -2,23 +2,17 @@
 
 import re
 from collections.abc import Iterator
-from itertools import pairwise
 from pathlib import Path
 
-import click
 import pytest
 
-from flota.cli.main import root
-from flota.lab.__main__ import lab
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.translation.stack import translate
+from tests.unit.documents import DOCS, FENCED, ROOT, unknown
 
-ROOT = Path(__file__).resolve().parents[2]
-DOCS = ROOT / "docs"
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
 ROOMS = ("bench", "flota", "manager", "overlay", "proto", "stacks", "tests", "tools", "vagrant", "worker")
 SOURCES = {f"/{path.relative_to(ROOT)}" for room in ROOMS for path in (ROOT / room).rglob("*.*")}
-FENCED = re.compile(r"^```.*?\n(.*?)^```", re.DOTALL | re.MULTILINE)
 
 
 def page_name(page: Path) -> str:
@@ -60,26 +54,6 @@ def command_lines(text: str) -> Iterator[str]:
     for line in "\n".join([*FENCED.findall(text), *short]).replace("\\\n", " ").splitlines():
         code = re.sub(r"(^| )#(?= )[^#]*$", "", re.sub(r"^\w*# ", "", line))
         yield from re.findall(r"(?:^|[|;&(]|  )\s*(?:[A-Z_]+=\S+ )*flota (.+?)(?=  |[|;&)]|$)", code)
-
-
-def unknown(words: list[str]) -> str:
-    """The first command or flag that flota lacks."""
-    command: click.Command = root
-    context = click.Context(root)
-    for before, word in pairwise(["", *words]):
-        if found := re.match(r"--[a-z][\w-]*|-[a-zA-Z]+", word):
-            known = {name for each in command.get_params(context) for name in (*each.opts, *each.secondary_opts)}
-            given = {found[0]} if word.startswith("--") else {f"-{letter}" for letter in found[0][1:]}
-            if given - known and not context.ignore_unknown_options:
-                return f"{command.name} {found[0]}"
-        elif isinstance(command, click.Group) and re.fullmatch("[a-z][a-z-]+", word) and not before.startswith("-"):
-            inner = lab if word == "lab" else command.get_command(context, word)
-            if inner is None:
-                return f"{command.name} {word}"
-            command, context = inner, click.Context(inner, **inner.context_settings)
-        elif not context.allow_interspersed_args or word == "--":
-            break  # the rest belongs to a container
-    return ""
 
 
 @every_document

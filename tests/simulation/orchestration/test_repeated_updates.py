@@ -9,8 +9,8 @@ from flota.manager.clock import seconds
 from flota.manager.operations import services
 from flota.specs.rollout import updates
 from flota.v1.types_pb2 import TaskState
+from tests.simulation.orchestration.default_stack import deploy, running, stack
 from tests.simulation.orchestration.followed import Followed, followed
-from tests.simulation.orchestration.test_waits import deploy, running, stack
 from tests.simulation.scenes import on_virtual_time
 
 CHANGES = {

@@ -7,7 +7,6 @@ rows read what Docker's client reads: the update's status and the tasks.
 import asyncio
 import copy
 import json
-from dataclasses import dataclass, field
 
 import pytest
 
@@ -22,9 +21,10 @@ from flota.specs.rollout.drains import drain_of
 from flota.specs.services.convergence import Convergence
 from flota.specs.services.stability import Stability, Stuck
 from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.stack_pb2 import DeployInput, RunOptions, StackEvent
+from flota.v1.stack_pb2 import DeployInput, RunOptions
 from flota.v1.types_pb2 import NodeAvailability, TaskState, UpdateStatus
 from flota.v1.users_pb2 import Owner
+from tests.simulation.orchestration.default_stack import NAME, POLL, TIMEOUT, Result, deploy, follow, running, stack
 from tests.simulation.orchestration.followed import Followed, followed
 from tests.simulation.scenes import on_virtual_time
 
@@ -61,7 +61,6 @@ docker_job             ok     ok     ok      waits    waits  ok     ok
 """
 _HEAD, *_ROWS = (line.split() for line in TABLE.strip().splitlines())
 CELLS = [(row[0], when, end) for row in _ROWS for when, end in zip(_HEAD[1:], row[1:], strict=True) if end != "-"]
-_TIMEOUT, _POLL, _NAME = 20, 0.25, "shop_web"
 _COMPLETE = TaskState.TASK_STATE_COMPLETE
 
 
@@ -80,30 +79,6 @@ class Swarm(Followed):
 
     def end_of(self, task_id):
         return self.ends_as if self.is_broken(self.store.tasks.get(task_id)) else _COMPLETE
-
-
-@dataclass
-class Result:
-    """A command's result and its messages. Also serves as the wait's progress observer."""
-
-    end: str = "ok"
-    said: list[str] = field(default_factory=list)
-
-    def show(self, name, progress, seconds_left):
-        self.said += filter(None, [progress.message])
-
-    def note(self, text):
-        self.warn(text)
-
-    def warn(self, *texts):
-        self.end = "warns" if texts else self.end
-        self.said += texts
-        return self
-
-    def fail(self, reason):
-        self.end = "waits" if reason.startswith("nothing has moved") else "fails"
-        self.said.append(reason)
-        return self
 
 
 class Cell:
@@ -140,7 +115,7 @@ class Cell:
             await self.change(lambda spec: setattr(spec, "stopped", True))
         if self.command == "scale_down":
             # The scale-down removes the last slot.
-            self.node_id = max(world.up(world.service(_NAME).id), key=lambda task: task.slot).node_id
+            self.node_id = max(world.up(world.service(NAME).id), key=lambda task: task.slot).node_id
         match self.condition:
             case "down":
                 await world.kill(self.node_id)
@@ -154,9 +129,9 @@ class Cell:
             world.ends_as = _COMPLETE if self.condition == "exit_0" else TaskState.TASK_STATE_FAILED
 
     async def change(self, apply, as_given=b""):
-        spec = copy.deepcopy(self.world.service(_NAME).spec)
+        spec = copy.deepcopy(self.world.service(NAME).spec)
         apply(spec)
-        return await self.world.do(services.update_service, _NAME, spec, None, as_given)
+        return await self.world.do(services.update_service, NAME, spec, None, as_given)
 
     def new_version(self, spec):
         spec.task.container.image = "app:3"
@@ -176,10 +151,10 @@ class Cell:
             case "update":
                 return await self.wait(await self.change(self.new_version))
             case "scale_up" | "scale_down":
-                replicas = 1 if self.command == "scale_down" else world.service(_NAME).spec.replicated.replicas + 1
+                replicas = 1 if self.command == "scale_down" else world.service(NAME).spec.replicated.replicas + 1
                 return await self.wait(await self.change(lambda spec: setattr(spec.replicated, "replicas", replicas)))
             case "rollback":
-                return await self.wait(await world.do(services.roll_back_service, _NAME), rollback_wanted=True)
+                return await self.wait(await world.do(services.roll_back_service, NAME), rollback_wanted=True)
             case "restart":
                 return await self.wait(await self.change(lambda spec: setattr(spec.task, "force_update", 1)))
             case "stop" | "start":
@@ -189,7 +164,7 @@ class Cell:
             case "deploy_changed" | "deploy_global_changed":
                 return await deploy(world, self.file(3))
             case "stack_rollback":
-                await world.submit("RollbackStack", DeployInput(revision=1), stall_timeout={"seconds": _TIMEOUT})
+                await world.submit("RollbackStack", DeployInput(revision=1), stall_timeout={"seconds": TIMEOUT})
                 return await follow(world)
             case "stack_rm":
                 return await self.remove_stack()
@@ -201,10 +176,10 @@ class Cell:
         world, result = self.world, Result()
         convergence = Convergence(service, old_update=updates.update_mark(service), rollback_wanted=rollback_wanted)
         convergence.nodes = world.store.nodes
-        stability, began = Stability({service.id: convergence}, world.clock.now(), _TIMEOUT), world.clock.now()
+        stability, began = Stability({service.id: convergence}, world.clock.now(), TIMEOUT), world.clock.now()
         explained_after = None
         while True:
-            convergence.service, convergence.stored = world.service(_NAME), world.store.rollouts.get(service.id)
+            convergence.service, convergence.stored = world.service(NAME), world.store.rollouts.get(service.id)
             convergence.tasks = {task.id: task for task in world.tasks(service.id)}
             try:
                 if stability.check(world.clock.now(), result):
@@ -214,7 +189,7 @@ class Cell:
                 break
             if result.said and explained_after is None:
                 explained_after = world.clock.now() - began
-            await asyncio.sleep(_POLL)
+            await asyncio.sleep(POLL)
         assert result.end == "fails" or explained_after <= 2
         return result
 
@@ -232,20 +207,20 @@ class Cell:
         await world.set_availability(self.node_id, NodeAvailability.NODE_AVAILABILITY_DRAIN)
         if self.condition == "no_place":
             assert len(world.store.tasks.by("node", self.node_id)) == 1
-        for _ in range(int(2 * _TIMEOUT / _POLL)):
+        for _ in range(int(2 * TIMEOUT / POLL)):
             drain = drain_of(world.store.nodes.get(self.node_id), list(world.store.tasks))
             if drain.crash_loops:
                 return Result("fails", [why for _, why in drain.left])
             if not drain.left:
                 return Result().warn(*(task.id for task in drain.skipped))
-            await asyncio.sleep(_POLL)
+            await asyncio.sleep(POLL)
         return Result("waits", [why for _, why in drain.left])
 
     async def run_docker(self):
         world = self.world
         match self.command:
             case "docker_stack_rm":
-                await world.do(services.remove_service, _NAME)
+                await world.do(services.remove_service, NAME)
                 await asyncio.sleep(5)
                 await world.do(networks.remove_network, "shop_default")
                 return Result()
@@ -264,33 +239,16 @@ class Cell:
 
                 return await self.until(is_stable)
         await self.change(self.new_version, b"{}")
-        await self.until(lambda: world.service(_NAME).update_status.state > UpdateStatus.STATE_UPDATING)
-        status = world.service(_NAME).update_status
+        await self.until(lambda: world.service(NAME).update_status.state > UpdateStatus.STATE_UPDATING)
+        status = world.service(NAME).update_status
         return Result("ok" if status.state == UpdateStatus.STATE_COMPLETED else "fails", [status.message])
 
     async def until(self, condition):
-        for _ in range(int(2 * _TIMEOUT / _POLL)):
+        for _ in range(int(2 * TIMEOUT / POLL)):
             if condition():
                 return Result()
-            await asyncio.sleep(_POLL)
+            await asyncio.sleep(POLL)
         return Result("waits", [task.status.error or "ended" for task in self.world.store.tasks])
-
-
-async def deploy(world, text):
-    spec = world.servers.stack_of(text)
-    await world.submit("ApplyStack", DeployInput(spec=spec), stall_timeout={"seconds": _TIMEOUT})
-    return await follow(world)
-
-
-async def follow(world):
-    """Wait for the stack's run as its client does."""
-    run_id = release.newest_run(world.store, "shop").id
-    await world.until(lambda: (run := world.store.stack_runs.get(run_id)).finished or bool(run.failure))
-    run = world.store.stack_runs.get(run_id)
-    warnings = [
-        event.text for event in run.events if event.kind in (StackEvent.KIND_WARNING, StackEvent.KIND_NOT_REMOVED)
-    ]
-    return Result().fail(run.failure) if run.failure else Result().warn(*warnings)
 
 
 @pytest.mark.parametrize(("command", "condition", "end"), CELLS)
@@ -305,7 +263,7 @@ async def test_a_wait_ends_or_says_what_it_waits_for(command, condition, end):
             await world.change_leader()
         result = await running
         assert result.end == end, result.said
-        assert world.clock.now() - began < 3 * _TIMEOUT
+        assert world.clock.now() - began < 3 * TIMEOUT
         said = " ".join(result.said)
         if end == "warns" and condition in ("down", "paused") and command != "drain":
             assert f"node {world.store.nodes.get(cell.node_id).description.hostname}" in said
@@ -313,14 +271,6 @@ async def test_a_wait_ends_or_says_what_it_waits_for(command, condition, end):
             assert "no suitable node" in said or "no available node" in said or "no node takes" in said
         if end == "fails" and condition == "crash":
             assert "fail" in said
-
-
-def stack(**services):
-    return json.dumps({"services": {name: {"image": "app:1", **keys} for name, keys in services.items()}})
-
-
-def running(world, name):
-    return sorted(task.spec.container.image for task in world.up(world.service(f"shop_{name}").id))
 
 
 @on_virtual_time
@@ -361,7 +311,7 @@ AFTER_JOB = {"depends_on": {"migrate": {"condition": "service_completed_successf
 @on_virtual_time
 async def test_a_running_job_is_progress():
     async with followed(kind=Swarm) as world:
-        world.job_seconds = 10 * _TIMEOUT
+        world.job_seconds = 10 * TIMEOUT
         assert (await deploy(world, stack(migrate=JOB, web=AFTER_JOB))).end == "ok"
 
 
@@ -452,6 +402,6 @@ async def test_the_leader_evaluates_a_large_service_over_many_iterations_of_the_
     monkeypatch.setattr(time_slicing, "_AT_ONCE", 5)
     async with followed(kind=Swarm) as world:
         assert (await deploy(world, stack(web={"deploy": {"replicas": 30}}))).end == "ok"
-        assert world.store.rollouts.get(world.service(_NAME).id).ready == 30
+        assert world.store.rollouts.get(world.service(NAME).id).ready == 30
         # The recorder and the stack's wait may each take a turn in one iteration.
         assert 0 < max(runs) <= 10

@@ -16,7 +16,7 @@ from flota.specs.settings.values import syntax_of
 from tests.unit.cli.commands import ALL
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
-from tests.unit.test_docs import ROOT, unknown
+from tests.unit.documents import ROOT, unknown
 
 COMMANDS = {" ".join(path): command for path, command in ALL.items()} | {"daemon": daemon}
 OF_OTHER_PROGRAMS = {"--allow-downgrades", "--docker"}

@@ -18,7 +18,7 @@ from flota.cli.main import root
 from flota.v1.backups_pb2 import BackupTarget
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
-from tests.unit.test_docs import DOCS, FENCED
+from tests.unit.documents import DOCS, FENCED
 
 every_guide = pytest.mark.parametrize("guide", sorted((DOCS / "guides").glob("*.md")), ids=lambda page: page.name)
 RUNS = re.compile(

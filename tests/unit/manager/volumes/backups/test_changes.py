@@ -13,7 +13,7 @@ from flota.specs.volumes.backup_syntax import parse_backup
 from flota.v1.backups_pb2 import BackUpResponse, RestoreVolumeRequest, UndoRestoreRequest
 from flota.v1.objects_pb2 import Secret
 from tests.unit.manager.problems.support import found
-from tests.unit.manager.volumes.backups.test_backups import HOUR, Restores, in_virtual_time
+from tests.unit.manager.volumes.backups.swarm import HOUR, Restores, in_virtual_time
 
 IN_PLACE = RestoreVolumeRequest(location={"volume": "data"}, name="data", in_place=True)
 

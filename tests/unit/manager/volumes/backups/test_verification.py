@@ -12,7 +12,7 @@ from flota.rpc.errors import FailedPrecondition
 from flota.v1.backups_pb2 import BackupLocation, BackupSnapshot, BackupStatus, VerifyRequest
 from flota.v1.objects_pb2 import RestoreTest
 from flota.v1.recovery_pb2 import Recovery
-from tests.unit.manager.volumes.backups.test_backups import Restores, in_virtual_time
+from tests.unit.manager.volumes.backups.swarm import Restores, in_virtual_time
 
 
 def after(tests):
