@@ -171,11 +171,11 @@ class Conditions:
 
 
 def limited(conditions: Iterable[NodeCondition]) -> list[NodeCondition]:
-    """At most MAX_LISTED conditions, sorted. The codes take turns, so that many of one code do not hide another."""
-    by_code: dict[str, list[NodeCondition]] = {}
+    """At most MAX_LISTED conditions, sorted. Codes and services take turns, so that none hides another."""
+    by_code: dict[str, dict[str, list[NodeCondition]]] = {}
     for condition in sorted({_key(one): one for one in conditions}.values(), key=_key):
-        by_code.setdefault(condition.code, []).append(condition)
-    in_turns = (one for one in chain.from_iterable(zip_longest(*by_code.values())) if one is not None)
+        by_code.setdefault(condition.code, {}).setdefault(condition.service_id, []).append(condition)
+    in_turns = _in_turns(_in_turns(by_service.values()) for by_service in by_code.values())
     return [
         NodeCondition(
             code=_shortened(one.code),
@@ -186,6 +186,10 @@ def limited(conditions: Iterable[NodeCondition]) -> list[NodeCondition]:
         )
         for one in sorted(islice(in_turns, MAX_LISTED), key=_key)
     ]
+
+
+def _in_turns(groups: Iterable[Iterable[NodeCondition]]) -> Iterator[NodeCondition]:
+    return (one for one in chain.from_iterable(zip_longest(*groups)) if one is not None)
 
 
 def _key(condition: NodeCondition) -> tuple[str, str]:

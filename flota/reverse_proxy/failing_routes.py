@@ -1,13 +1,13 @@
 """Finds the HTTP routes whose requests mostly fail, and reports them as node conditions.
 
 The source is HAProxy's statistics (management.txt, 9.1, version 2.6). Those of the routes are read only while the
-frontends show errors or open connections, so an idle proxy costs the same for any number of routes.
+frontends show requests or open connections, so an idle proxy costs the same for any number of routes.
 """
 
 import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,6 +16,7 @@ from flota.base import conditions
 from flota.base.conditions import Code
 from flota.reverse_proxy.admin import HAProxyError, ask
 from flota.reverse_proxy.model import Target
+from flota.specs.outages import Outages
 from flota.v1.reverse_proxy import BY_SERVER_NAME, DASHBOARD
 
 # Seconds between readings: usually, and while a route is suspect.
@@ -26,7 +27,11 @@ _MIN_FAILURES, _MIN_READINGS, _MIN_DURATION = 10, 4, 24.0
 _RECOVERY, _EXPIRY = 9.0, 90.0
 # HAProxy waits five minutes for an answer, which few clients do. New requests therefore count as failed once the
 # route's tasks have answered nothing for this many seconds.
-_MAX_WAIT = 14.0
+_MAX_WAIT = 9.0
+# A short outage begins with this many failures in one reading.
+_MIN_BURST = 2
+# self_check.py sends at most this many requests between two readings.
+_SELF_CHECKS = 2
 _STATUSES = ("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx")
 _COLUMNS = (*_STATUSES, "econ", "eresp", "stot", "scur")
 _BACKEND = "BACKEND"
@@ -69,25 +74,39 @@ class _Streak:
         )
 
 
+@dataclass
+class _History:
+    """A route's short outages. They are forgotten when all `tasks` have been replaced, so updates do not add up."""
+
+    tasks: frozenset[str]
+    outages: Outages = field(default_factory=Outages)
+    last_failure: str = ""
+
+    def cause(self) -> str:
+        return f"it {self.outages.summary()}, and requests {self.last_failure}"
+
+
 class FailureRates:
     """Judges routes by consecutive readings of the statistics. Pure."""
 
     def __init__(self) -> None:
         self._process = 0
         self._counters: dict[tuple[str, str], Counter[str]] = {}
-        # Both by backend.
+        # All by backend.
         self._waiting_since: dict[str, float] = {}
         self._streaks: dict[str, _Streak] = {}
+        self._histories: dict[str, _History] = {}
 
     @property
     def has_suspects(self) -> bool:
-        return bool(self._streaks or self._waiting_since)
+        return bool(self._streaks or self._waiting_since or self._histories)
 
     def read(self, process: int, statistics: str, targets: Iterable[Target], now: float) -> list[tuple[Target, str]]:
         """Take the rows of backends and servers from an HAProxy process. Return the failing routes with the causes."""
         judged = {one.backend: one for one in targets if _should_answer(one)}
         to_clients, from_tasks = self._increases(process, statistics)
         waiting_before, self._waiting_since = self._waiting_since, {}
+        failed: dict[str, Counter[str]] = {}
         for backend in judged.keys() & to_clients.keys():
             sent, received = to_clients[backend], from_tasks[backend]
             requests, failures = sum(sent[one] for one in _STATUSES), _failures(sent, received)
@@ -98,12 +117,30 @@ class FailureRates:
                     requests = failures[_WAITING] = sent["stot"]
             if requests:
                 self._record(backend, requests, failures, now)
+                # A short wait is no outage: the answers may still come.
+                if _mostly_fail(requests, failures) and not failures[_WAITING]:
+                    failed[backend] = failures
+        self._count_outages(judged, failed, now)
         self._streaks = {
             backend: one
             for backend, one in self._streaks.items()
             if backend in judged and now - one.failed_at < _EXPIRY
         }
-        return [(judged[backend], one.cause()) for backend, one in self._streaks.items() if one.is_confirmed]
+        causes = {backend: one.cause() for backend, one in self._histories.items() if one.outages.is_alarming(now)}
+        causes |= {backend: one.cause() for backend, one in self._streaks.items() if one.is_confirmed}
+        return [(judged[backend], cause) for backend, cause in causes.items()]
+
+    def _count_outages(self, judged: Mapping[str, Target], failed: Mapping[str, Counter[str]], now: float) -> None:
+        before, self._histories = self._histories, {}
+        for backend in judged.keys() & (before.keys() | failed.keys()):
+            history, failures = before.get(backend), failed.get(backend, Counter())
+            if history is None or history.tasks.isdisjoint(judged[backend].tasks):
+                history = _History(frozenset(judged[backend].tasks))
+            if is_down := failures.total() >= (_MIN_BURST if history.outages.began is None else 1):
+                history.last_failure = failures.most_common(1)[0][0]
+            history.outages.advance(is_down, now)
+            if history.outages:
+                self._histories[backend] = history
 
     def _increases(self, process: int, statistics: str) -> tuple[dict[str, Counter[str]], dict[str, Counter[str]]]:
         """By backend: how much its own counters, and those of its servers, have risen since the last reading."""
@@ -115,15 +152,19 @@ class FailureRates:
         return own, of_servers
 
     def _record(self, backend: str, requests: int, failures: Counter[str], now: float) -> None:
-        if 2 * failures.total() >= requests:
+        if _mostly_fail(requests, failures):
             failing = self._streaks.setdefault(backend, _Streak(now, now))
             failing.failed_at = now
             failing.readings += 1
         if (streak := self._streaks.get(backend)) is not None:
             streak.requests += requests
             streak.failures += failures
-            if now - streak.failed_at >= _RECOVERY or 2 * streak.failures.total() < streak.requests:
+            if now - streak.failed_at >= _RECOVERY or not _mostly_fail(streak.requests, streak.failures):
                 del self._streaks[backend]
+
+
+def _mostly_fail(requests: int, failures: Counter[str]) -> bool:
+    return 2 * failures.total() >= requests
 
 
 def _failures(sent: Counter[str], received: Counter[str]) -> Counter[str]:
@@ -144,7 +185,7 @@ def _should_answer(target: Target) -> bool:
 
 async def watch_routes(admin: Path, process_id: Callable[[], int], targets: Callable[[], Iterable[Target]]) -> None:
     """Run until cancelled. `process_id` returns the id of the HAProxy that serves `targets`, or 0 if none does."""
-    rates, errors = FailureRates(), (0, 0)
+    rates, errors, answers = FailureRates(), (0, 0), 0
     try:
         while True:
             await asyncio.sleep(_SUSPECT_INTERVAL if rates.has_suspects else _INTERVAL)
@@ -157,8 +198,11 @@ async def watch_routes(admin: Path, process_id: Callable[[], int], targets: Call
                 if not rates.has_suspects:
                     frontends = [row for _, _, row in _rows(await ask(admin, "show stat -1 1 -1"))]
                     before, errors = errors, (pid, sum(row["hrsp_5xx"] for row in frontends))
-                    # One connection may be that of self_check.py.
-                    if errors == before and sum(row["scur"] for row in frontends) <= 1:
+                    answered, answers = answers, sum(row[one] for row in frontends for one in _STATUSES)
+                    # Successes are read too, or they would pile up and outweigh the first failures. One connection may
+                    # be that of self_check.py.
+                    is_idle = answers - answered <= _SELF_CHECKS and sum(row["scur"] for row in frontends) <= 1
+                    if errors == before and is_idle:
                         continue
                 statistics = await ask(admin, "show stat -1 6 -1")
                 # During a handover between processes, the statistics could come from either one.

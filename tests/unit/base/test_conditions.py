@@ -108,6 +108,14 @@ def test_many_conditions_of_one_code_do_not_hide_the_daemons_conditions():
     assert listed[0].cause.startswith("file ? x")
 
 
+def test_many_routes_of_one_service_do_not_hide_another_service():
+    node = Node()
+    for number in range(MAX_LISTED):
+        node.report(Code.ROUTE_FAILING, f"blog{number}.test", "", after=0, service_id="blogs")
+    node.report(Code.ROUTE_FAILING, "shop.test", "", after=0, service_id="shop")
+    assert {one.service_id for one in node.listed()} == {"blogs", "shop"}
+
+
 def test_the_leader_limits_the_conditions_that_a_node_reports():
     told = NodeDescription(conditions=[NodeCondition(code="new", subject=str(n), cause="x" * 999) for n in range(99)])
     stored = sanitizing.described(told).conditions

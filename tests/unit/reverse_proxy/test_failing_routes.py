@@ -1,6 +1,7 @@
 """When the reverse proxy's counters mean that a route fails."""
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -57,7 +58,7 @@ def test_a_failing_route_is_reported_with_its_status_until_it_recovers(kind, sta
 
 def test_requests_that_no_task_answers_count_before_they_time_out():
     route = Route()
-    assert not route.after(40, waiting=5)
+    assert not route.after(35, waiting=5)
     assert "still wait" in route.after(5, waiting=5)
 
 
@@ -66,7 +67,29 @@ def test_a_report_ends_without_requests():
     route.after(30, error=5)
     assert route.after(60)
     assert not route.after(30)
+    route.after(600)
     assert not route.rates.has_suspects
+
+
+@pytest.mark.parametrize(("down", "up"), [(5, 20), (15, 15), (20, 60)])
+def test_short_outages_add_up_to_one_report(down, up):
+    route = Route()
+    for _ in range(60 // down - 1):
+        assert not route.after(down, error=5) + route.after(up, ok=5)
+    route.after(down, error=5)
+    for _ in range(30):
+        assert "times in the last 10 minutes, and requests got a 5xx" in route.after(up, ok=5)
+        assert route.after(down, error=5)
+    assert not route.after(95, ok=5)
+
+
+def test_gaps_of_updates_single_failures_and_slow_answers_do_not_add_up():
+    updated, quiet, slow = Route(), Route(), Route()
+    for number in range(30):
+        updated.target = replace(updated.target, tasks={f"task{number}": "10.0.0.2"})
+        assert not updated.after(15, refused=5) + updated.after(15, ok=5)
+        assert not quiet.after(5, error=1) + quiet.after(15, ok=1)
+        assert not slow.after(25, waiting=5) + slow.after(15, ok=5)
 
 
 def test_what_raises_nothing():

@@ -1,7 +1,6 @@
-"""Adds up a service's short outages over a sliding window, so that many of them raise an alarm. Pure.
+"""Adds up the short outages of a service or route over a sliding window, so that many of them raise an alarm. Pure.
 
-An outage is a time in which a problem of a `cumulative` code is critical, and neither planned nor pending by its rule.
-The outages that have ended are stored for the next leader. Their record has no code, so earlier releases discard it.
+The leader stores a service's outages for its successor. Their record has no code, so earlier releases discard it.
 """
 
 import itertools
@@ -21,7 +20,7 @@ RECORD_SUFFIX = " outages"
 
 @dataclass
 class Outages:
-    """The recent outages of one problem id."""
+    """The recent outages of one service or route."""
 
     # Start and end of each, the oldest first.
     ended: list[tuple[float, float]] = field(default_factory=list)
