@@ -53,14 +53,21 @@ def path_findings(view: View) -> Findings:
                     if ends.setdefault(near.id, {}).setdefault(far.id, condition).degraded:
                         ends[near.id][far.id] = condition
     named: set[str] = set()
+    listed = {one for one in ends if view.store.problems.get(PATH_LOSS.id_of(nodes[one])) is not None}
     # The node with the most lossy paths is the likely cause.
-    for node_id in sorted(ends, key=lambda one: (-len(ends[one]), node_name(nodes[one]), one)):
+    ranked = sorted(ends, key=lambda one: (-len(ends[one]), one not in listed, node_name(nodes[one]), one))
+    for node_id in ranked:
         named.add(node_id)
-        if others := {node_name(nodes[one]): found for one, found in ends[node_id].items() if one not in named}:
+        paths, root = {one: found for one, found in ends[node_id].items() if one not in named}, ""
+        if not paths and node_id in listed:
+            # The other end has turned out to be the cause. Dropping this problem would announce it as resolved.
+            paths = ends[node_id]
+            root = PATH_LOSS.id_of(nodes[min(paths, key=ranked.index)])
+        if others := {node_name(nodes[one]): found for one, found in paths.items()}:
             degraded, _, cause = min((one.degraded, name, one.cause) for name, one in others.items())
             text = f"traffic between node {node_name(nodes[node_id])} and {some_of(others)} is lost: {cause}"
             severity = WARNING if degraded else CRITICAL
-            yield PATH_LOSS.problem(nodes[node_id], text, "flota network doctor", severity=severity)
+            yield PATH_LOSS.problem(nodes[node_id], text, "flota network doctor", severity=severity, cause=root)
 
 
 lossy_paths = whole_swarm("node", every=3600)(path_findings)

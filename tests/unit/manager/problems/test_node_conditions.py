@@ -107,6 +107,15 @@ async def test_a_node_that_no_peer_can_reach_is_one_problem(swarm):
     assert await swarm.said() == [("data-path-loss", "traffic between node w3 and m1, w1, w2 is lost: why")]
 
 
+async def test_a_listed_path_is_not_resolved_when_its_other_end_turns_out_to_be_the_cause(swarm):
+    await swarm.loses("w2", "w3")
+    [first] = await found(swarm.store, time.time(), Code.PATH_LOSS)
+    await swarm.store.update(lambda tx: tx.create(first))
+    await swarm.loses("w1", "w3")
+    cause, consequence = await found(swarm.store, time.time(), Code.PATH_LOSS)
+    assert (cause.name, cause.cause, consequence.id, consequence.cause) == ("w3", "", first.id, cause.id)
+
+
 async def test_a_lossy_path_is_undecided_while_one_of_its_nodes_registers_again(swarm):
     await swarm.loses("w1", "w2")
     [problem] = await found(swarm.store, time.time(), Code.PATH_LOSS)
