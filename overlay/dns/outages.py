@@ -1,16 +1,19 @@
 """Reports upstream name servers that have stopped answering, as node conditions.
 
-Any answer ends an outage, so a server that only times out for one broken domain among others is not reported.
+Any good answer ends an outage, so a server that only times out for one broken domain among others is not reported.
+Errors count too, because a local cache such as systemd-resolved answers SERVFAIL when its own servers are gone.
 """
 
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from flota.base import conditions
 from flota.base.conditions import Code
 
 # A server is reported once it has missed this many queries in a row, over at least this many seconds.
 _MIN_MISSED, _MIN_DURATION = 5, 20.0
+# A server that answers with errors must have failed for this many domains. With fewer, the domains may be at fault.
+_MIN_DOMAINS = 3
 # Seconds without a query after which an outage is forgotten.
 _EXPIRY = 90.0
 
@@ -20,6 +23,8 @@ class _Outage:
     began: float
     missed_at: float
     missed: int = 0
+    # The last two labels of the names that got an error.
+    domains: set[str] = field(default_factory=set)
 
 
 class Outages:
@@ -38,14 +43,17 @@ class Outages:
         for server in self._outages.keys() - servers:
             self.answered(server)
 
-    def missed(self, server: str, servers: Collection[str]) -> None:
-        """Count a query that one of `servers` has not answered."""
+    def missed(self, server: str, servers: Collection[str], refused_name: str = "") -> None:
+        """Count a query that one of `servers` has not answered, or for whose `refused_name` it has sent an error."""
         now = self._clock()
         outage = self._outages.get(server)
         if outage is None or now - outage.missed_at > _EXPIRY:
             outage = self._outages[server] = _Outage(now, now)
         outage.missed_at = now
         outage.missed += 1
+        if refused_name and len(outage.domains) < _MIN_DOMAINS:
+            outage.domains.add(".".join(refused_name.split(".")[-2:]))
+            outage.began, outage.missed = now, 0
         if self._is_down(server):
             has_fallback = not all(map(self._is_down, servers))
             cause = "lookups wait for the next server" if has_fallback else "tasks cannot resolve outside names"

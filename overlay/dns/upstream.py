@@ -94,6 +94,10 @@ class HostConfiguration:
         return self._parsed
 
 
+def _is_error(answer: bytes) -> bool:
+    return answer[3] & 0x0F in (wire.SERVFAIL, wire.REFUSED)
+
+
 class Upstream:
     """Queries upstream servers on `port`. `open_socket` determines the source namespace; `clock` returns seconds.
 
@@ -134,8 +138,10 @@ class Upstream:
             answer = await self._first_good(data, self._in_order(servers), stream, unanswered)
         self._outages.retain(servers)
         # A name without a dot is usually that of a service which does not exist yet.
-        for server in unanswered if "." in question.name else ():
-            self._outages.missed(server, servers)
+        if "." in question.name:
+            # An error does no harm if another server knows the answer.
+            for server in servers if answer is not None and _is_error(answer) else unanswered:
+                self._outages.missed(server, servers, "" if server in unanswered else question.name)
         if answer is None:
             return wire.reply(question, wire.SERVFAIL)
         self._keep(key, question, answer)
@@ -162,7 +168,7 @@ class Upstream:
                 pause = min(STAGGER, left) if servers else left
                 done, asked = await asyncio.wait(asked, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
                 for answer in (one.result() for one in done):
-                    if answer is not None and answer[3] & 0x0F not in (wire.SERVFAIL, wire.REFUSED):
+                    if answer is not None and not _is_error(answer):
                         return answer
                     refusal = refusal or answer
             return refusal
@@ -183,7 +189,8 @@ class Upstream:
             idle_time.cancel()
         self._unreachable_until.pop(server, None)
         unanswered.discard(server)
-        self._outages.answered(server)
+        if not _is_error(answer):
+            self._outages.answered(server)
         return data[:2] + answer[2:]
 
     def _mark_unreachable(self, server: str) -> None:

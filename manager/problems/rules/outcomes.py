@@ -52,7 +52,8 @@ NAME_SERVER_DOWN = Code(
     "network",
     CRITICAL,
     meaning="A name server to which a node forwards its tasks' queries has answered none for 20 seconds, and has "
-    "missed at least five. It is a warning if another server answers instead. The problem ends with the first answer, "
+    "missed at least five. SERVFAIL and REFUSED count as missed once three domains have got nothing else. It is a "
+    "warning if another server answers instead. The problem ends with the first good answer, "
     "or 90 seconds after the last query.",
     remedy="Start the server, or replace it in the node's `/etc/resolv.conf` or the service's `--dns`. A change of "
     "the file applies to running tasks.",

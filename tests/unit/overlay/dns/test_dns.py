@@ -307,6 +307,24 @@ async def test_an_unreachable_server_is_reported_until_it_answers(has_fallback: 
         assert await reported_after(1, pause=11) == []
 
 
+@pytest.mark.parametrize(("domains", "servers", "is_reported"), [(3, 1, True), (2, 1, False), (3, 2, False)])
+async def test_errors_are_reported_if_no_domain_resolves(domains: int, servers: int, is_reported: bool) -> None:
+    def failed(answer: bytes) -> bytes:
+        return answer if b"repaired" in answer else answer[:3] + bytes((answer[3] & 0xF0 | wire.SERVFAIL,)) + answer[4:]
+
+    async def reported_after(name: str) -> bool:
+        clock.now += 5
+        await upstream.ask(*a_query(name), ["127.0.0.2", "127.0.0.1"][:servers], stream=False)
+        return any(one.code == "name-server-down" for one in conditions.listed())
+
+    clock = Hand()
+    async with serving("127.0.0.2", tamper=failed) as (_, port), serving("127.0.0.1", port):
+        upstream = Upstream(port=port, clock=clock)
+        seen = [await reported_after(f"n{number}.domain{number % domains}.test") for number in range(9)]
+        assert not await reported_after("repaired.test")
+        assert any(seen) == is_reported
+
+
 async def test_a_lost_datagram_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("flota.overlay.dns.upstream._RETRANSMIT_INTERVAL", 0.05)
     async with serving("127.0.0.1", missed=1) as (server, port):
