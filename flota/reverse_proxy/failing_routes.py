@@ -14,9 +14,9 @@ from pathlib import Path
 
 from flota.base import conditions
 from flota.base.conditions import Code
+from flota.base.outages import Outages
 from flota.reverse_proxy.admin import HAProxyError, ask
 from flota.reverse_proxy.model import Target
-from flota.specs.outages import Outages
 from flota.v1.reverse_proxy import BY_SERVER_NAME, DASHBOARD
 
 # Seconds between readings: usually, and while a route is suspect.

@@ -96,7 +96,7 @@ class Code:
     grace: float = 0.0
     # Seconds after `grace` during which the problem is listed as pending.
     delay: float = 0.0
-    # Whether short outages of a service add up to an alarm (specs/outages.py).
+    # Whether short outages of a service add up to an alarm (base/outages.py).
     cumulative: bool = False
     admin_only: bool = False
     # Whether the id omits the code. Notifiers of release 0.2.0 have stored their alerts under such ids.

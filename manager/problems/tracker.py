@@ -4,7 +4,7 @@
 | --- | --- |
 | below its code's `grace` | not listed |
 | then, for its code's `delay`, and for as long as its rule says | listed as pending |
-| after that, or while its outages exceed their budget (specs/outages.py) | active |
+| after that, or while its outages exceed their budget (base/outages.py) | active |
 
 A problem that is absent for less than RESOLVE_AFTER is the same problem when it returns, so a flapping service keeps
 its start time and its acknowledgement. Planned work is timed separately. A problem that lasts is stored, and a new
@@ -16,11 +16,11 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
+from flota.base.outages import RECORD_SUFFIX, Outages
 from flota.manager.clock import seconds, timestamp
 from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.model import CRITICAL, Finding
 from flota.manager.store.tables import Reader
-from flota.specs.outages import RECORD_SUFFIX, Outages
 from flota.v1.problems_pb2 import Problem
 
 RESOLVE_AFTER = 30.0

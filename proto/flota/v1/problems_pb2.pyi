@@ -134,7 +134,7 @@ class Problem(_message.Message):
 
     @_builtins.property
     def outages(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem.Outage]:
-        """Only in the store, in a record without a code (flota/specs/outages.py)."""
+        """Only in the store, in a record without a code (flota/base/outages.py)."""
 
     def __init__(
         self,
