@@ -173,8 +173,13 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         states = {one: found.copies[one] if one in found.copies else found.volumes[one] for one in names}
         if not (serial := common_serial(list(states.values()))):
             raise FailedPrecondition(f"its copy on {node_name(node)} is incomplete: decide with --volume {name}=ID")
+
+        def note_age(tx: Transaction, stored: Recovery) -> None:
+            stored.volumes[index].synced_at.CopyFrom(states[name].synced_at)
+
         await self._note(index, node.id)
         if name in found.copies:
+            await self._change(note_age)
             state = VolumeCopy(node_id=node.id, hostname=node_name(node), epoch=states[name].epoch, serial=serial)
             await self._copies.adopt(VolumeHome(name=name, epoch=state.epoch), state)
         await self._until_gone(f"{name}.copy", node)

@@ -45,6 +45,8 @@ def named(name: str, recovery: Recovery) -> list[int]:
 def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Sequence[str]]) -> None:
     """Apply `--volume`, and set the source or the problem of each other volume that is open. Raises BadFlag."""
     decided = {index for name, words in asked.items() for index in _decide(name, words, recovery, catalog)}
+    if recovery.drill and decided:
+        _require_backup_to_test(recovery, catalog)
     asked_sets = {one.set_id for index in decided if (one := catalog.chosen(recovery.volumes[index]))} - {""}
     automatic = []
     for index, volume in enumerate(recovery.volumes):
@@ -67,6 +69,19 @@ def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Seq
             _refuse(volume, why, *(word for word, source in _SOURCES.items() if source == volume.source), "ID")
 
 
+def untested(drill: Recovery) -> list[LostVolume]:
+    """Return the volumes that a drill uses without restoring them."""
+    return [one for one in drill.volumes if one.source in _SOURCES.values()]
+
+
+def _require_backup_to_test(drill: Recovery, catalog: Catalog) -> None:
+    """Raise BadFlag if the drill would pass on the volumes of an earlier one, without restoring any."""
+    backed_up = [one for one in drill.volumes if one.volume.name in catalog.backups.keys() | catalog.errors.keys()]
+    kept = [full_name(one, drill) for one in backed_up if one.source == LostVolume.SOURCE_EXISTING]
+    if kept and all(one.source in _SOURCES.values() for one in backed_up):
+        raise BadFlag(f"invalid --volume {kept[0]}=keep: the drill would test no backup: use {kept[0]}=replace")
+
+
 def _decide(name: str, words: Sequence[str], recovery: Recovery, catalog: Catalog) -> set[int]:
     """Apply the `--volume` choices for one name. Return the indices of the volumes whose source they set."""
     if not (same := {index: recovery.volumes[index] for index in named(name, recovery)}):
@@ -75,7 +90,7 @@ def _decide(name: str, words: Sequence[str], recovery: Recovery, catalog: Catalo
     for volume in same.values():
         volume.replace |= REPLACE in words
     for word in (one for one in words if one != REPLACE):
-        if recovery.drill and word in ("keep", "copy"):
+        if recovery.drill and word == "copy":
             raise BadFlag(f"invalid --volume {name}={word}: a drill tests only backups: use {name}=replace")
         offered = {index: _offered(name, one, recovery, catalog) for index, one in same.items()}
         matches = {index for index, one in same.items() if _apply(word, one, offered[index], len(same) > 1)}

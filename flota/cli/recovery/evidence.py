@@ -5,10 +5,11 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.cli.recovery.backup_selection import choose_sources
+from flota.cli.recovery.backup_selection import choose_sources, full_name
 from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.inventory import State, lost_volumes
 from flota.specs.services.task_templates import expand
+from flota.specs.volumes.restore_results import state_of
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.recovery_pb2 import LostVolume, Recovery
@@ -31,6 +32,24 @@ def plan_recovery(
     recovery = Recovery(nodes=state.lost_nodes(), volumes=volumes, drill=drill)
     choose_sources(recovery, catalog, asked)
     return recovery
+
+
+def failed_tests(state: State, recovery: Recovery, catalog: Catalog) -> Iterator[str]:
+    """Warn of each chosen backup that has failed its restore test, or is untested and follows one that has."""
+    for volume in recovery.volumes:
+        own = (one for one in state.statuses if one.volume == volume.volume.name)
+        results = [each for one in own if one.only_node_id in ("", volume.lost_node_id) for each in one.test_results]
+        ids = [one.snapshot.id for one in catalog.backups.get(volume.volume.name, [])]
+        if (chosen := volume.snapshot_id) not in ids:
+            continue
+        states = {id: state_of(id, results) for id in ids[: ids.index(chosen) + 1]}
+        tested = [id for id in states if states[id] != BackupSnapshot.TEST_STATE_UNTESTED]
+        passed = [id for id in states if states[id] == BackupSnapshot.TEST_STATE_PASSED]
+        if tested[-1:] != passed[-1:]:
+            name = full_name(volume, recovery)
+            earlier = "" if tested[-1] == chosen else f" is untested, and the earlier {tested[-1][:8]}"
+            advice = f": --volume {name}={passed[-1][:8]} takes the last that passed" if passed else ""
+            yield f"backup {chosen[:8]} of volume {name}{earlier} has failed its restore test{advice}"
 
 
 def _conflicts(

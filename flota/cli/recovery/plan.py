@@ -17,7 +17,7 @@ from flota.cli.failures import CommandFailed
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.recovery.backup_selection import full_name, unrestored_storage
 from flota.cli.recovery.catalog import Catalog
-from flota.cli.recovery.evidence import plan_recovery
+from flota.cli.recovery.evidence import failed_tests, plan_recovery
 from flota.cli.recovery.inventory import State
 from flota.cli.recovery.target_contents import (
     Contents,
@@ -107,7 +107,7 @@ async def make_plan(
     catalog = catalog_of(targets, state.cluster.id)
     recovery = plan_recovery(state, read.header.created_at, catalog, asked, drill)
     recovery.MergeFrom(Recovery(backup_id=backup.id, target=target, state_target=state_target, images=backup.images))
-    warnings = list(_gaps(state, recovery, catalog))
+    warnings = [*_gaps(state, recovery, catalog), *failed_tests(state, recovery, catalog)]
     if read.header.stale:
         warnings.append(f"the swarm's backup may lack the newest changes: {read.header.stale}")
     return Plan(recovery, backup, file, key, state, targets, catalog, warnings)
@@ -197,6 +197,17 @@ def _dated(backup: BackupSnapshot, target: str) -> str:
     return f"backup {described(backup)}{f' at {target}' if target else ''}, taken {since(backup.time).lower()}"
 
 
+def possible_survivors(volume: LostVolume, state: State, mapping: Mapping[str, str]) -> list[str]:
+    """Describe the data that nodes may bring when they join under their former hostnames."""
+    returning = {id: name for id, name in mapping.items() if node_name(state.nodes[id]) == name}
+    places = [f"the volume on {returning[volume.lost_node_id]}"] if volume.lost_node_id in returning else []
+    for home in (one for one in state.homes if (one.name, one.node_id) == (volume.volume.name, volume.lost_node_id)):
+        for one in (each for each in home.copies if each.node_id in returning):
+            age = f", synced {since(one.taken_at).lower()} or later" if one.taken_at.seconds else ""
+            places.append(f"its copy on {returning[one.node_id]}{age}")
+    return places
+
+
 def print_plan(plan: Plan, mapping: Mapping[str, str], form: str | None = None) -> None:
     """Print the plan. `mapping` maps the IDs of lost nodes to the hostnames of their replacements."""
     recovery, state = plan.recovery, plan.state
@@ -213,7 +224,10 @@ def print_plan(plan: Plan, mapping: Mapping[str, str], form: str | None = None) 
         snapshot = plan.catalog.chosen(volume)
         other = unrestored_storage(volume) or _SOURCES.get(volume.source)
         source = f"from {_dated(snapshot, volume.target)}" if snapshot else other
-        rows.append(("volume", full_name(volume, recovery), source or f"NOT RESTORED: {volume.problem}"))
+        action = source or f"NOT RESTORED: {volume.problem}"
+        if volume.automatic and not recovery.drill and (places := possible_survivors(volume, state, mapping)):
+            action += f"; or, if it has survived and is newer, {' or '.join(places)}"
+        rows.append(("volume", full_name(volume, recovery), action))
     rows += [("image", name, "from the swarm's backup") for name in image_names(plan.backup)]
     for service in sorted(state.services.values(), key=lambda one: one.spec.annotations.name):
         lacking = [one.volume.name for one in recovery.volumes if service.id in one.service_ids and not one.source]

@@ -15,6 +15,7 @@ from flota.cli.arguments.options import confirmed
 from flota.cli.commands.backup import restore_requests
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.recovery import decisions, steps
+from flota.cli.recovery.backup_selection import full_name, untested
 from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.outcome import Outcome
 from flota.cli.recovery.plan import STOP_OLD_SWARM, make_plan, obstacles, print_plan, signs_of_life
@@ -188,6 +189,8 @@ async def _conclude(
     for name, why in sorted(outcome.skipped.items()):
         if why:
             click.echo(f"Service {name} is not tested: {why}.")
+    for volume in untested(recovery) if recovery.drill else ():
+        click.echo(f"Volume {full_name(volume, recovery)} is not tested: it was not restored from a backup.")
     running = f"{len(outcome.running)} service{'s run' if len(outcome.running) != 1 else ' runs'}"
     failures = failures + [f"service {name}: {why}" for name, why in sorted(outcome.failed.items())]
     if failures := failures or await outcome.open_problems(session):

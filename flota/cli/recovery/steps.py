@@ -13,6 +13,7 @@ from flota.base.restic.streams import fetch_stream
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.recovery.backup_selection import full_name, is_needed, unrestored_storage
 from flota.cli.recovery.target_contents import repository
+from flota.client.formatting import since
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
 from flota.v1.backups_pb2 import BackupRepository, PlanRecoveryRequest, RecoverVolumeRequest
@@ -158,7 +159,9 @@ async def restore_volumes(session: Session, recovery: Recovery) -> list[str]:
         if volume.source == LostVolume.SOURCE_BACKUP:
             click.echo(f"Volume {name} restored on {node} from backup {volume.snapshot_id[:8]}.")
         elif volume.source == LostVolume.SOURCE_COPY:
-            click.echo(f"Volume {name} restored from its copy on {node}{reason}.")
+            synced_at = answer.volumes[index].synced_at
+            age = f", synced {since(synced_at).lower()}" if synced_at.seconds else ""
+            click.echo(f"Volume {name} restored from its copy on {node}{age}{reason}.")
         elif storage := unrestored_storage(volume):
             click.echo(f"Volume {name} {storage}.")
         elif volume.source == LostVolume.SOURCE_EXISTING:

@@ -8,11 +8,11 @@ from flota.base.restic.repository import choose
 from flota.manager.operations.backup_targets import repository_of
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
-from flota.manager.volumes.backups import verification
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.users import services_naming
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.volumes.lineage import created_at_of
+from flota.specs.volumes.restore_results import state_of
 from flota.specs.volumes.writers import is_on_server, lasting_volumes
 from flota.v1.backups_pb2 import BackupSnapshot, BackupTarget, ListBackupsResponse, RestoreSnapshotRequest
 from flota.v1.objects_pb2 import Node, Service
@@ -32,7 +32,7 @@ class Finder:
             one for status in self._jobs.store.backup_statuses if status.volume == volume for one in status.test_results
         ]
         for snapshot in answer.snapshots:
-            snapshot.test_state = verification.state_of(snapshot.id, results)
+            snapshot.test_state = state_of(snapshot.id, results)
         return answer.snapshots
 
     @asynccontextmanager

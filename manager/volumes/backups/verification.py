@@ -4,6 +4,7 @@ import hashlib
 from collections.abc import Iterable
 
 from flota.manager.volumes.backups import statuses
+from flota.specs.volumes.restore_results import clears, state_of
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus, RestoreTestResult
 from flota.v1.objects_pb2 import RestoreTest
 
@@ -25,7 +26,7 @@ def record(status: BackupStatus, result: RestoreTestResult, outcome: RestoreTest
         results.add(commands=["unknown"], failed=True, error=test.error)
     for earlier in results:
         is_repeated = (earlier.commands, earlier.custom) == (result.commands, result.custom)
-        if is_repeated or (not result.failed and _clears(result, earlier)):
+        if is_repeated or (not result.failed and clears(result, earlier)):
             earlier.error = ""
     results.append(result)
     _trim(status)
@@ -37,30 +38,9 @@ def record(status: BackupStatus, result: RestoreTestResult, outcome: RestoreTest
         statuses.note_test(test, outcome, now, has_run=bool(result.backup_id))
 
 
-def _clears(passed: RestoreTestResult, failure: RestoreTestResult) -> bool:
-    """Whether a test that passed is at least as strong as one that failed."""
-    if set(failure.commands) <= set(passed.commands):
-        return True
-    is_other_backup = passed.backup_id != failure.backup_id
-    if failure.custom:
-        # Commands cannot be compared, and a mistyped one never passes.
-        return is_other_backup and bool(passed.commands)
-    # The plan defines the test, and its commands may have been changed or removed since.
-    return not passed.custom and (is_other_backup or bool(passed.commands))
-
-
 def open_failure(status: BackupStatus) -> RestoreTestResult | None:
     """The newest failure that no test has cleared."""
     return next((one for one in reversed(status.test_results) if one.error), None)
-
-
-def state_of(backup_id: str, results: Iterable[RestoreTestResult]) -> "BackupSnapshot.TestState.ValueType":
-    """Whether a backup has passed its own tests. The tests of other backups do not count."""
-    own = [one for one in results if one.backup_id == backup_id]
-    for index, result in enumerate(own):
-        if result.failed and not any(not later.failed and _clears(later, result) for later in own[index:]):
-            return BackupSnapshot.TEST_STATE_FAILED
-    return BackupSnapshot.TEST_STATE_PASSED if own else BackupSnapshot.TEST_STATE_UNTESTED
 
 
 def protected(status: BackupStatus) -> set[str]:

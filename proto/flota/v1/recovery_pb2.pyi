@@ -227,6 +227,7 @@ class LostVolume(_message.Message):
     RESTORED_FROM_FIELD_NUMBER: _builtins.int
     MIN_COPY_EPOCH_FIELD_NUMBER: _builtins.int
     SLOTS_FIELD_NUMBER: _builtins.int
+    SYNCED_AT_FIELD_NUMBER: _builtins.int
     lost_node_id: _builtins.str
     """Empty for a volume that is newer than the swarm's backup."""
     per_node: _builtins.bool
@@ -293,6 +294,10 @@ class LostVolume(_message.Message):
     def slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The tasks that mount it, as SERVICE_ID.SLOT."""
 
+    @_builtins.property
+    def synced_at(self) -> _timestamp_pb2.Timestamp:
+        """With SOURCE_COPY, once the copy is promoted: when it was last synced."""
+
     def __init__(
         self,
         *,
@@ -321,10 +326,11 @@ class LostVolume(_message.Message):
         restored_from: _builtins.str = ...,
         min_copy_epoch: _builtins.int = ...,
         slots: _abc.Iterable[_builtins.str] | None = ...,
+        synced_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["last_backup_at", b"last_backup_at", "lineage", b"lineage", "restored_at", b"restored_at", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_backup_at", b"last_backup_at", "lineage", b"lineage", "restored_at", b"restored_at", "synced_at", b"synced_at", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["automatic", b"automatic", "conflict", b"conflict", "done", b"done", "holder_id", b"holder_id", "last_backup_at", b"last_backup_at", "last_backups", b"last_backups", "lineage", b"lineage", "lost_node_id", b"lost_node_id", "min_copy_epoch", b"min_copy_epoch", "node_id", b"node_id", "per_node", b"per_node", "problem", b"problem", "removing", b"removing", "replace", b"replace", "restored_at", b"restored_at", "restored_from", b"restored_from", "service_ids", b"service_ids", "slot", b"slot", "slots", b"slots", "snapshot_id", b"snapshot_id", "source", b"source", "target", b"target", "targets", b"targets", "template", b"template", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["automatic", b"automatic", "conflict", b"conflict", "done", b"done", "holder_id", b"holder_id", "last_backup_at", b"last_backup_at", "last_backups", b"last_backups", "lineage", b"lineage", "lost_node_id", b"lost_node_id", "min_copy_epoch", b"min_copy_epoch", "node_id", b"node_id", "per_node", b"per_node", "problem", b"problem", "removing", b"removing", "replace", b"replace", "restored_at", b"restored_at", "restored_from", b"restored_from", "service_ids", b"service_ids", "slot", b"slot", "slots", b"slots", "snapshot_id", b"snapshot_id", "source", b"source", "synced_at", b"synced_at", "target", b"target", "targets", b"targets", "template", b"template", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

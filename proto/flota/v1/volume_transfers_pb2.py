@@ -25,9 +25,10 @@ _sym_db = _symbol_database.Default()
 from flota.v1 import auth_pb2 as flota_dot_v1_dot_auth__pb2
 from flota.v1 import objects_pb2 as flota_dot_v1_dot_objects__pb2
 from flota.v1 import types_pb2 as flota_dot_v1_dot_types__pb2
+from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x66lota/v1/volume_transfers.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x16\x66lota/v1/objects.proto\x1a\x14\x66lota/v1/types.proto\"&\n\x15MeasureVolumesRequest\x12\r\n\x05names\x18\x01 \x03(\t\"\x91\x05\n\x16MeasureVolumesResponse\x12>\n\x07volumes\x18\x01 \x03(\x0b\x32-.flota.v1.MeasureVolumesResponse.VolumesEntry\x12<\n\x06\x63opies\x18\x02 \x03(\x0b\x32,.flota.v1.MeasureVolumesResponse.CopiesEntry\x12\x12\n\nfree_bytes\x18\x03 \x01(\x04\x12\x12\n\nfree_files\x18\x04 \x01(\x04\x12\x14\n\x0chas_reflinks\x18\x05 \x01(\x08\x1a\x8f\x02\n\x03Use\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\r\n\x05\x66iles\x18\x02 \x01(\x04\x12\r\n\x05users\x18\x03 \x03(\t\x12@\n\x06labels\x18\x04 \x03(\x0b\x32\x30.flota.v1.MeasureVolumesResponse.Use.LabelsEntry\x12\x0f\n\x07\x63reated\x18\x05 \x01(\t\x12\x10\n\x08obstacle\x18\x06 \x01(\t\x12\r\n\x05\x65poch\x18\x07 \x01(\x04\x12\x0e\n\x06serial\x18\x08 \x01(\x04\x12\x13\n\x0bheld_serial\x18\t \x01(\x04\x12\x13\n\x0bhas_journal\x18\n \x01(\x08\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1aT\n\x0cVolumesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x33\n\x05value\x18\x02 \x01(\x0b\x32$.flota.v1.MeasureVolumesResponse.Use:\x02\x38\x01\x1aS\n\x0b\x43opiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x33\n\x05value\x18\x02 \x01(\x0b\x32$.flota.v1.MeasureVolumesResponse.Use:\x02\x38\x01\"\xbf\x02\n\x14ReceiveVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07home_id\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x16\n\x0esender_node_id\x18\x04 \x01(\t\x12\r\n\x05whole\x18\x05 \x01(\x08\x12:\n\x06labels\x18\x06 \x03(\x0b\x32*.flota.v1.ReceiveVolumeRequest.LabelsEntry\x12\x0f\n\x07\x63reated\x18\x07 \x01(\t\x12\x0c\n\x04held\x18\x08 \x01(\x08\x12\x17\n\x0frecorded_serial\x18\t \x01(\x04\x12\x16\n\x0epromoted_epoch\x18\n \x01(\x04\x12\x17\n\x0fpromoted_serial\x18\x0b \x01(\x04\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"J\n\x0cTransferPeer\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x0c\n\x04port\x18\x03 \x01(\r\x12\r\n\x05token\x18\x04 \x01(\t\"[\n\x14ReceiveVolumeMessage\x12$\n\x04peer\x18\x01 \x01(\x0b\x32\x16.flota.v1.TransferPeer\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0e\n\x06serial\x18\x03 \x01(\x04\"\x80\x01\n\x11SendVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x04peer\x18\x02 \x01(\x0b\x32\x16.flota.v1.TransferPeer\x12\x18\n\x10\x62ytes_per_second\x18\x03 \x01(\x04\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\x12\x0e\n\x06serial\x18\x05 \x01(\x04\"g\n\x0cPassProgress\x12\x12\n\nseen_bytes\x18\x01 \x01(\x04\x12\x12\n\nseen_files\x18\x02 \x01(\x04\x12\x12\n\nsent_bytes\x18\x03 \x01(\x04\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\r\n\x05users\x18\x05 \x03(\t\"c\n\x10\x41\x64optCopyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07home_id\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x0e\n\x06serial\x18\x04 \x01(\x04\x12\x11\n\tnew_epoch\x18\x05 \x01(\x04\")\n\x11\x41\x64optCopyResponse\x12\x14\n\x0cset_aside_as\x18\x01 \x01(\t\"a\n\x13RetireVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07home_id\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x0e\n\x06serial\x18\x04 \x01(\x04\x12\x0c\n\x04undo\x18\x05 \x01(\x08\"\x16\n\x14RetireVolumeResponse\"=\n\x11\x46\x65tchImageRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x15\n\rregistry_auth\x18\x02 \x01(\t\"\x14\n\x12\x46\x65tchImageResponse\"V\n\x10\x43heckTaskRequest\x12\x1f\n\x06mounts\x18\x01 \x03(\x0b\x32\x0f.flota.v1.Mount\x12!\n\x07\x64\x65vices\x18\x02 \x03(\x0b\x32\x10.flota.v1.Device\"\x13\n\x11\x43heckTaskResponse\"\\\n\x11MoveVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x18\n\x10\x62ytes_per_second\x18\x03 \x01(\x04\x12\x11\n\tfrom_node\x18\x04 \x01(\t\"\'\n\x17\x43\x61ncelVolumeMoveRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"?\n\x16ListVolumeMovesRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x17\n\x0fleaving_node_id\x18\x02 \x01(\t\"\xf2\x01\n\x10VolumeMoveStatus\x12\"\n\x04move\x18\x01 \x01(\x0b\x32\x14.flota.v1.VolumeMove\x12\x0f\n\x07volumes\x18\x02 \x03(\t\x12\x17\n\x0fsource_hostname\x18\x03 \x01(\t\x12\x17\n\x0ftarget_hostname\x18\x04 \x01(\t\x12\x13\n\x0bpass_number\x18\x05 \x01(\r\x12(\n\x08progress\x18\x06 \x01(\x0b\x32\x16.flota.v1.PassProgress\x12\x12\n\nsent_bytes\x18\x07 \x01(\x04\x12\x11\n\twaits_for\x18\x08 \x01(\t\x12\x11\n\tset_aside\x18\t \x03(\t\"D\n\x17ListVolumeMovesResponse\x12)\n\x05moves\x18\x01 \x03(\x0b\x32\x1a.flota.v1.VolumeMoveStatus2\xe3\x04\n\x0fVolumeTransfers\x12\\\n\x0eMeasureVolumes\x12\x1f.flota.v1.MeasureVolumesRequest\x1a .flota.v1.MeasureVolumesResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12Z\n\rReceiveVolume\x12\x1e.flota.v1.ReceiveVolumeRequest\x1a\x1e.flota.v1.ReceiveVolumeMessage\"\x07\x8a\xc9\x18\x03\n\x01\x01\x30\x01\x12N\n\nSendVolume\x12\x1b.flota.v1.SendVolumeRequest\x1a\x16.flota.v1.PassProgress\"\x07\x8a\xc9\x18\x03\n\x01\x01(\x01\x30\x01\x12M\n\tAdoptCopy\x12\x1a.flota.v1.AdoptCopyRequest\x1a\x1b.flota.v1.AdoptCopyResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12V\n\x0cRetireVolume\x12\x1d.flota.v1.RetireVolumeRequest\x1a\x1e.flota.v1.RetireVolumeResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12M\n\tCheckTask\x12\x1a.flota.v1.CheckTaskRequest\x1a\x1b.flota.v1.CheckTaskResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12P\n\nFetchImage\x12\x1b.flota.v1.FetchImageRequest\x1a\x1c.flota.v1.FetchImageResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x32\xa3\x02\n\x0bVolumeMoves\x12Q\n\nMoveVolume\x12\x1b.flota.v1.MoveVolumeRequest\x1a\x1a.flota.v1.VolumeMoveStatus\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12]\n\x10\x43\x61ncelVolumeMove\x12!.flota.v1.CancelVolumeMoveRequest\x1a\x1a.flota.v1.VolumeMoveStatus\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\x62\n\x0fListVolumeMoves\x12 .flota.v1.ListVolumeMovesRequest\x1a!.flota.v1.ListVolumeMovesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x66lota/v1/volume_transfers.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x16\x66lota/v1/objects.proto\x1a\x14\x66lota/v1/types.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"&\n\x15MeasureVolumesRequest\x12\r\n\x05names\x18\x01 \x03(\t\"\xc0\x05\n\x16MeasureVolumesResponse\x12>\n\x07volumes\x18\x01 \x03(\x0b\x32-.flota.v1.MeasureVolumesResponse.VolumesEntry\x12<\n\x06\x63opies\x18\x02 \x03(\x0b\x32,.flota.v1.MeasureVolumesResponse.CopiesEntry\x12\x12\n\nfree_bytes\x18\x03 \x01(\x04\x12\x12\n\nfree_files\x18\x04 \x01(\x04\x12\x14\n\x0chas_reflinks\x18\x05 \x01(\x08\x1a\xbe\x02\n\x03Use\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\r\n\x05\x66iles\x18\x02 \x01(\x04\x12\r\n\x05users\x18\x03 \x03(\t\x12@\n\x06labels\x18\x04 \x03(\x0b\x32\x30.flota.v1.MeasureVolumesResponse.Use.LabelsEntry\x12\x0f\n\x07\x63reated\x18\x05 \x01(\t\x12\x10\n\x08obstacle\x18\x06 \x01(\t\x12\r\n\x05\x65poch\x18\x07 \x01(\x04\x12\x0e\n\x06serial\x18\x08 \x01(\x04\x12\x13\n\x0bheld_serial\x18\t \x01(\x04\x12\x13\n\x0bhas_journal\x18\n \x01(\x08\x12-\n\tsynced_at\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1aT\n\x0cVolumesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x33\n\x05value\x18\x02 \x01(\x0b\x32$.flota.v1.MeasureVolumesResponse.Use:\x02\x38\x01\x1aS\n\x0b\x43opiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x33\n\x05value\x18\x02 \x01(\x0b\x32$.flota.v1.MeasureVolumesResponse.Use:\x02\x38\x01\"\xbf\x02\n\x14ReceiveVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07home_id\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x16\n\x0esender_node_id\x18\x04 \x01(\t\x12\r\n\x05whole\x18\x05 \x01(\x08\x12:\n\x06labels\x18\x06 \x03(\x0b\x32*.flota.v1.ReceiveVolumeRequest.LabelsEntry\x12\x0f\n\x07\x63reated\x18\x07 \x01(\t\x12\x0c\n\x04held\x18\x08 \x01(\x08\x12\x17\n\x0frecorded_serial\x18\t \x01(\x04\x12\x16\n\x0epromoted_epoch\x18\n \x01(\x04\x12\x17\n\x0fpromoted_serial\x18\x0b \x01(\x04\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"J\n\x0cTransferPeer\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x0c\n\x04port\x18\x03 \x01(\r\x12\r\n\x05token\x18\x04 \x01(\t\"[\n\x14ReceiveVolumeMessage\x12$\n\x04peer\x18\x01 \x01(\x0b\x32\x16.flota.v1.TransferPeer\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0e\n\x06serial\x18\x03 \x01(\x04\"\x80\x01\n\x11SendVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x04peer\x18\x02 \x01(\x0b\x32\x16.flota.v1.TransferPeer\x12\x18\n\x10\x62ytes_per_second\x18\x03 \x01(\x04\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\x12\x0e\n\x06serial\x18\x05 \x01(\x04\"g\n\x0cPassProgress\x12\x12\n\nseen_bytes\x18\x01 \x01(\x04\x12\x12\n\nseen_files\x18\x02 \x01(\x04\x12\x12\n\nsent_bytes\x18\x03 \x01(\x04\x12\x0c\n\x04\x64one\x18\x04 \x01(\x08\x12\r\n\x05users\x18\x05 \x03(\t\"c\n\x10\x41\x64optCopyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07home_id\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x0e\n\x06serial\x18\x04 \x01(\x04\x12\x11\n\tnew_epoch\x18\x05 \x01(\x04\")\n\x11\x41\x64optCopyResponse\x12\x14\n\x0cset_aside_as\x18\x01 \x01(\t\"a\n\x13RetireVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07home_id\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x0e\n\x06serial\x18\x04 \x01(\x04\x12\x0c\n\x04undo\x18\x05 \x01(\x08\"\x16\n\x14RetireVolumeResponse\"=\n\x11\x46\x65tchImageRequest\x12\x11\n\treference\x18\x01 \x01(\t\x12\x15\n\rregistry_auth\x18\x02 \x01(\t\"\x14\n\x12\x46\x65tchImageResponse\"V\n\x10\x43heckTaskRequest\x12\x1f\n\x06mounts\x18\x01 \x03(\x0b\x32\x0f.flota.v1.Mount\x12!\n\x07\x64\x65vices\x18\x02 \x03(\x0b\x32\x10.flota.v1.Device\"\x13\n\x11\x43heckTaskResponse\"\\\n\x11MoveVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x18\n\x10\x62ytes_per_second\x18\x03 \x01(\x04\x12\x11\n\tfrom_node\x18\x04 \x01(\t\"\'\n\x17\x43\x61ncelVolumeMoveRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"?\n\x16ListVolumeMovesRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x17\n\x0fleaving_node_id\x18\x02 \x01(\t\"\xf2\x01\n\x10VolumeMoveStatus\x12\"\n\x04move\x18\x01 \x01(\x0b\x32\x14.flota.v1.VolumeMove\x12\x0f\n\x07volumes\x18\x02 \x03(\t\x12\x17\n\x0fsource_hostname\x18\x03 \x01(\t\x12\x17\n\x0ftarget_hostname\x18\x04 \x01(\t\x12\x13\n\x0bpass_number\x18\x05 \x01(\r\x12(\n\x08progress\x18\x06 \x01(\x0b\x32\x16.flota.v1.PassProgress\x12\x12\n\nsent_bytes\x18\x07 \x01(\x04\x12\x11\n\twaits_for\x18\x08 \x01(\t\x12\x11\n\tset_aside\x18\t \x03(\t\"D\n\x17ListVolumeMovesResponse\x12)\n\x05moves\x18\x01 \x03(\x0b\x32\x1a.flota.v1.VolumeMoveStatus2\xe3\x04\n\x0fVolumeTransfers\x12\\\n\x0eMeasureVolumes\x12\x1f.flota.v1.MeasureVolumesRequest\x1a .flota.v1.MeasureVolumesResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12Z\n\rReceiveVolume\x12\x1e.flota.v1.ReceiveVolumeRequest\x1a\x1e.flota.v1.ReceiveVolumeMessage\"\x07\x8a\xc9\x18\x03\n\x01\x01\x30\x01\x12N\n\nSendVolume\x12\x1b.flota.v1.SendVolumeRequest\x1a\x16.flota.v1.PassProgress\"\x07\x8a\xc9\x18\x03\n\x01\x01(\x01\x30\x01\x12M\n\tAdoptCopy\x12\x1a.flota.v1.AdoptCopyRequest\x1a\x1b.flota.v1.AdoptCopyResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12V\n\x0cRetireVolume\x12\x1d.flota.v1.RetireVolumeRequest\x1a\x1e.flota.v1.RetireVolumeResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12M\n\tCheckTask\x12\x1a.flota.v1.CheckTaskRequest\x1a\x1b.flota.v1.CheckTaskResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x12P\n\nFetchImage\x12\x1b.flota.v1.FetchImageRequest\x1a\x1c.flota.v1.FetchImageResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x32\xa3\x02\n\x0bVolumeMoves\x12Q\n\nMoveVolume\x12\x1b.flota.v1.MoveVolumeRequest\x1a\x1a.flota.v1.VolumeMoveStatus\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12]\n\x10\x43\x61ncelVolumeMove\x12!.flota.v1.CancelVolumeMoveRequest\x1a\x1a.flota.v1.VolumeMoveStatus\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\x62\n\x0fListVolumeMoves\x12 .flota.v1.ListVolumeMovesRequest\x1a!.flota.v1.ListVolumeMovesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -62,58 +63,58 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_VOLUMEMOVES'].methods_by_name['CancelVolumeMove']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_VOLUMEMOVES'].methods_by_name['ListVolumeMoves']._loaded_options = None
   _globals['_VOLUMEMOVES'].methods_by_name['ListVolumeMoves']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
-  _globals['_MEASUREVOLUMESREQUEST']._serialized_start=112
-  _globals['_MEASUREVOLUMESREQUEST']._serialized_end=150
-  _globals['_MEASUREVOLUMESRESPONSE']._serialized_start=153
-  _globals['_MEASUREVOLUMESRESPONSE']._serialized_end=810
-  _globals['_MEASUREVOLUMESRESPONSE_USE']._serialized_start=368
-  _globals['_MEASUREVOLUMESRESPONSE_USE']._serialized_end=639
-  _globals['_MEASUREVOLUMESRESPONSE_USE_LABELSENTRY']._serialized_start=594
-  _globals['_MEASUREVOLUMESRESPONSE_USE_LABELSENTRY']._serialized_end=639
-  _globals['_MEASUREVOLUMESRESPONSE_VOLUMESENTRY']._serialized_start=641
-  _globals['_MEASUREVOLUMESRESPONSE_VOLUMESENTRY']._serialized_end=725
-  _globals['_MEASUREVOLUMESRESPONSE_COPIESENTRY']._serialized_start=727
-  _globals['_MEASUREVOLUMESRESPONSE_COPIESENTRY']._serialized_end=810
-  _globals['_RECEIVEVOLUMEREQUEST']._serialized_start=813
-  _globals['_RECEIVEVOLUMEREQUEST']._serialized_end=1132
-  _globals['_RECEIVEVOLUMEREQUEST_LABELSENTRY']._serialized_start=594
-  _globals['_RECEIVEVOLUMEREQUEST_LABELSENTRY']._serialized_end=639
-  _globals['_TRANSFERPEER']._serialized_start=1134
-  _globals['_TRANSFERPEER']._serialized_end=1208
-  _globals['_RECEIVEVOLUMEMESSAGE']._serialized_start=1210
-  _globals['_RECEIVEVOLUMEMESSAGE']._serialized_end=1301
-  _globals['_SENDVOLUMEREQUEST']._serialized_start=1304
-  _globals['_SENDVOLUMEREQUEST']._serialized_end=1432
-  _globals['_PASSPROGRESS']._serialized_start=1434
-  _globals['_PASSPROGRESS']._serialized_end=1537
-  _globals['_ADOPTCOPYREQUEST']._serialized_start=1539
-  _globals['_ADOPTCOPYREQUEST']._serialized_end=1638
-  _globals['_ADOPTCOPYRESPONSE']._serialized_start=1640
-  _globals['_ADOPTCOPYRESPONSE']._serialized_end=1681
-  _globals['_RETIREVOLUMEREQUEST']._serialized_start=1683
-  _globals['_RETIREVOLUMEREQUEST']._serialized_end=1780
-  _globals['_RETIREVOLUMERESPONSE']._serialized_start=1782
-  _globals['_RETIREVOLUMERESPONSE']._serialized_end=1804
-  _globals['_FETCHIMAGEREQUEST']._serialized_start=1806
-  _globals['_FETCHIMAGEREQUEST']._serialized_end=1867
-  _globals['_FETCHIMAGERESPONSE']._serialized_start=1869
-  _globals['_FETCHIMAGERESPONSE']._serialized_end=1889
-  _globals['_CHECKTASKREQUEST']._serialized_start=1891
-  _globals['_CHECKTASKREQUEST']._serialized_end=1977
-  _globals['_CHECKTASKRESPONSE']._serialized_start=1979
-  _globals['_CHECKTASKRESPONSE']._serialized_end=1998
-  _globals['_MOVEVOLUMEREQUEST']._serialized_start=2000
-  _globals['_MOVEVOLUMEREQUEST']._serialized_end=2092
-  _globals['_CANCELVOLUMEMOVEREQUEST']._serialized_start=2094
-  _globals['_CANCELVOLUMEMOVEREQUEST']._serialized_end=2133
-  _globals['_LISTVOLUMEMOVESREQUEST']._serialized_start=2135
-  _globals['_LISTVOLUMEMOVESREQUEST']._serialized_end=2198
-  _globals['_VOLUMEMOVESTATUS']._serialized_start=2201
-  _globals['_VOLUMEMOVESTATUS']._serialized_end=2443
-  _globals['_LISTVOLUMEMOVESRESPONSE']._serialized_start=2445
-  _globals['_LISTVOLUMEMOVESRESPONSE']._serialized_end=2513
-  _globals['_VOLUMETRANSFERS']._serialized_start=2516
-  _globals['_VOLUMETRANSFERS']._serialized_end=3127
-  _globals['_VOLUMEMOVES']._serialized_start=3130
-  _globals['_VOLUMEMOVES']._serialized_end=3421
+  _globals['_MEASUREVOLUMESREQUEST']._serialized_start=145
+  _globals['_MEASUREVOLUMESREQUEST']._serialized_end=183
+  _globals['_MEASUREVOLUMESRESPONSE']._serialized_start=186
+  _globals['_MEASUREVOLUMESRESPONSE']._serialized_end=890
+  _globals['_MEASUREVOLUMESRESPONSE_USE']._serialized_start=401
+  _globals['_MEASUREVOLUMESRESPONSE_USE']._serialized_end=719
+  _globals['_MEASUREVOLUMESRESPONSE_USE_LABELSENTRY']._serialized_start=674
+  _globals['_MEASUREVOLUMESRESPONSE_USE_LABELSENTRY']._serialized_end=719
+  _globals['_MEASUREVOLUMESRESPONSE_VOLUMESENTRY']._serialized_start=721
+  _globals['_MEASUREVOLUMESRESPONSE_VOLUMESENTRY']._serialized_end=805
+  _globals['_MEASUREVOLUMESRESPONSE_COPIESENTRY']._serialized_start=807
+  _globals['_MEASUREVOLUMESRESPONSE_COPIESENTRY']._serialized_end=890
+  _globals['_RECEIVEVOLUMEREQUEST']._serialized_start=893
+  _globals['_RECEIVEVOLUMEREQUEST']._serialized_end=1212
+  _globals['_RECEIVEVOLUMEREQUEST_LABELSENTRY']._serialized_start=674
+  _globals['_RECEIVEVOLUMEREQUEST_LABELSENTRY']._serialized_end=719
+  _globals['_TRANSFERPEER']._serialized_start=1214
+  _globals['_TRANSFERPEER']._serialized_end=1288
+  _globals['_RECEIVEVOLUMEMESSAGE']._serialized_start=1290
+  _globals['_RECEIVEVOLUMEMESSAGE']._serialized_end=1381
+  _globals['_SENDVOLUMEREQUEST']._serialized_start=1384
+  _globals['_SENDVOLUMEREQUEST']._serialized_end=1512
+  _globals['_PASSPROGRESS']._serialized_start=1514
+  _globals['_PASSPROGRESS']._serialized_end=1617
+  _globals['_ADOPTCOPYREQUEST']._serialized_start=1619
+  _globals['_ADOPTCOPYREQUEST']._serialized_end=1718
+  _globals['_ADOPTCOPYRESPONSE']._serialized_start=1720
+  _globals['_ADOPTCOPYRESPONSE']._serialized_end=1761
+  _globals['_RETIREVOLUMEREQUEST']._serialized_start=1763
+  _globals['_RETIREVOLUMEREQUEST']._serialized_end=1860
+  _globals['_RETIREVOLUMERESPONSE']._serialized_start=1862
+  _globals['_RETIREVOLUMERESPONSE']._serialized_end=1884
+  _globals['_FETCHIMAGEREQUEST']._serialized_start=1886
+  _globals['_FETCHIMAGEREQUEST']._serialized_end=1947
+  _globals['_FETCHIMAGERESPONSE']._serialized_start=1949
+  _globals['_FETCHIMAGERESPONSE']._serialized_end=1969
+  _globals['_CHECKTASKREQUEST']._serialized_start=1971
+  _globals['_CHECKTASKREQUEST']._serialized_end=2057
+  _globals['_CHECKTASKRESPONSE']._serialized_start=2059
+  _globals['_CHECKTASKRESPONSE']._serialized_end=2078
+  _globals['_MOVEVOLUMEREQUEST']._serialized_start=2080
+  _globals['_MOVEVOLUMEREQUEST']._serialized_end=2172
+  _globals['_CANCELVOLUMEMOVEREQUEST']._serialized_start=2174
+  _globals['_CANCELVOLUMEMOVEREQUEST']._serialized_end=2213
+  _globals['_LISTVOLUMEMOVESREQUEST']._serialized_start=2215
+  _globals['_LISTVOLUMEMOVESREQUEST']._serialized_end=2278
+  _globals['_VOLUMEMOVESTATUS']._serialized_start=2281
+  _globals['_VOLUMEMOVESTATUS']._serialized_end=2523
+  _globals['_LISTVOLUMEMOVESRESPONSE']._serialized_start=2525
+  _globals['_LISTVOLUMEMOVESRESPONSE']._serialized_end=2593
+  _globals['_VOLUMETRANSFERS']._serialized_start=2596
+  _globals['_VOLUMETRANSFERS']._serialized_end=3207
+  _globals['_VOLUMEMOVES']._serialized_start=3210
+  _globals['_VOLUMEMOVES']._serialized_end=3501
 # @@protoc_insertion_point(module_scope)

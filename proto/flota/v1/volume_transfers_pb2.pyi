@@ -8,6 +8,7 @@ from flota.v1 import objects_pb2 as _objects_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 import builtins as _builtins
 import sys
@@ -78,6 +79,7 @@ class MeasureVolumesResponse(_message.Message):
         SERIAL_FIELD_NUMBER: _builtins.int
         HELD_SERIAL_FIELD_NUMBER: _builtins.int
         HAS_JOURNAL_FIELD_NUMBER: _builtins.int
+        SYNCED_AT_FIELD_NUMBER: _builtins.int
         bytes: _builtins.int
         """Disk space, without holes."""
         files: _builtins.int
@@ -98,6 +100,10 @@ class MeasureVolumesResponse(_message.Message):
 
         @_builtins.property
         def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+        @_builtins.property
+        def synced_at(self) -> _timestamp_pb2.Timestamp:
+            """For a copy: when it recorded its state, by its node's clock. Workers before 0.4.0 do not report this."""
+
         def __init__(
             self,
             *,
@@ -111,10 +117,11 @@ class MeasureVolumesResponse(_message.Message):
             serial: _builtins.int = ...,
             held_serial: _builtins.int = ...,
             has_journal: _builtins.bool = ...,
+            synced_at: _timestamp_pb2.Timestamp | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["synced_at", b"synced_at"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "files", b"files", "has_journal", b"has_journal", "held_serial", b"held_serial", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "users", b"users"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "files", b"files", "has_journal", b"has_journal", "held_serial", b"held_serial", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "synced_at", b"synced_at", "users", b"users"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

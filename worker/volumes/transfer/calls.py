@@ -69,6 +69,10 @@ class TransferCalls:
                 use.epoch, use.serial = volume.epoch, volume.serial
                 use.held_serial = journal.held_serial(directory / local_name)
                 use.has_journal = (directory / local_name / journal.JOURNAL).exists()
+                if volume.copy_of:
+                    # The copy may be renamed meanwhile.
+                    with suppress(FileNotFoundError):
+                        use.synced_at.FromNanoseconds(journal.recorded_at(directory / local_name))
                 use.labels.update(volume.labels)
                 use.users.extend(sorted(self._volumes.users(local_name)))
                 if not use.obstacle:

@@ -37,6 +37,11 @@ def record(directory: Path, epoch: int, serial: int) -> None:
         write_durably(path, json_text({"epoch": epoch, "serial": serial}, before=read_json(path)))
 
 
+def recorded_at(directory: Path) -> int:
+    """When the copy's state was recorded, in nanoseconds since 1970. Raises OSError."""
+    return (directory / "volume.json").stat().st_mtime_ns
+
+
 def apply(applier: Applier, changes: Iterable[Change]) -> Change:
     """Apply and sync the changes of a pass, and return its END frame."""
     for change in changes:

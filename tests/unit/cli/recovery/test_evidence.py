@@ -7,11 +7,12 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.base.wall_time import wall_time
 from flota.cli.failures import BadFlag
-from flota.cli.recovery.backup_selection import choose_sources
+from flota.cli.recovery.backup_selection import choose_sources, untested
 from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.decisions import ask
-from flota.cli.recovery.evidence import plan_recovery
+from flota.cli.recovery.evidence import failed_tests, plan_recovery
 from flota.cli.recovery.inventory import State
+from flota.cli.recovery.plan import possible_survivors
 from flota.cli.recovery.run import why_outdated
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
@@ -161,7 +162,31 @@ def test_a_drill_uses_only_backups(loss):
     loss.survive("w1", "data.copy", 11)
     assert loss.sources(drill=True) == ["a"]
     with pytest.raises(BadFlag, match="a drill tests only backups"):
+        loss.plan(drill=True, data="copy")
+    with pytest.raises(BadFlag, match="would test no backup"):
         loss.plan(drill=True, data="keep")
+
+
+def test_a_drill_may_keep_a_volume_and_lists_it_as_not_tested():
+    loss = Loss("big", "data")
+    for name in ("data", "big"):
+        loss.back_up(name, 10, name)
+        assert [one.volume.name for one in untested(loss.plan(drill=True, big="keep"))] == ["big"]
+    with pytest.raises(BadFlag, match="would test no backup"):
+        loss.plan(drill=True, big="keep", data="empty")
+
+
+def test_the_plan_warns_of_a_backup_that_has_failed_its_restore_test(loss):
+    loss.back_up("b", 20)
+    results = [{"backup_id": "a"}, {"backup_id": "b", "commands": ["count"], "failed": True}, {"backup_id": "b"}]
+    loss.state.statuses.append(BackupStatus(volume="data", test_results=results))
+    assert list(failed_tests(loss.state, loss.plan(), loss.catalog)) == [
+        "backup b of volume data has failed its restore test: --volume data=a takes the last that passed"
+    ]
+    loss.back_up("c", 30)
+    [warning] = failed_tests(loss.state, loss.plan(), loss.catalog)
+    assert warning.startswith("backup c of volume data is untested, and the earlier b has failed")
+    assert not list(failed_tests(loss.state, loss.plan(data="a"), loss.catalog))
 
 
 def test_a_drill_is_not_continued_with_outdated_restores(loss):
@@ -180,3 +205,13 @@ def test_the_user_is_asked_until_the_answer_is_valid_or_empty(loss, monkeypatch,
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
     plan = loss.plan()
     assert [one.source for one in ask(plan.volumes[0], plan, loss.catalog).values()] == sources
+
+
+def test_the_plan_names_the_data_that_returning_nodes_may_bring_with_its_age(loss):
+    loss.state.nodes = {one: Node(id=one, description={"hostname": one}) for one in ("m1", "w1")}
+    loss.state.homes[0].copies.add(node_id="w1", taken_at={"seconds": int(wall_time()) - 3 * 3600})
+    [volume] = loss.plan().volumes
+    assert possible_survivors(volume, loss.state, {"m1": "m1"}) == ["the volume on m1"]
+    assert possible_survivors(volume, loss.state, {"m1": "m2", "w1": "w1"}) == [
+        "its copy on w1, synced 3 hours ago or later"
+    ]

@@ -139,3 +139,14 @@ async def test_a_complete_copy_accepts_only_later_states(nodes):
             await send(5)
     assert (two.volumes.mountpoint("db.copy") / "file").read_text() == "6"
     assert two.volumes.get("db.copy").serial == 6
+
+
+async def test_a_copy_reports_when_it_was_synced(nodes):
+    one, two, _ = nodes
+    await one.fill("db", b"rows")
+    async with two.receive(one.identity.node_id) as messages:
+        peer = (await anext(messages)).peer
+        os.utime(two.volumes.directory / "db.copy/volume.json", (1, 1))
+        await one.send(peer)
+    found = await two.calls.MeasureVolumes(MeasureVolumesRequest(names=["db"]), None)
+    assert found.copies["db"].synced_at.ToNanoseconds() >= (one.volumes.mountpoint("db") / "file").stat().st_mtime_ns
