@@ -66,7 +66,8 @@ def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Seq
     # Repeat, because refusing one volume's source leaves the rest of its set incomplete.
     while apart := [(one, why) for one in automatic if (why := _inconsistency(one, recovery, catalog))]:
         for volume, why in apart:
-            _refuse(volume, why, *(word for word, source in _SOURCES.items() if source == volume.source), "ID")
+            name = full_name(volume, recovery)
+            _refuse(volume, name, why, *(word for word, source in _SOURCES.items() if source == volume.source), "ID")
 
 
 def untested(drill: Recovery) -> list[LostVolume]:
@@ -113,23 +114,23 @@ def _choose(volume: LostVolume, found: list[Found], recovery: Recovery, catalog:
     newer = [one for one in present if not recovery.drill and _may_be_newer(one, volume, backup)]
     options = [*("copy" if one.volume.is_copy else "keep" for one in newer[-1:]), _newest_id(in_use or found)]
     if volume.conflict:
-        _refuse(volume, volume.conflict, *options, name=name)
+        _refuse(volume, name, volume.conflict, *options)
     elif newer and (doubt := _doubt(newer[-1], volume, backup)):
-        _refuse(volume, doubt, *options, name=name)
+        _refuse(volume, name, doubt, *options)
     elif newer:
         _set_source(volume, _SOURCES[options[0]])
         volume.holder_id = newer[-1].node.id
     elif renamed := _newer_of_unknown_node(volume, found, recovery, catalog):
         why = f"backup {described(renamed)} is from {renamed.node}, which may be its node under another hostname"
-        _refuse(volume, why, "ID", name=name)
+        _refuse(volume, name, why, "ID")
     elif found and not in_use:
         why = f"its data was replaced after its newest backup {described(found[-1].snapshot)}"
-        _refuse(volume, why, *options, "empty", name=name)
+        _refuse(volume, name, why, *options, "empty")
     else:
-        _choose_newest(volume, in_use, catalog)
+        _choose_newest(volume, name, in_use, catalog)
         if volume.source and (other := next((one.node for one in present if not one.volume.is_copy), None)):
             why = f"{node_name(other)} has a volume of this name that is not from the chosen backup"
-            _refuse(volume, why, *([] if recovery.drill else ["keep"]), REPLACE, name=name)
+            _refuse(volume, name, why, *([] if recovery.drill else ["keep"]), REPLACE)
 
 
 def _newest_id(found: list[Found]) -> str:
@@ -235,34 +236,40 @@ def _use(volume: LostVolume, found: Found) -> None:
     volume.target, volume.snapshot_id = found.target, found.snapshot.id
 
 
-def _refuse(volume: LostVolume, why: str, *choices: str, name: str = "") -> None:
+def _refuse(volume: LostVolume, name: str, why: str, *choices: str) -> None:
     _set_source(volume, LostVolume.SOURCE_UNSPECIFIED)
-    options = (f"--volume {name or volume.volume.name}={choice}" for choice in choices or ["ID"])
+    options = (f"--volume {name}={choice}" for choice in choices or ["ID"])
     volume.problem = f"{why}: decide with {' or '.join(options)}"
 
 
-def _choose_newest(volume: LostVolume, found: list[Found], catalog: Catalog) -> None:
+def _choose_newest(volume: LostVolume, name: str, found: list[Found], catalog: Catalog) -> None:
     if error := catalog.errors.get(volume.volume.name):
-        return _refuse(volume, f"its backups cannot be read ({error})", "ID" if found else "empty")
+        return _refuse(volume, name, f"its backups cannot be read ({error})", "ID" if found else "empty")
     if not found and (lost := next((one for one in volume.targets if one in catalog.lost_targets), "")):
-        return _refuse(volume, f"its backups cannot be read (target {lost}: {catalog.lost_targets[lost]})", "empty")
+        return _refuse(
+            volume, name, f"its backups cannot be read (target {lost}: {catalog.lost_targets[lost]})", "empty"
+        )
     if not found:
-        return _refuse(volume, "it has no backup", "empty")
+        return _refuse(volume, name, "it has no backup", "empty")
     complete = [one for one in found if _is_complete(one.snapshot, catalog)]
     complete = _in_use(volume, complete)
     if not complete:
-        return _refuse(volume, f"the rest of the set of its backup {described(found[-1].snapshot)} is missing")
+        return _refuse(volume, name, f"the rest of the set of its backup {described(found[-1].snapshot)} is missing")
     newest = complete[-1].snapshot
     expected = volume.last_backups or {"": volume.last_backup_at}
     for time in (time for target, time in sorted(expected.items()) if target not in catalog.lost_targets):
         if time.ToNanoseconds() <= max(newest.time.ToNanoseconds(), volume.restored_at.ToNanoseconds()):
             continue
         missing = f"{time.ToDatetime():%Y-%m-%dT%H:%M:%SZ}"
-        return _refuse(volume, f"its backup of {missing} is missing or incomplete, and {described(newest)} is older")
+        return _refuse(
+            volume, name, f"its backup of {missing} is missing or incomplete, and {described(newest)} is older"
+        )
     replaced = [one.snapshot for one in complete if one.snapshot.origin != newest.origin][-1:]
     for earlier in [*replaced, *(one.snapshot for one in complete[-2:-1])]:
         if has_shrunk(earlier, newest):
-            return _refuse(volume, f"its newest backup {described(newest)} is far smaller than {described(earlier)}")
+            return _refuse(
+                volume, name, f"its newest backup {described(newest)} is far smaller than {described(earlier)}"
+            )
     return _use(volume, complete[-1])
 
 

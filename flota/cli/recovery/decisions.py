@@ -1,7 +1,7 @@
 """Compares a stored plan with the data on the nodes that have joined, and asks the user about conflicts."""
 
 import copy
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import click
 
@@ -26,7 +26,18 @@ async def settle(session: Session, recovery: Recovery, catalog: Catalog, may_ask
     for index in range(len(recovery.volumes) if may_ask else 0):
         while choices := ask(recovery.volumes[index], recovery, catalog):
             recovery = await session.recoveries.PlanRecovery(PlanRecoveryRequest(choices=choices))
+    for warning in displaced(recovery, catalog):
+        click.echo(f"Warning: {warning}", err=True)
     return recovery
+
+
+def displaced(recovery: Recovery, catalog: Catalog) -> Iterator[str]:
+    """Describe the volumes that will be renamed, because another node has the chosen data of their name."""
+    for volume in (one for one in recovery.volumes if one.holder_id and not (one.done or one.per_node)):
+        name = volume.volume.name
+        for node, other in catalog.survivors(name):
+            if node.id != volume.holder_id and not other.is_copy:
+                yield f"{node_name(node)} has another volume {name}, which is not used: it is kept as {name}.diverged-*"
 
 
 def changes(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Sequence[str]]) -> dict[int, LostVolume]:

@@ -14,9 +14,9 @@ from flota.client.watch import Selector, View
 from flota.specs.recovery import DRILL_HOLD
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.convergence import Convergence
-from flota.specs.services.service_tasks import is_idle, is_scheduled
+from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled
 from flota.specs.services.stability import Stability, Stuck
-from flota.v1.objects_pb2 import Service
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.problems_pb2 import Problem
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.store_pb2 import StoreAction
@@ -39,6 +39,8 @@ class Outcome:
         # Failure reasons by service name.
         self.failed: dict[str, str] = {}
         self.skipped: dict[str, str] = {}
+        # Jobs that ended in the lost swarm. Counting them as failures would force the user to repeat or remove them.
+        self.ended_jobs: dict[str, str] = {}
         self._recovery, self._stall_timeout = recovery, stall_timeout
         self._waits: dict[str, tuple[Convergence, Stability]] = {}
         self._grace = min(_GRACE, stall_timeout or _GRACE)
@@ -90,7 +92,7 @@ class Outcome:
         for service in view.services.values():
             if service.spec.annotations.name not in self.failed:
                 self._judge(service, now)
-        decided = self.running | self.failed.keys() | self.skipped.keys()
+        decided = self.running | self.failed.keys() | self.skipped.keys() | self.ended_jobs.keys()
         return all(service.spec.annotations.name in decided for service in view.services.values())
 
     def _judge(self, service: Service, now: float) -> None:
@@ -106,7 +108,7 @@ class Outcome:
             or (service.spec.HasField("replicated") and not service.spec.replicated.replicas)
         ):
             self.skipped[name] = ""
-        elif any(other in self.failed for other in dependencies):
+        elif any(other in self.failed or other in self.ended_jobs for other in dependencies):
             self.failed[name] = f"it waits for {service.waits_for}"
         elif any(self.skipped.get(other) for other in dependencies):
             self.skipped[name] = f"it waits for {service.waits_for}"
@@ -115,10 +117,16 @@ class Outcome:
             try:
                 is_stable = stability.check(now)
             except Stuck as stuck:
-                self.failed[name] = stability.progress[service.id].failure or str(stuck)
+                task = convergence.tasks.get(stuck.task_id)
+                is_inherited = is_job(service) and task is not None and self._is_of_lost_swarm(task)
+                reasons = self.ended_jobs if is_inherited else self.failed
+                reasons[name] = stability.progress[service.id].failure or str(stuck)
                 return
             rollout = convergence.rollout
             if is_stable:
                 self.running.add(name)
             elif rollout.cause == RolloutCause.ROLLOUT_CAUSE_NO_NODE and now >= stability.stalled_since + self._grace:
                 self.failed[name] = rollout.message
+
+    def _is_of_lost_swarm(self, task: Task) -> bool:
+        return any(one.id == task.node_id for one in self._recovery.nodes) if task.node_id else task.status.lost

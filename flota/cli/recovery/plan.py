@@ -131,10 +131,6 @@ def _gaps(state: State, recovery: Recovery, catalog: Catalog) -> Iterator[str]:
             yield f"target {target} cannot be read ({why}): it may have newer backups than those in this plan"
     for name in sorted(catalog.backups.keys() - {one.volume.name for one in recovery.volumes}):
         yield f"volume {name} has backups, but the swarm no longer had it: it is not restored"
-    failed = {one.backup_id for status in state.statuses for one in status.test_results if one.error} - {""}
-    for volume in (one for one in recovery.volumes if one.snapshot_id in failed):
-        name, id = full_name(volume, recovery), volume.snapshot_id[:8]
-        yield f"backup {id} of volume {name} has failed its restore test: --volume {name}=ID chooses another"
     for service in state.services.values():
         mounts = service.spec.task.container.mounts
         if paths := [mount.source for mount in mounts if mount.type == Mount.TYPE_BIND]:

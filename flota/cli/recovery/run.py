@@ -189,6 +189,8 @@ async def _conclude(
     for name, why in sorted(outcome.skipped.items()):
         if why:
             click.echo(f"Service {name} is not tested: {why}.")
+    for name, why in sorted(outcome.ended_jobs.items()):
+        click.echo(f"Warning: job {name} is not run again: {why}", err=True)
     for volume in untested(recovery) if recovery.drill else ():
         click.echo(f"Volume {full_name(volume, recovery)} is not tested: it was not restored from a backup.")
     running = f"{len(outcome.running)} service{'s run' if len(outcome.running) != 1 else ' runs'}"

@@ -13,7 +13,7 @@ RECOVERY_UNFINISHED = Code(
 )
 
 
-@whole_swarm("cluster", "service")
+@whole_swarm("cluster", "service", "node")
 def unfinished_recovery(view: View) -> Findings:
     cluster = view.store.cluster
     if cluster is None or not cluster.HasField("recovery"):
@@ -22,7 +22,8 @@ def unfinished_recovery(view: View) -> Findings:
     if not is_unfinished(recovery, view.store.services):
         return
     if not recovery.started:
-        nodes = sorted({one.awaited_hostname for one in recovery.nodes if not one.replacement_id} - {""})
+        joined = {one.description.hostname for one in view.store.nodes}
+        nodes = sorted({one.awaited_hostname for one in recovery.nodes if not one.replacement_id} - {"", *joined})
         detail = f"it waits for node {', '.join(nodes)}" if nodes else "services and backups have not started"
     elif awaited := awaited_by(view.store.services):
         detail = f"services wait for {awaited[0]}"

@@ -9,7 +9,7 @@ from flota.base.wall_time import wall_time
 from flota.cli.failures import BadFlag
 from flota.cli.recovery.backup_selection import choose_sources, untested
 from flota.cli.recovery.catalog import Catalog
-from flota.cli.recovery.decisions import ask
+from flota.cli.recovery.decisions import ask, displaced
 from flota.cli.recovery.evidence import failed_tests, plan_recovery
 from flota.cli.recovery.inventory import State
 from flota.cli.recovery.plan import possible_survivors
@@ -215,3 +215,18 @@ def test_the_plan_names_the_data_that_returning_nodes_may_bring_with_its_age(los
     assert possible_survivors(volume, loss.state, {"m1": "m2", "w1": "w1"}) == [
         "its copy on w1, synced 3 hours ago or later"
     ]
+
+
+def test_a_namesake_on_another_node_is_not_set_aside_silently(loss):
+    loss.survive("w1", "data", 12)
+    loss.survive("w2", "data", 1, created=200)
+    loss.survive("w3", "data.copy", 11)
+    [warning] = displaced(loss.plan(), loss.catalog)
+    assert warning.startswith("w2 has another volume data")
+
+
+def test_the_advice_for_one_nodes_volume_does_not_decide_for_the_others():
+    loss = Loss("data")
+    loss.state.nodes = {one: Node(id=one, description={"hostname": one}) for one in ("m1", "w1")}
+    loss.state.homes.append(VolumeHome(name="data", node_id="w1"))
+    assert [one.rpartition(" ")[2] for one in loss.sources()] == ["data@m1=empty", "data@w1=empty"]
