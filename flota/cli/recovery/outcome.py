@@ -20,8 +20,10 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.problems_pb2 import Problem
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.types_pb2 import RolloutCause
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import RolloutCause, TaskState
 
+_COMPLETE = TaskState.TASK_STATE_COMPLETE
 _POLL_INTERVAL = 1.0
 # Seconds for which a task may lack a node, or a critical problem may be open, before the command fails.
 _GRACE = 30.0
@@ -117,8 +119,9 @@ class Outcome:
             try:
                 is_stable = stability.check(now)
             except Stuck as stuck:
-                task = convergence.tasks.get(stuck.task_id)
-                is_inherited = is_job(service) and task is not None and self._is_of_lost_swarm(task)
+                unfinished = [one for one in convergence.tasks.values() if one.status.state != _COMPLETE]
+                ended = list(filter(is_terminal, unfinished)) if stability.progress[service.id].failure else []
+                is_inherited = is_job(service) and bool(ended) and all(map(self._is_of_lost_swarm, ended))
                 reasons = self.ended_jobs if is_inherited else self.failed
                 reasons[name] = stability.progress[service.id].failure or str(stuck)
                 return

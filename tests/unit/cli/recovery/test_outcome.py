@@ -10,7 +10,6 @@ from flota.v1.control_pb2 import ListProblemsResponse
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.problems_pb2 import Problem
 from flota.v1.recovery_pb2 import Recovery
-from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.store_pb2 import StoreAction
 
 
@@ -34,16 +33,14 @@ async def test_an_open_critical_problem_fails_the_command(fields, fails_recovery
 
 
 @pytest.mark.parametrize(("node_id", "failed", "ended"), [("lost", [], ["once"]), ("new", ["once"], [])])
-def test_a_job_fails_the_command_only_if_it_fails_on_a_new_node(node_id, failed, ended):
+@pytest.mark.parametrize("lost", [False, True], ids=["failed", "outcome unknown"])
+def test_a_job_fails_the_command_only_if_it_fails_on_a_new_node(lost, node_id, failed, ended):
     spec = {"annotations": {"name": "once"}, "replicated_job": {"max_concurrent": 1, "total_completions": 1}}
     job = Service(id="once", spec=spec | {"task": {"restart": {"condition": "CONDITION_NONE"}}})
     task = Task(id="t", service_id="once", slot=1, node_id=node_id, spec=job.spec.task)
-    task.MergeFrom(Task(desired_state="TASK_STATE_SHUTDOWN", status={"state": "TASK_STATE_FAILED"}))
+    task.MergeFrom(Task(desired_state="TASK_STATE_SHUTDOWN", status={"state": "TASK_STATE_FAILED", "lost": lost}))
     change = StoreAction(kind=StoreAction.KIND_CREATE, object={"task": task})
-    rollout = Rollout(phase=Rollout.PHASE_FAILED, message="it has ended", failed_task_id="t")
-    view = SimpleNamespace(
-        services={"once": job}, nodes={}, rollouts={"once": rollout}, is_first=True, changes=[change]
-    )
+    view = SimpleNamespace(services={"once": job}, nodes={}, rollouts={}, is_first=True, changes=[change])
     outcome = Outcome(Recovery(nodes=[{"id": "lost"}]), None)
     assert outcome._is_decided(view)
     assert (list(outcome.failed), list(outcome.ended_jobs)) == (failed, ended)
