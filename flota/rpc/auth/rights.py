@@ -48,7 +48,7 @@ Control/RebootNodes Control/CancelReboots
 NodeDisks/PruneImages NodeDisks/PruneBuildCache NodeDisks/BuildImage
 Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume Backups/UndoRestore
 Recoveries/PlanRecovery Recoveries/RecoverVolume Recoveries/StartRecoveredServices
-Recoveries/GetRecoveryTargets Recoveries/FinishRecovery
+Recoveries/FinishRecovery
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
 NodeUpgrades/GetPackage NodeUpgrades/PutPackage NodeUpgrades/CopyPackage
 VolumeMoves/MoveVolume VolumeMoves/CancelVolumeMove

@@ -10,6 +10,7 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.users_pb2 import UserRole
 
 VIEWER, OPERATOR, ADMIN = UserRole.USER_ROLE_VIEWER, UserRole.USER_ROLE_OPERATOR, UserRole.USER_ROLE_ADMIN
+TARGET_SECRETS = "/flota.v1.Recoveries/GetRecoveryTargets"
 
 
 def user(role: "UserRole.ValueType") -> Caller:
@@ -17,13 +18,13 @@ def user(role: "UserRole.ValueType") -> Caller:
 
 
 def test_every_leader_call_has_a_required_role() -> None:
-    """A new call fails this test until it gets a role or is listed as local to the dashboard."""
+    """A new call fails this test until it gets a role or is listed as closed to users."""
     leaders = {path for path, method in methods().items() if Kind.CALLER_LOCAL in method.callers and method.to_leader}
     of_the_dashboard = {
         f"/flota.v1.Sessions/{name}"
         for name in ("OpenSession", "GetSession", "CloseSession", "GetSignOn", "CreateCode", "RedeemCode")
     }
-    assert set(NEEDED) == leaders - of_the_dashboard
+    assert set(NEEDED) == leaders - of_the_dashboard - {TARGET_SECRETS}
 
 
 def test_every_node_local_call_has_a_required_role_or_is_closed_to_users() -> None:
@@ -52,7 +53,12 @@ def test_a_role_includes_the_permissions_of_lower_roles() -> None:
             else:
                 with pytest.raises(PermissionDenied, match=f"^user ann is .*{path.rpartition('/')[2]} needs the role"):
                     check_call(methods()[path], user(role))
-    for path in ("/flota.v1.Control/CreateBackup", "/flota.v1.Dispatcher/Session", "/flota.v1.RaftTransport/Send"):
+    for path in (
+        "/flota.v1.Control/CreateBackup",
+        "/flota.v1.Dispatcher/Session",
+        "/flota.v1.RaftTransport/Send",
+        TARGET_SECRETS,
+    ):
         if path in methods():
             with pytest.raises(PermissionDenied, match="is for this cluster's own machines"):
                 check_call(methods()[path], user(ADMIN))
