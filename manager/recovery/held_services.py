@@ -5,6 +5,7 @@ from collections.abc import Collection
 from random import Random
 
 from flota.manager.orchestrator.tasks import new_task
+from flota.manager.recovery.interrupted_runs import inherit_runs
 from flota.manager.store import ReadTables, Transaction
 from flota.specs.recovery import DRILL_HOLD
 from flota.specs.services.image_names import local_references
@@ -27,6 +28,7 @@ def release(tx: Transaction, service_id: str, missing_images: Collection[str], n
     service.recovery_hold.reason = _awaited(service, cluster.recovery, missing_images, tx)
     if not service.recovery_hold.reason:
         service.ClearField("recovery_hold")
+        inherit_runs(tx, service, cluster.recovery)
         slots = list(stored.recovery_hold.slots)[: 0 if is_idle(service) else replicas_of(service)]
         # Recreate the original slots. The orchestrator would fill the lowest ones, which may have other volumes.
         for slot in slots if slots != list(range(1, len(slots) + 1)) else ():

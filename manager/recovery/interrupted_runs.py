@@ -1,10 +1,14 @@
 """Ends the runs that were active in a swarm's backup. They may have finished before the swarm was lost. Pure."""
 
+import copy
+
 from flota.manager.clock import timestamp
 from flota.manager.operations import runs
+from flota.manager.store import Transaction
 from flota.specs.errors import BadValue
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.recovery_pb2 import Recovery
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.store_pb2 import StoreSnapshot
 from flota.v1.task_states import RELEASE_SLOT, is_one_off, is_terminal
@@ -28,6 +32,19 @@ def end_interrupted_runs(state: StoreSnapshot, now: float) -> None:
             runs.end_run(status, JobRun.STATE_FAILED, now, _UNKNOWN)
         if service.spec.task.restart.condition == RestartPolicy.CONDITION_NONE:
             _skip_due_runs(service, now)
+
+
+def inherit_runs(tx: Transaction, service: Service, recovery: Recovery) -> None:
+    """Count an at-most-once global job's task on a lost node as the task of that node's replacement."""
+    is_at_most_once = service.spec.task.restart.condition == RestartPolicy.CONDITION_NONE
+    if not (is_at_most_once and service.spec.HasField("global_job")) or is_scheduled(service):
+        return
+    replacements = {one.id: one.replacement_id for one in recovery.nodes}
+    for stored in tx.tasks.by("service", service.id):
+        if node_id := replacements.get(stored.node_id):
+            task = copy.deepcopy(stored)
+            task.node_id = node_id
+            tx.update(task)
 
 
 def _end_task(task: Task, now: float) -> None:

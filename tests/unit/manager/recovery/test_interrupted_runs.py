@@ -1,12 +1,13 @@
 """Runs that were active in the backup from which a swarm is recovered."""
 
 import asyncio
+import copy
 
 from flota.manager.controllers.schedules.decide import decide
 from flota.v1.control_pb2 import RunServiceRequest
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.task_states import RELEASE_SLOT
-from flota.v1.types_pb2 import RestartPolicy
+from flota.v1.types_pb2 import RestartPolicy, TaskState
 from tests.unit.manager.recovery.test_recovery import in_virtual_time
 
 
@@ -61,3 +62,23 @@ async def test_an_active_release_command_is_not_repeated(swarm):
     await recover_while_active(swarm, "web")
     assert [task.slot for task in swarm.store.tasks] == [RELEASE_SLOT]
     assert "may have run" in swarm.service("web").update_status.message
+
+
+@in_virtual_time
+async def test_an_at_most_once_global_job_is_not_repeated_on_a_replacement_node(swarm):
+    await swarm.add_node("old")
+    for name in ("active", "complete"):
+        await swarm.create(name, global_job={}, task={"restart": {"condition": RestartPolicy.CONDITION_NONE}})
+    await swarm.create("again", global_job={}, task={"restart": {"condition": RestartPolicy.CONDITION_ON_FAILURE}})
+    async with swarm.leading():
+        assert (0, "old") in swarm.places("active")
+    for task in copy.deepcopy(swarm.store.tasks.by("service", swarm.service("complete").id)):
+        task.status.state = TaskState.TASK_STATE_COMPLETE
+        await swarm.put(task)
+    await swarm.lose()
+    async with swarm.leading():
+        await swarm.replace(old="n1")
+        await swarm.start()
+        await asyncio.sleep(600)
+    assert swarm.places("active") == swarm.places("complete") == [(0, "n2")]
+    assert swarm.places("again") == [(0, "n1"), (0, "n2")]
