@@ -25,6 +25,8 @@ class _Outage:
     missed: int = 0
     # The last two labels of the names that got an error.
     domains: set[str] = field(default_factory=set)
+    # Whether another server has resolved a name for which this one was silent.
+    is_at_fault: bool = False
 
 
 class Outages:
@@ -35,22 +37,30 @@ class Outages:
         self._outages: dict[str, _Outage] = {}
 
     def answered(self, server: str) -> None:
-        if self._outages.pop(server, None) is not None:
-            conditions.clear(Code.NAME_SERVER_DOWN, server)
+        """End the server's outage, and those for which broken domains may be to blame.
+
+        A fallback server gets only the queries that the first one fails, so it may never send a good answer itself.
+        """
+        self.retain([other for other, outage in self._outages.items() if other != server and outage.is_at_fault])
 
     def retain(self, servers: Collection[str]) -> None:
-        """Forget the servers that are not in use."""
+        """Forget the outages of all other servers."""
         for server in self._outages.keys() - servers:
-            self.answered(server)
+            del self._outages[server]
+            conditions.clear(Code.NAME_SERVER_DOWN, server)
 
-    def missed(self, server: str, servers: Collection[str], refused_name: str = "") -> None:
-        """Count a query that one of `servers` has not answered, or for whose `refused_name` it has sent an error."""
+    def missed(self, server: str, servers: Collection[str], refused_name: str, is_resolved: bool) -> None:
+        """Count a query that one of `servers` has not answered, or for whose `refused_name` it has sent an error.
+
+        `is_resolved` says whether another server had a good answer.
+        """
         now = self._clock()
         outage = self._outages.get(server)
         if outage is None or now - outage.missed_at > _EXPIRY:
             outage = self._outages[server] = _Outage(now, now)
         outage.missed_at = now
         outage.missed += 1
+        outage.is_at_fault = not refused_name and (outage.is_at_fault or is_resolved)
         if refused_name and len(outage.domains) < _MIN_DOMAINS:
             outage.domains.add(".".join(refused_name.split(".")[-2:]))
             outage.began, outage.missed = now, 0

@@ -139,9 +139,10 @@ class Upstream:
         self._outages.retain(servers)
         # A name without a dot is usually that of a service which does not exist yet.
         if "." in question.name:
+            is_resolved = answer is not None and not _is_error(answer)
             # An error does no harm if another server knows the answer.
-            for server in servers if answer is not None and _is_error(answer) else unanswered:
-                self._outages.missed(server, servers, "" if server in unanswered else question.name)
+            for server in unanswered if answer is None or is_resolved else servers:
+                self._outages.missed(server, servers, "" if server in unanswered else question.name, is_resolved)
         if answer is None:
             return wire.reply(question, wire.SERVFAIL)
         self._keep(key, question, answer)

@@ -325,6 +325,19 @@ async def test_errors_are_reported_if_no_domain_resolves(domains: int, servers: 
         assert any(seen) == is_reported
 
 
+async def test_a_fallback_server_that_is_asked_only_for_broken_domains_is_not_reported() -> None:
+    def failed(answer: bytes) -> bytes:
+        return answer[:3] + bytes((answer[3] & 0xF0 | wire.SERVFAIL,)) + answer[4:] if b"broken" in answer else answer
+
+    clock = Hand()
+    async with serving("127.0.0.2", tamper=failed) as (_, port), serving("127.0.0.1", port, tamper=failed):
+        upstream = Upstream(port=port, clock=clock)
+        for name in (f"{kind}{number}.test" for number in range(9) for kind in ("broken", "good")):
+            clock.now += 5
+            await upstream.ask(*a_query(name), ["127.0.0.2", "127.0.0.1"], stream=False)
+            assert not any(one.code == "name-server-down" for one in conditions.listed())
+
+
 async def test_a_lost_datagram_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("flota.overlay.dns.upstream._RETRANSMIT_INTERVAL", 0.05)
     async with serving("127.0.0.1", missed=1) as (server, port):
