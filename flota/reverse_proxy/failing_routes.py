@@ -1,7 +1,7 @@
 """Finds the HTTP routes whose requests mostly fail, and reports them as node conditions.
 
-The source is HAProxy's statistics (management.txt, 9.1, version 2.6). Those of the routes are read only while the
-frontends show requests or open connections, so an idle proxy costs the same for any number of routes.
+The sources are HAProxy's statistics (management.txt, 9.1, version 2.6) and task_errors.py. Routes are read only while
+the frontends show requests or open connections, so an idle proxy costs the same for any number of routes.
 """
 
 import asyncio
@@ -15,6 +15,7 @@ from pathlib import Path
 from flota.base import conditions
 from flota.base.conditions import Code
 from flota.base.outages import Outages
+from flota.reverse_proxy import task_errors
 from flota.reverse_proxy.admin import HAProxyError, ask
 from flota.reverse_proxy.model import Target
 from flota.v1.reverse_proxy import BY_SERVER_NAME, DASHBOARD
@@ -35,7 +36,7 @@ _SELF_CHECKS = 2
 _STATUSES = ("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx")
 _COLUMNS = (*_STATUSES, "econ", "eresp", "stot", "scur")
 _BACKEND = "BACKEND"
-_FROM_TASKS = "got a 5xx status (500 to 599) from its tasks"
+_FROM_TASKS = "got {status} from its tasks"
 _NO_CONNECTION = "got 503: no connection with its port and protocol"
 _NO_VALID_ANSWER = "got 504 or 502: no valid answer from its tasks"
 _FROM_PROXY = "got a 5xx status from the reverse proxy before they reached a task"
@@ -63,10 +64,12 @@ class _Streak:
     requests: int = 0
     failures: Counter[str] = field(default_factory=Counter)
 
-    @property
-    def is_confirmed(self) -> bool:
+    def is_confirmed(self, target: Target) -> bool:
+        # Long polls look like requests to a hung task. If the route says how long answers may take, waiting requests
+        # only date the start of the outage, and it takes timeouts to confirm it.
+        undecided = self.failures[_WAITING] if target.route.HasField("timeout") else 0
         is_long = self.readings >= _MIN_READINGS and self.failed_at - self.began >= _MIN_DURATION
-        return is_long and self.failures.total() >= _MIN_FAILURES
+        return is_long and self.failures.total() - undecided >= _MIN_FAILURES
 
     def cause(self) -> str:
         return ", and ".join(
@@ -92,6 +95,7 @@ class FailureRates:
     def __init__(self) -> None:
         self._process = 0
         self._counters: dict[tuple[str, str], Counter[str]] = {}
+        self._errors = Counter[tuple[str, str]]()
         # All by backend.
         self._waiting_since: dict[str, float] = {}
         self._streaks: dict[str, _Streak] = {}
@@ -101,15 +105,20 @@ class FailureRates:
     def has_suspects(self) -> bool:
         return bool(self._streaks or self._waiting_since or self._histories)
 
-    def read(self, process: int, statistics: str, targets: Iterable[Target], now: float) -> list[tuple[Target, str]]:
-        """Take the rows of backends and servers from an HAProxy process. Return the failing routes with the causes."""
+    def read(
+        self, process: int, statistics: str, table: str, targets: Iterable[Target], now: float
+    ) -> list[tuple[Target, str]]:
+        """Take the result of `read_counters` for an HAProxy process. Return the failing routes with the causes."""
         judged = {one.backend: one for one in targets if _should_answer(one)}
-        to_clients, from_tasks = self._increases(process, statistics)
+        if process != self._process:
+            self._process, self._counters, self._errors = process, {}, Counter()
+        to_clients, from_tasks = self._increases(statistics)
+        errors = self._new_errors(table)
         waiting_before, self._waiting_since = self._waiting_since, {}
         failed: dict[str, Counter[str]] = {}
         for backend in judged.keys() & to_clients.keys():
             sent, received = to_clients[backend], from_tasks[backend]
-            requests, failures = sum(sent[one] for one in _STATUSES), _failures(sent, received)
+            requests, failures = sum(sent[one] for one in _STATUSES), _failures(sent, received, errors[backend])
             is_waiting = self._counters[backend, _BACKEND]["scur"] and (sent["stot"] or backend in waiting_before)
             if is_waiting and not requests and not any(received[one] for one in _STATUSES):
                 since = self._waiting_since[backend] = waiting_before.get(backend, now)
@@ -127,7 +136,7 @@ class FailureRates:
             if backend in judged and now - one.failed_at < _EXPIRY
         }
         causes = {backend: one.cause() for backend, one in self._histories.items() if one.outages.is_alarming(now)}
-        causes |= {backend: one.cause() for backend, one in self._streaks.items() if one.is_confirmed}
+        causes |= {backend: one.cause() for backend, one in self._streaks.items() if one.is_confirmed(judged[backend])}
         return [(judged[backend], cause) for backend, cause in causes.items()]
 
     def _count_outages(self, judged: Mapping[str, Target], failed: Mapping[str, Counter[str]], now: float) -> None:
@@ -142,14 +151,21 @@ class FailureRates:
             if history.outages:
                 self._histories[backend] = history
 
-    def _increases(self, process: int, statistics: str) -> tuple[dict[str, Counter[str]], dict[str, Counter[str]]]:
+    def _increases(self, statistics: str) -> tuple[dict[str, Counter[str]], dict[str, Counter[str]]]:
         """By backend: how much its own counters, and those of its servers, have risen since the last reading."""
-        before = self._counters if process == self._process else {}
-        self._process, self._counters = process, {(proxy, server): row for proxy, server, row in _rows(statistics)}
+        before, self._counters = self._counters, {(proxy, server): row for proxy, server, row in _rows(statistics)}
         own, of_servers = defaultdict[str, Counter[str]](Counter), defaultdict[str, Counter[str]](Counter)
         for (backend, server), row in self._counters.items():
             (own if server == _BACKEND else of_servers)[backend] += row - before.get((backend, server), Counter())
         return own, of_servers
+
+    def _new_errors(self, table: str) -> dict[str, Counter[str]]:
+        """By backend and cause: the errors that tasks have answered with since the last reading."""
+        before, self._errors = self._errors, task_errors.parse(table)
+        found = defaultdict[str, Counter[str]](Counter)
+        for (backend, status), count in (self._errors - before).items():
+            found[backend][_FROM_TASKS.format(status=status)] = count
+        return found
 
     def _record(self, backend: str, requests: int, failures: Counter[str], now: float) -> None:
         if _mostly_fail(requests, failures):
@@ -167,10 +183,11 @@ def _mostly_fail(requests: int, failures: Counter[str]) -> bool:
     return 2 * failures.total() >= requests
 
 
-def _failures(sent: Counter[str], received: Counter[str]) -> Counter[str]:
-    """Divide the 5xx statuses that clients got among their causes."""
-    left, found = sent["hrsp_5xx"], Counter[str]()
-    counts = {_FROM_TASKS: received["hrsp_5xx"], _NO_CONNECTION: sent["econ"], _NO_VALID_ANSWER: sent["eresp"]}
+def _failures(sent: Counter[str], received: Counter[str], errors: Counter[str]) -> Counter[str]:
+    """Divide the 5xx statuses that clients got among their causes. Of the tasks' own, only `errors` count."""
+    harmless = max(0, received["hrsp_5xx"] - errors.total())
+    left, found = max(0, sent["hrsp_5xx"] - harmless), Counter[str]()
+    counts = {**errors, _NO_CONNECTION: sent["econ"], _NO_VALID_ANSWER: sent["eresp"]}
     for cause, count in (*counts.items(), (_FROM_PROXY, left)):
         found[cause] = min(count, left)
         left -= found[cause]
@@ -181,6 +198,11 @@ def _should_answer(target: Target) -> bool:
     """The managers know why a route has no tasks, and whether that is intended."""
     is_http = target.route.protocol not in BY_SERVER_NAME and target.service_id != DASHBOARD
     return is_http and bool(target.tasks) and not target.route.maintenance
+
+
+async def read_counters(admin: Path) -> tuple[str, str]:
+    """Return the statistics of backends and servers, and the table of the tasks' errors. Raises HAProxyError."""
+    return await ask(admin, "show stat -1 6 -1"), await ask(admin, task_errors.COMMAND)
 
 
 async def watch_routes(admin: Path, process_id: Callable[[], int], targets: Callable[[], Iterable[Target]]) -> None:
@@ -204,10 +226,10 @@ async def watch_routes(admin: Path, process_id: Callable[[], int], targets: Call
                     is_idle = answers - answered <= _SELF_CHECKS and sum(row["scur"] for row in frontends) <= 1
                     if errors == before and is_idle:
                         continue
-                statistics = await ask(admin, "show stat -1 6 -1")
+                statistics, table = await read_counters(admin)
                 # During a handover between processes, the statistics could come from either one.
                 if pid == process_id():
-                    _report(rates.read(pid, statistics, targets(), time.monotonic()))
+                    _report(rates.read(pid, statistics, table, targets(), time.monotonic()))
     finally:
         conditions.retain(Code.ROUTE_FAILING)
 

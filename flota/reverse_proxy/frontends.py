@@ -9,7 +9,7 @@ through an abstract socket, with the client's address in the PROXY protocol:
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
-from flota.reverse_proxy import access_log
+from flota.reverse_proxy import access_log, task_errors
 from flota.reverse_proxy.backend_rules import clients
 from flota.reverse_proxy.files import Files, digest
 from flota.reverse_proxy.model import State, Target
@@ -67,6 +67,7 @@ def frontends(state: State, targets: Mapping[str, Target], files: Files, version
     if state.trusted_proxies and any(one.HasField("forwarded") for one in _steps(web.values())):
         lines += _entries(clients(state.trusted_proxies, files))
     lines += _forwarded(state.trusted_proxies, files) + Lookup(web, files).lines()
+    lines += task_errors.RULES
     return text + section("frontend door", [*lines, "use_backend %[var(txn.route)]", "default_backend nobody"])
 
 

@@ -22,12 +22,12 @@ ROUTE_FAILING = Code(
     "route",
     CRITICAL,
     meaning="At least half of an HTTP route's requests through one node have failed for 25 seconds, and at least ten. "
-    "The text says whether the tasks answered with a status of 500 or above, could not be connected to, or did not "
-    "answer. Statuses below 500 and routes in maintenance do not count. The problem ends when requests succeed for 10 "
+    "The text has the status, and says whether the tasks sent it, could not be connected to, or did not answer. "
+    "[Not every error counts](alarms.md#failed-requests). The problem ends when requests succeed for 10 "
     "seconds, or 90 seconds after the last failure. [Short outages add up](alarms.md#short-outages).",
     remedy="Read `flota logs SERVICE`, and check the route's port, protocol and timeout. If an update is the cause, "
-    "run `flota service rollback SERVICE`. A program's own maintenance page with status 503 counts as a failure, so "
-    "use `flota service update --maintenance` for planned work.",
+    "run `flota service rollback SERVICE`. If the requests are long polls, give the route a `timeout=` that is longer "
+    "than a poll.",
 )
 NOT_ACCEPTING = Code(
     conditions.Code.TASK_NOT_ACCEPTING.value,

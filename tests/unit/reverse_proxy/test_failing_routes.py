@@ -30,6 +30,7 @@ class Route:
 
     def reload(self):
         self.process += 1
+        self.errors = 0
         self.rows = {"BACKEND": Counter(), "task": Counter()}
 
     def after(self, seconds, **requests):
@@ -41,11 +42,13 @@ class Route:
                 for kind, count in requests.items():
                     row.update(dict.fromkeys(("stot", *EFFECTS[kind][place].split()), count))
                 lines.append(",".join((self.target.backend, name, *(str(row[one]) for one in COLUMNS))))
-            found = self.rates.read(self.process, "\n".join(lines), [self.target], self.now)
+            self.errors += requests.get("error", 0)
+            table = f"0x1: key=500/{self.target.backend} use=0 exp=0 http_req_cnt={self.errors}"
+            found = self.rates.read(self.process, "\n".join(lines), table, [self.target], self.now)
         return "".join(cause for _, cause in found)
 
 
-@pytest.mark.parametrize(("kind", "status"), [("error", "a 5xx status"), ("refused", "503"), ("timeout", "504")])
+@pytest.mark.parametrize(("kind", "status"), [("error", "500"), ("refused", "503"), ("timeout", "504")])
 def test_a_failing_route_is_reported_with_its_status_until_it_recovers(kind, status):
     route = Route()
     route.after(5, ok=100_000)
@@ -60,6 +63,18 @@ def test_requests_that_no_task_answers_count_before_they_time_out():
     route = Route()
     assert not route.after(35, waiting=5)
     assert "still wait" in route.after(5, waiting=5)
+
+
+def test_long_polls_may_wait_for_the_timeout_that_their_route_declares():
+    route = Route(timeout={"seconds": 120})
+    assert not any(route.after(5, waiting=5) for _ in range(22))
+    assert not route.after(5, ok=4, error=1) + route.after(5, ok=5)
+
+
+def test_a_hung_route_with_a_timeout_is_reported_with_its_first_timeouts():
+    route = Route(timeout={"seconds": 45})
+    assert not route.after(45, waiting=5)
+    assert "got 504" in route.after(10, timeout=5)
 
 
 def test_a_report_ends_without_requests():
@@ -78,7 +93,7 @@ def test_short_outages_add_up_to_one_report(down, up):
         assert not route.after(down, error=5) + route.after(up, ok=5)
     route.after(down, error=5)
     for _ in range(30):
-        assert "times in the last 10 minutes, and requests got a 5xx" in route.after(up, ok=5)
+        assert "times in the last 10 minutes, and requests got 500" in route.after(up, ok=5)
         assert route.after(down, error=5)
     assert not route.after(95, ok=5)
 

@@ -17,7 +17,7 @@ def cover(scene, node, file, value):
     scene.nodes[node].exec(["sh", "-c", f"echo {value} >{copy} && mount --bind {copy} {file}"])
 
 
-@row("route-failing", "conditions", "buggy", "route buggy.test .* 5xx status .* from its tasks", shows="no database")
+@row("route-failing", "conditions", "buggy", "route buggy.test .* got 500 from its tasks", shows="no database")
 def program_answers_500(scene):
     only_w2_runs_the_proxy(scene)
     scene.service("buggy", "--route", "buggy.test", *on("w2"), script=FAILING_SITE)
