@@ -1,4 +1,4 @@
-"""A month in the world of disasters.py, in which a user deploys, moves, restores and backs up at random.
+"""A month in the world of disasters.py, in which a user deploys, moves, restores and backs up at random, and jobs run.
 
 The wall clock skips the idle days between bursts of activity.
 """
@@ -8,15 +8,18 @@ import copy
 from contextlib import asynccontextmanager
 
 from flota.manager.control.backups import Backups
+from flota.manager.operations import Operations, runs
+from flota.manager.recovery.calls import RecoveryCalls
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP, parse_backup
 from flota.v1.backups_pb2 import BackUpRequest, RestoreVolumeRequest, UndoRestoreRequest
 from flota.v1.control_pb2 import CreateBackupRequest
 from flota.v1.features import LEVEL
 from flota.v1.objects_pb2 import Secret
+from flota.v1.types_pb2 import RestartPolicy
 from flota.v1.volume_moves import is_unfinished
 from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.volumes import disasters
-from tests.simulation.volumes.record import Branch, Record, now
+from tests.simulation.volumes.record import DAY, Branch, Record, now
 from tests.simulation.volumes.stories import begin_move
 
 _MOUNTS = {"plain": "", "copied": "copies=2,every=15s"}
@@ -36,6 +39,28 @@ class World(disasters.World):
             await self.store.update(lambda tx: tx.update(target))
             yield self
 
+    def more_loops(self, calls):
+        loops = super().more_loops(calls)
+        self.recoveries = RecoveryCalls(Operations(self.store, self.clock, self.rng), self.backups, calls)
+        return loops
+
+    def duration_of(self, task):
+        """Jobs take long enough to be active in a backup."""
+        return 80.0 if task.HasField("job_iteration") else None
+
+    async def start_over(self, state, survivors):
+        """Start a swarm from `state` on three new nodes, some of which have the volumes of `survivors`."""
+        self.store.restore([state], self.store.index)
+        self.machines.clear()
+        for _ in range(3):
+            await self.add_node()
+        for old, new in zip(survivors, self.machines, strict=False):
+            for machine in (old, new):
+                machine.volumes.directory.mkdir(exist_ok=True)
+            await new.swap("volumes", old.volumes.directory)
+        self.start_leader()
+        await asyncio.sleep(5)
+
     def swarm_file(self):
         return Backups(self.store, self.clock, self.rng, list).CreateBackup(CreateBackupRequest(), None)
 
@@ -46,18 +71,36 @@ class User:
     def __init__(self, world):
         self.world, self.rng, self.record = world, world.rng, world.promises
 
-    async def spend_month(self):
+    async def spend_month(self, with_jobs, bursts=_BURSTS):
         actions = [self.update, self.add_secret, self.reschedule, self.back_up, self.move, self.change_leader]
         actions += [self.change_volume, self.restore, self.restore]
         for name, mount in _MOUNTS.items():
             self.record.branches[name].append(Branch(name, []))
             await self.world.deploy_database(name, mount, "schedule=@hourly,keep-last=3")
             await self._settle(name)
-        for _ in range(_BURSTS):
-            self.world.clock.offset += self.rng.uniform(0.5, 1.5) * 30 * 86400 / _BURSTS
+        if with_jobs:
+            await self._create_jobs("daily", "0 0 * * *")
+        for _ in range(bursts):
+            self.world.clock.offset += self.rng.uniform(0.5, 1.5) * 30 * DAY / _BURSTS
             for _ in range(_ACTIONS_PER_BURST):
                 await asyncio.sleep(self.rng.choice([1, 1, 5, 15, 70]))
                 await self.rng.choice(actions)(self.rng.choice(list(_MOUNTS)))
+
+    async def pass_midnight(self):
+        """Return while jobs are active or have just completed."""
+        self.world.clock.offset += DAY - (self.world.clock.now() + 30) % DAY
+        await self._create_jobs("single")
+        await asyncio.sleep(self.rng.uniform(40, 100))
+
+    async def _create_jobs(self, prefix, cron=""):
+        for name, condition in (("once", RestartPolicy.CONDITION_NONE), ("again", RestartPolicy.CONDITION_ON_FAILURE)):
+            spec = self.world.job(f"{prefix}-{name}")
+            spec.task.restart.condition = condition
+            if cron:
+                spec.schedule.cron = cron
+            id = await self.world.create(spec)
+            if cron:
+                await self.world.change(id, lambda service: runs.plan_from(service, self.world.clock.now()))
 
     def _volume(self, name):
         return self.record.branches[name][-1].volume

@@ -1,4 +1,4 @@
-"""An independent record of what users did and programs wrote, against which the plan of a recovery is judged.
+"""An independent record of what users did and programs wrote, against which a recovery is judged.
 
 It knows nothing of lineages, epochs or timestamps. Every row is unique, so rows alone identify a volume's data.
 """
@@ -12,6 +12,7 @@ from tests.simulation.orchestration.rules import BrokenRule
 
 # Seconds. A recovery may lack the changes to the state of this last period.
 MAX_STATE_LOSS = 60.0
+DAY = 86400
 
 
 def now():
@@ -44,12 +45,22 @@ class Record:
         self.branches = defaultdict(list)
         # The time of each acknowledged change, and a test of whether a state has it.
         self.changes = []
+        # The rows that each service's last task found, and the programs of each job by the run that they served.
+        self.found, self.runs = {}, defaultdict(lambda: defaultdict(list))
+        self.is_lost = False
 
     def started(self, program):
         self.programs.append(program)
+        name = program.task.service_annotations.name
+        if name not in self.branches:
+            self.runs[name][program.started // DAY if name.startswith("daily") else 0].append(program)
+            return
         [mount] = program.task.spec.container.mounts
         data = program.machine.volumes.mountpoint(mount.source)
-        branches = self.branches[program.task.service_annotations.name]
+        self.found[name] = mount.source, rows_in(data)
+        if self.is_lost:
+            return
+        branches = self.branches[name]
         [*_, branch] = (one for one in branches if (one.volume, one.rows) == (mount.source, rows_in(data)))
         self._writers.append((program, data, branch))
         self._write(data, branch)
@@ -80,12 +91,17 @@ class Record:
             raise BrokenRule(f"the state lacks the changes of {loss:.0f} s")
         return loss
 
-    def check_data(self, service, volume, rows, backups, survivors):
+    def check_runs(self):
+        for name, runs in self.runs.items():
+            if name.endswith("once") and any(len(programs) > 1 for programs in runs.values()):
+                raise BrokenRule(f"an at-most-once run of {name} was repeated")
+
+    def check_data(self, service, volume, rows, backups, survivors, lost_at):
         """Judge the data that a service gets. `backups` and `survivors` are pairs of a volume's name and rows."""
         in_use = []
         proofs = [*backups, *(one for one in survivors if one[0] == volume)]
         for branch in reversed(self.branches[service]):
-            if now() - branch.given_up_at <= MAX_STATE_LOSS:
+            if lost_at - branch.given_up_at <= MAX_STATE_LOSS:
                 in_use.append(branch)
             # A decision of the last minute may be lost, unless data that was written after it has survived.
             if any(found[-1] in branch.written for _, found in proofs if found):

@@ -1,7 +1,7 @@
 """Recoveries from the loss of the managers and a random set of nodes, at random moments of a month (month.py).
 
 Each service gets the newest recoverable data that was in use, or the plan asks (record.py). Planning changes nothing,
-so the month goes on after each loss. Carrying out a plan is tested in tests/unit/manager/recovery and tests/cluster.
+so the month goes on after each loss. The last loss is real: a new swarm carries out the plan.
 """
 
 import asyncio
@@ -16,13 +16,19 @@ from random import Random
 import pytest
 
 from flota.base.restic.repository import Repository, choose
-from flota.cli.recovery import evidence, inventory
+from flota.cli.recovery import decisions, evidence, inventory, steps
 from flota.cli.recovery.backup_selection import choose_sources
 from flota.cli.recovery.catalog import Catalog
+from flota.manager.recovery import state as first_state
 from flota.manager.volumes.backups import in_place, state_digest
 from flota.manager.volumes.backups.series import planned
 from flota.rpc.backups import read_backup
-from flota.v1.backups_pb2 import BackupRepository
+from flota.v1.backups_pb2 import (
+    BackupRepository,
+    PlanRecoveryRequest,
+    RecoverVolumeRequest,
+    StartRecoveredServicesRequest,
+)
 from flota.v1.objects_pb2 import Node
 from flota.v1.recovery_pb2 import LostVolume
 from flota.worker.volumes.calls import all_described
@@ -32,7 +38,7 @@ from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.virtual_time import run
 from tests.simulation.volumes.month import User, World
-from tests.simulation.volumes.record import rows_in
+from tests.simulation.volumes.record import now, rows_in
 from tests.simulation.volumes.restic import Snapshot
 
 
@@ -46,13 +52,48 @@ class Losses:
             await asyncio.sleep(self.rng.expovariate(1 / 6))
             if self.world.restic.kept.get("swarm"):
                 with self.world.restic.without_delays():
-                    await self._recover(self.rng.sample(self.world.machines, self.rng.choice([0, 0, 1, 2])))
+                    await self._check_plan(self._survivors())
+
+    def _survivors(self):
+        return self.rng.sample(self.world.machines, self.rng.choice([0, 0, 1, 2]))
+
+    async def lose_and_recover(self):
+        world, record, machines, lost_at = self.world, self.world.promises, self._survivors(), now()
+        world.stop_leader()
+        # A worker would miss a cancellation that coincides with the end of its session.
+        await asyncio.sleep(0.5)
+        await asyncio.gather(*(one.lose_power() for one in world.machines))
+        record.is_lost, record.found = True, {}
+        remains = self._remains(machines)
+        data, recovery, catalog = await self._plan([])
+        recovery.began_at.FromSeconds(int(world.clock.now()))
+        await world.start_over(first_state.prepare_state(data, recovery, world.clock.now()), machines)
+        recovery = await self._carry_out(recovery, catalog)
+        await asyncio.sleep(30)
+        undecided = {id for one in recovery.volumes if not one.source for id in one.service_ids}
+        assert record.found.keys() == {name for name in record.branches if world.service_id(name) not in undecided}
+        for name, (volume, rows) in record.found.items():
+            record.check_data(name, volume, rows, *remains, lost_at)
+        assert record.runs["daily-once"]
+        record.check_runs()
+
+    async def _carry_out(self, recovery, catalog):
+        """Make the calls of `flota recover`, and leave its questions unanswered."""
+        calls, catalog.nodes = self.world.recoveries, list(self.world.store.nodes)
+        ids = {one.description.hostname: one.id for one in catalog.nodes}
+        pairs = {id: ids[name] for id, name in steps.node_mapping(recovery, [], list(ids)).items()}
+        recovery = await calls.PlanRecovery(PlanRecoveryRequest(replacements=pairs, nodes_joined=True), None)
+        recovery = await calls.PlanRecovery(PlanRecoveryRequest(choices=decisions.changes(recovery, catalog, {})), None)
+        for index, volume in enumerate(recovery.volumes):
+            if volume.source:
+                await calls.RecoverVolume(RecoverVolumeRequest(index=index), None)
+        return await calls.StartRecoveredServices(StartRecoveredServicesRequest(), None)
 
     async def _plan(self, machines):
         listed = {name: await snapshots(name) for name in self.world.restic.kept}
         file = self._stored("swarm", choose(listed.pop("swarm"), "").id).files["stdin"]
         backup, catalog = read_backup(io.BytesIO(file), "the backup"), Catalog()
-        state = inventory.State.parse(backup.snapshot(b""))
+        state = inventory.State.parse(data := backup.snapshot(b""))
         for name, found in listed.items():
             catalog.add("nas", name, found, state.cluster.id)
         recovery = evidence.plan_recovery(state, backup.header.created_at, catalog, {})
@@ -60,19 +101,22 @@ class Losses:
             Node(id=one.id, description={"volumes": all_described(Volumes(one.volumes.directory))}) for one in machines
         ]
         choose_sources(recovery, catalog, {})
-        return state, recovery
+        return data, recovery, catalog
 
     def _stored(self, volume, id):
         return next(one for one in self.world.restic.kept[volume] if one.id == id)
 
-    async def _recover(self, machines):
-        state, recovery = await self._plan(machines)
-        record = self.world.promises
-        self.state_losses.append(record.check_state(state))
+    def _remains(self, machines):
         backups = [(name, one.rows) for name, kept in self.world.restic.kept.items() for one in kept]
         on_disks = (data for one in machines for data in one.volumes.directory.glob("*/_data"))
-        survivors = [(data.parent.name.removesuffix(".copy"), usable_rows(data)) for data in on_disks]
-        for service in state.services.values():
+        return backups, [(data.parent.name.removesuffix(".copy"), usable_rows(data)) for data in on_disks]
+
+    async def _check_plan(self, machines):
+        data, recovery, _ = await self._plan(machines)
+        state, record = inventory.State.parse(data), self.world.promises
+        self.state_losses.append(record.check_state(state))
+        backups, survivors = self._remains(machines)
+        for service in (one for one in state.services.values() if one.spec.task.container.mounts):
             [mount] = service.spec.task.container.mounts
             unplanned = LostVolume(source=LostVolume.SOURCE_EMPTY)
             volume = next((one for one in recovery.volumes if one.volume.name == mount.source), unplanned)
@@ -81,7 +125,9 @@ class Losses:
                 continue
             self.sources[LostVolume.Source.Name(volume.source) if volume.source else "asks"] += 1
             if volume.source:
-                record.check_data(service.spec.annotations.name, mount.source, self._rows(volume), backups, survivors)
+                record.check_data(
+                    service.spec.annotations.name, mount.source, self._rows(volume), backups, survivors, now()
+                )
 
     def _rows(self, volume):
         name = volume.volume.name
@@ -106,11 +152,16 @@ async def snapshots(name):
     return await Repository(BackupRepository(url="/nas", volume=name * (name != "swarm"), password=b"x")).snapshots()
 
 
-async def month(seed):
+async def month(seed, only_plans=False, **options):
     async with World(seed).alive() as world:
         losses = Losses(world)
-        world.spawn(losses.strike_at_random())
-        await User(world).spend_month()
+        strikes = world.spawn(losses.strike_at_random())
+        await User(world).spend_month(with_jobs=not only_plans, **options)
+        if not only_plans:
+            await User(world).pass_midnight()
+            strikes.cancel()
+            async with asyncio.timeout(300):
+                await losses.lose_and_recover()
         return losses
 
 
@@ -128,6 +179,7 @@ def _nothing(*_):
 
 # Name → the first seed to try, words of the expected error, and the functions that do nothing.
 BUGS = {
+    "RepeatsRuns": (0, "was repeated", [(first_state, "end_interrupted_runs")]),
     "ServicesAreNoChange": (1, "lacks the changes", [(state_digest, "_of_service")]),
     "IgnoresLaterBackups": (2, "given up", [(evidence, "_conflicts")]),
     "IgnoresSurvivors": (0, "older data", [(Catalog, "survivors")]),
@@ -143,7 +195,7 @@ def test_a_month_finds_the_bug(bug, monkeypatch):
     for seed in range(first, first + 20):
         found = ""
         try:
-            run(month(seed))
+            run(month(seed, bursts=0) if bug == "RepeatsRuns" else month(seed, only_plans=True))
         except* BrokenRule as errors:
             found = str(errors.exceptions[0])
         if words in found:

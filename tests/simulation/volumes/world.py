@@ -215,6 +215,8 @@ class Calls(NodeCalls):
         self._world = world
 
     async def call(self, node_id, method, requests):
+        if all(one.id != node_id for one in self._world.machines):
+            raise Unavailable("the node is not in the swarm")
         machine, loop = self._world.machine(node_id), asyncio.get_running_loop()
         if not machine.is_reachable:
             await asyncio.sleep(self._world.rng.uniform(0, _BROKEN_AFTER))
