@@ -23,7 +23,8 @@ SHORTENED = {
     "flota.manager.problems.rules.stalls": {"STALL_TIMEOUT": 30.0},
     "flota.manager.controllers.features": {"WAY_BACK": 1.0},
     # The rows of a lab cause more messages, and longer ones, than a notifier's limits allow.
-    "flota.manager.controllers.notifications.outbox": {"PERIOD": 1.0, "_MAX_LINES": 200},
+    # Each message costs a CPU second, so a shorter period would starve the rows that run restic.
+    "flota.manager.controllers.notifications.outbox": {"PERIOD": 8.0, "_MAX_LINES": 200},
     "flota.manager.controllers.notifications.decide": {"_MAX_CONSEQUENCE_LENGTH": 300},
 }
 # A code's grace period or delay is shortened if it is longer than _MAX_WAIT.
