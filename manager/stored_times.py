@@ -56,7 +56,7 @@ DISPLAY = frozenset({
     "Node.obsolete_copies", "NodeUsage.measured_at", "ScheduleStatus.succeeded_at", "Service.asleep_since",
     "Service.rebalance_asked", "ServiceRevision.since", "Task.running_since_on_node", "TaskStatus.timestamp",
     "User.created_at", "User.renewed_at", "Volume.created_at", "VolumeLineage.created_at", "Rollout.succeeded_at",
-    "Recovery.finished_at",
+    "Recovery.finished_at", "LostVolume.synced_at",
 })  # fmt: skip
 # The kinds whose Meta is clamped too, because waits count from it.
 _TIMED_BY_META = (Task, Notifier, StackRun, StackBatch)

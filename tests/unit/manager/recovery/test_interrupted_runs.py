@@ -8,7 +8,7 @@ from flota.v1.control_pb2 import RunServiceRequest
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.task_states import RELEASE_SLOT
 from flota.v1.types_pb2 import RestartPolicy, TaskState
-from tests.unit.manager.recovery.test_recovery import in_virtual_time
+from tests.unit.manager.recovery.swarm import in_virtual_time
 
 
 async def create_jobs(swarm, **fields):

@@ -6,7 +6,7 @@ import pytest
 
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.backups_pb2 import PlanRecoveryRequest
-from tests.unit.manager.recovery.test_recovery import in_virtual_time
+from tests.unit.manager.recovery.swarm import in_virtual_time
 
 GB = 1 << 30
 LARGE = {"replicated": {"replicas": 1}, "task": {"resources": {"reservations": {"memory_bytes": 10 * GB}}}}
