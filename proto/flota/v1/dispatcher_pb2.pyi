@@ -519,6 +519,7 @@ class NetworkService(_message.Message):
     STACK_FIELD_NUMBER: _builtins.int
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
     NAME_CLAIMS_FIELD_NUMBER: _builtins.int
+    SINGLE_REPLICA_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     service_id: _builtins.str
     service_name: _builtins.str
@@ -535,6 +536,8 @@ class NetworkService(_message.Message):
     """The service's tasks cannot filter packets, so an unanswered data path probe means packet loss. Unset before 0.3.0."""
     stack: _builtins.str
     """As in NetworkPeer."""
+    single_replica: _builtins.bool
+    """The service has at most one replica, which therefore resolves the service's names to itself. Unset before 0.4.0."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -589,10 +592,11 @@ class NetworkService(_message.Message):
         stack: _builtins.str = ...,
         allow_from: _abc.Iterable[_builtins.str] | None = ...,
         name_claims: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        single_replica: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sleep_after", b"sleep_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "answers_probes", b"answers_probes", "balance", b"balance", "canary_percent", b"canary_percent", "measured", b"measured", "mode", b"mode", "name_claims", b"name_claims", "network_id", b"network_id", "ports", b"ports", "routed_ports", b"routed_ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "sleep_after", b"sleep_after", "stack", b"stack", "trusted_proxies", b"trusted_proxies", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "answers_probes", b"answers_probes", "balance", b"balance", "canary_percent", b"canary_percent", "measured", b"measured", "mode", b"mode", "name_claims", b"name_claims", "network_id", b"network_id", "ports", b"ports", "routed_ports", b"routed_ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "single_replica", b"single_replica", "sleep_after", b"sleep_after", "stack", b"stack", "trusted_proxies", b"trusted_proxies", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

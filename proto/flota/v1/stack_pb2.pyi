@@ -678,6 +678,7 @@ class StackChange(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     OBJECT_ID_FIELD_NUMBER: _builtins.int
     GOES_BACK_FIELD_NUMBER: _builtins.int
+    HAS_RUN_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
     NETWORK_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
@@ -701,6 +702,8 @@ class StackChange(_message.Message):
     """The existing object of an update or a removal."""
     goes_back: _builtins.bool
     """The change is part of a rollback, so it skips the release command and the canary."""
+    has_run: _builtins.bool
+    """With `goes_back`: the revision was deployed completely, so its jobs and release commands have run."""
     revision: _builtins.bytes
     """A compressed StackRevision without number, time and summary."""
     message: _builtins.str
@@ -745,6 +748,7 @@ class StackChange(_message.Message):
         name: _builtins.str = ...,
         object_id: _builtins.str = ...,
         goes_back: _builtins.bool = ...,
+        has_run: _builtins.bool = ...,
         service: _specs_pb2.ServiceSpec | None = ...,
         network: _specs_pb2.NetworkSpec | None = ...,
         secret: _specs_pb2.SecretSpec | None = ...,
@@ -764,7 +768,7 @@ class StackChange(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content", b"content", "fields", b"fields", "network", b"network", "revision", b"revision", "secret", b"secret", "service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "barrier", b"barrier", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "fields", b"fields", "goes_back", b"goes_back", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "name", b"name", "network", b"network", "object_id", b"object_id", "planned_version", b"planned_version", "proofs", b"proofs", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "service_names", b"service_names", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "barrier", b"barrier", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "fields", b"fields", "goes_back", b"goes_back", "has_run", b"has_run", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "name", b"name", "network", b"network", "object_id", b"object_id", "planned_version", b"planned_version", "proofs", b"proofs", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "service_names", b"service_names", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["service", "network", "secret", "config", "revision"]  # noqa: Y015
     _WhichOneofArgType_content: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
