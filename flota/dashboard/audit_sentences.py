@@ -50,7 +50,7 @@ _PHRASES = {
 _REGULAR = """
 abort acknowledge accept attach back connect create deploy export follow import invite load move pause promote prune
 pull push rebalance reboot recover remove rename renew restore resume roll save signal start suspend sync test unfollow
-update forward purge upload
+update finish forward purge upload
 """
 _PAST = {verb: f"{verb.removesuffix('e')}ed" for verb in _REGULAR.split()} | {
     "begin": "began",
