@@ -24,10 +24,13 @@ def test_replicas_keep_their_addresses(swarm: Swarm) -> None:
     def replaced(before: dict[int, tuple[str, str, str]], *slots: int) -> None:
         """Wait until the slots have new tasks, and check that the addresses are unchanged."""
         ids = {task for task, *_ in before.values()}
-        wait_until(
-            lambda: len(running()) == 2 and all(running()[slot][0] not in ids for slot in slots), "others run", 90
-        )
-        assert {slot: here[2] for slot, here in running().items()} == {slot: here[2] for slot, here in before.items()}
+
+        def addresses() -> dict[int, str]:
+            now = running()
+            is_replaced = len(now) == 2 and all(now[slot][0] not in ids for slot in slots)
+            return {slot: here[2] for slot, here in now.items() if is_replaced}
+
+        assert wait_until(addresses, "others run", 90) == {slot: here[2] for slot, here in before.items()}
 
     option = "name=kept,driver-opt=stable-address=true"
     what = ("--replicas", "2", "--network", option, "--update-parallelism", "0", "--restart-delay", "0s")
@@ -45,7 +48,7 @@ def test_replicas_keep_their_addresses(swarm: Swarm) -> None:
     third = running()
     name = next(name for name, node in swarm.nodes().items() if node.id == third[2][1])
     m1.flota("node", "update", "--availability", "drain", name)
-    replaced(third, 2)
+    replaced(third, *(slot for slot, here in third.items() if here[1] == third[2][1]))
     assert running()[2][1] != third[2][1]
     m1.flota("service", "scale", "--detach", "db=0")
     wait_until(lambda: not running(), "none runs", 60)

@@ -23,6 +23,7 @@ from flota.specs.syntax.traefik import routes_of_labels
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Cluster, Config, Service
 from flota.v1.reverse_proxy import MIDDLEWARES, PURPOSE
+from tests.addresses import free_address
 from tests.certificates import certificate_for
 
 # The TLS server name of all requests, whatever their hosts are.
@@ -182,12 +183,12 @@ class Visitor:
         self._connections.clear()
 
 
+def free_port() -> int:
+    return int(free_address().rpartition(":")[2])
+
+
 def free_ports(count: int) -> list[int]:
-    probes = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [probe.getsockname()[1] for probe in probes]
-    for probe in probes:
-        probe.close()
-    return ports
+    return [free_port() for _ in range(count)]
 
 
 class ReverseProxy(Visitor):
@@ -224,8 +225,3 @@ class ReverseProxy(Visitor):
             process.kill()
             process.wait()
         self._runner.close()
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])

@@ -95,12 +95,13 @@ async def test_a_watchdog_thaws_and_kills_without_the_worker(world, runtime):
 
 
 async def test_a_step_is_killed_with_the_lease_of_its_task_without_the_worker(world, runtime):
-    task, step = world.container("sleep", "1000"), world.container("sleep", "1000")
+    task, step = world.container("sleep", "1000"), world.container("sh", "-c", "echo started; exec sleep 1000")
     step.task.id = task.id + STEP_SUFFIX
     await runtime.create(task)
     await runtime.watchdogs.lease(task.id, runtime.watchdogs.now() + 600)
     running = asyncio.create_task(run_steps(task.id, [step], runtime))
-    await eventually(lambda: runtime.runs(step.id))
+    # The container exists before it has the lease, but its program starts only afterwards.
+    await eventually(lambda: runtime.runs(step.id) and b"started" in runtime.log_file(step.id).read_bytes())
     with closing(os.fdopen(runtime.watchdogs._pidfd_of(step.id))) as process:
         await runtime.watchdogs.lease(task.id, runtime.watchdogs.now())
         # Blocking the event loop simulates a dead worker.

@@ -48,7 +48,7 @@ def _requests(name: str, fields: Sequence[str], tasks: Sequence[Task]) -> list[d
             for source in (False, True)
         ],
         "PlanStack": [{"name": stack, "input": {"revision": 1}} for stack in _stacks(tasks)],
-        "Top": [{"task": task.id, "ps_arguments": PS_ARGUMENTS} for task in tasks],
+        "Top": [{"task": task.id, "ps_arguments": arguments} for task in tasks for arguments in ((), PS_ARGUMENTS)],
     }
     return special.get(name) or [{field: id} for field in ids if field in fields for id in ids[field]] or [{}]
 

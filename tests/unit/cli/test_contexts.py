@@ -4,7 +4,6 @@ import asyncio
 import datetime
 import errno
 import re
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -35,6 +34,7 @@ from flota.v1.control_pb2 import GetClusterRequest, GetClusterResponse, ListNetw
 from flota.v1.specs_pb2 import CaConfig
 from flota.v1.types_pb2 import NodeRole, TaskState
 from flota.v1.users_pb2 import RenewCertificateRequest
+from tests.addresses import free_address
 from tests.unit.cli.conftest import Flota, Ran
 from tests.unit.cli.daemon import Daemon
 
@@ -43,11 +43,6 @@ DAY = datetime.timedelta(days=1)
 
 def now():
     return datetime.datetime.now(datetime.UTC)
-
-
-def free_address():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
 @dataclass

@@ -45,8 +45,9 @@ def test_the_flags_are_passed_to_the_node_process(flota: Flota, monkeypatch: pyt
 )
 def test_a_refusal_is_one_line(flags: list[str], line: str, tmp_path: Path) -> None:
     flota = Path(sys.executable).with_name("flota")
+    state = [] if "--state-dir" in flags else ["--state-dir", "state"]
     done = subprocess.run(
-        [flota, "daemon", "--state-dir", "state", "--run-dir", "run", *flags],
+        [flota, "daemon", *state, "--run-dir", "run", *flags],
         capture_output=True, text=True, cwd=tmp_path, timeout=60,
     )  # fmt: skip
     assert done.returncode != 0

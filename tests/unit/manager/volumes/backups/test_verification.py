@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from flota.cli.recovery.catalog import Catalog
+from flota.cli.recovery.catalog import Catalog, Found
+from flota.cli.recovery.evidence import failed_tests
 from flota.cli.recovery.inventory import State
-from flota.cli.recovery.plan import _gaps
 from flota.manager.volumes.backups import verification
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.backups_pb2 import BackupLocation, BackupSnapshot, BackupStatus, VerifyRequest
@@ -81,5 +81,6 @@ async def test_a_result_belongs_to_its_backup_and_reaches_the_retention(swarm):
     states = [BackupSnapshot.TestState.Name(one.test_state).removeprefix("TEST_STATE_") for one in listed]
     assert (states, await swarm.problems()) == (["UNTESTED", "PASSED", "FAILED"], ["backup-restore-failed"])
     state = State.parse(b"".join(swarm.store.snapshot()()))
-    [warning] = _gaps(state, Recovery(volumes=[{"snapshot_id": one.id} for one in listed]), Catalog())
+    recovery = Recovery(volumes=[{"volume": {"name": "data"}, "snapshot_id": one.id} for one in listed])
+    [warning] = failed_tests(state, recovery, Catalog({"data": [Found("nas", one) for one in listed]}))
     assert warning.startswith("backup corrupt ")
