@@ -84,6 +84,7 @@ nav:
       - Workloads:
           - reference/services.md
           - reference/memory.md
+          - reference/host.md
           - reference/compose.md
           - reference/releases.md
           - reference/stack-releases.md

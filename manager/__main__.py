@@ -13,7 +13,7 @@ from typing import Any
 import structlog
 from google.protobuf import json_format
 
-from flota.base import child, priority
+from flota.base import child, memory_budgets, priority
 from flota.base.background import essential, lasting, reason
 from flota.base.logging import configure
 from flota.base.own_memory import disable_core_dumps, shorten_garbage_collection
@@ -46,6 +46,7 @@ def main() -> int:
         return child.failed(f"this is no configuration of a manager: {error}")
     configure("manager", config.hostname)
     disable_core_dumps()
+    memory_budgets.enable(config.cgroup_parent)
     with asyncio.Runner(loop_factory=DrainingLoop) as runner:
         return runner.run(_serve(config))
 

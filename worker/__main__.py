@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack
 
 from google.protobuf import json_format
 
-from flota.base import child
+from flota.base import child, memory_budgets
 from flota.base.background import cancel, lasting
 from flota.base.logging import configure
 from flota.base.own_memory import disable_core_dumps
@@ -56,6 +56,7 @@ async def _serve() -> int:
                 return 0
             configure("worker", config.hostname)
             disable_core_dumps()
+            memory_budgets.enable(config.cgroup_parent)
             worker = Worker(config)
             await worker.start(stack)
             child.serve_metrics(config.metrics_address, stack)

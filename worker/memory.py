@@ -11,12 +11,12 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
+from flota.base.memory_budgets import total_memory
 from flota.specs.node_memory import system_reserve
 from flota.specs.syntax.units import format_size
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import task_name
-from flota.worker.agent.description import total_memory
-from flota.worker.runtime import oom_order
+from flota.worker.runtime import limits, oom_order
 from flota.worker.runtime.memory_groups import MemoryGroups
 
 _log = structlog.get_logger("memory")
@@ -50,7 +50,9 @@ class MemoryGuard:
         self._rank(tasks)
         total = total_memory()
         limit = total - system_reserve(total, is_manager=is_manager)
-        was_limited, self._is_limited = self._is_limited, self._groups.limit_all(limit)
+        swap = sum(limits.own_swap(task.spec.resources, most=limit) for task in tasks)
+        was_limited = self._is_limited
+        self._is_limited = self._groups.limit_all(limit) and self._groups.limit_swap(limit, swap)
         if was_limited and not self._is_limited:
             _log.warning("containers use the system's reserve, and are limited once they use less", limit=limit)
         self._groups.protect_all(min(limit, sum(map(_reserved, tasks))))

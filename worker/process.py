@@ -17,7 +17,7 @@ from typing import Any
 
 import structlog
 
-from flota.base import conditions
+from flota.base import conditions, memory_budgets
 from flota.base.background import cancel, essential, lasting
 from flota.overlay import Network
 from flota.overlay.diagnostics.node_checks import NetworkChecks
@@ -69,6 +69,7 @@ from flota.worker.disk.usage_scan import Survey
 from flota.worker.engine_events import RecordEvent
 from flota.worker.engine_metrics import EngineMetrics
 from flota.worker.handover import TIMEOUT, Handover
+from flota.worker.host_checks import HostChecks
 from flota.worker.images.calls import ImageCalls
 from flota.worker.images.garbage_collection import needs_unknown, no_needs
 from flota.worker.images.gc_policy import Rules
@@ -81,6 +82,7 @@ from flota.worker.logs.retention import Origin
 from flota.worker.memory import MemoryGuard
 from flota.worker.restore_tests.calls import RestoreTestServicer
 from flota.worker.runtime.container import Phase
+from flota.worker.runtime.helper_groups import HelperGroups
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.saved_networks import SavedNetworks
 from flota.worker.standalone.bridges import Bridges
@@ -184,11 +186,13 @@ class Worker:
         rules = Rules(config.image_max_age_seconds, config.image_disk_high, config.image_disk_low)
         self._images = ImageStore(state / "images", insecure_registries=config.insecure_registries, rules=rules)
         self._images.ask_for_needs(needs_unknown)
+        cgroup_parent = config.cgroup_parent or "/flota"
+        self._helpers = HelperGroups(memory_budgets.directory(cgroup_parent))
         self._runtime = Runtime(
             run_directory=run,
             state_directory=state,
             layers_directory=self._images.layers_directory,
-            cgroup_parent=config.cgroup_parent or "/flota",
+            cgroup_parent=cgroup_parent,
             users=config.users if config.HasField("users") else None,
         )
         self._description = describe(config, None)
@@ -243,6 +247,10 @@ class Worker:
         stack.push_async_callback(self._images.stop)
         await self._runtime.start()
         stack.push_async_callback(self._runtime.stop)
+        stack.callback(self._helpers.close)
+        host = HostChecks(self._runtime, self._helpers)
+        await host.check()
+        stack.push_async_callback(cancel, asyncio.create_task(lasting(host.run, "checks of the host")))
         await self._network.start()
         stack.push_async_callback(self._network.stop)
         await self._adopt(stack)

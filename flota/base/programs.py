@@ -21,6 +21,7 @@ from typing import IO, Any
 from flota.base import priority
 from flota.base.background import cancel, to_the_end
 from flota.base.blocking_programs import Result
+from flota.base.memory_budgets import PROGRAMS, Budget, within
 
 __all__ = ["DEVNULL", "PIPE", "STDOUT", "Child", "Result", "TooMuchOutput", "readable", "run", "spawn", "writable"]
 
@@ -122,7 +123,7 @@ class Child:
     """A running program. Its owner must `aclose` it; `spawn` does that, and adds a timeout.
 
     With `own_group` the program leads a new session. Without it, the program's own children are never killed.
-    Raises OSError if the program cannot be started.
+    `budget` limits its memory. Raises OSError if the program cannot be started.
     """
 
     def __init__(
@@ -136,11 +137,12 @@ class Child:
         cwd: Path | None = None,
         pass_fds: Sequence[int] = (),
         own_group: bool = True,
+        budget: Budget | None = PROGRAMS,
     ) -> None:
         self._own_group = own_group
         self._process = process = subprocess.Popen(
-            command, stdin=stdin, stdout=stdout, stderr=stderr, env=env, cwd=cwd, pass_fds=pass_fds,
-            start_new_session=own_group, bufsize=0,
+            within(budget, command, env), stdin=stdin, stdout=stdout, stderr=stderr, env=env, cwd=cwd,
+            pass_fds=pass_fds, start_new_session=own_group, bufsize=0,
         )  # fmt: skip
         self.pid = process.pid
         priority.reset_child(self.pid, leads_group=own_group)

@@ -82,6 +82,7 @@ def manager_config(
         advertise_address=advertised(record),
         metrics_address=options.manager_metrics,
         credential_helpers=options.credential_helpers,
+        cgroup_parent=options.cgroup_parent,
     )
     if bootstrap is not None:
         config.init.CopyFrom(bootstrap.request)

@@ -103,6 +103,7 @@ class Dashboard:
             try:
                 await asyncio.to_thread(self._write_files)
                 process = await ChildProcess.start("dashboard", [*self._argv, f"--listen={self._host}:{wanted.port}"])
+                process.make_expendable()
                 try:
                     await process.configure(b"")
                     _log.info("serving the dashboard", port=wanted.port)

@@ -97,6 +97,7 @@ class Gateway:
             try:
                 argv = [*self._argv, *(f"--name={name}" for name in self._names())]
                 process = await ChildProcess.start("Docker API", argv, [one.fileno() for one in self._sockets])
+                process.make_expendable()
                 try:
                     self._process = process
                     await process.configure(b"")

@@ -16,6 +16,7 @@ from typing import Protocol
 
 import structlog
 
+from flota.base import memory_budgets
 from flota.base.background import cancel
 from flota.base.own_memory import ARENAS, TRIM_THRESHOLD
 from flota.rpc.errors import FailedPrecondition
@@ -24,6 +25,7 @@ _log = structlog.get_logger("child")
 # Seconds from closing a child's input to SIGTERM, and from SIGTERM to SIGKILL.
 _TIMEOUT = 8.0
 MAX_LINE = 1 << 20
+_EXPENDABLE_SCORE = 500
 # Seconds to wait for the last output of a process that has ended.
 _OUTPUT_LIMIT = 1.0
 # Gives all children the malloc settings that `limit_heap` applies to the daemon.
@@ -104,6 +106,10 @@ class ChildProcess:
     def alive(self) -> bool:
         """Whether the process is still running."""
         return self._process.returncode is None and not self._listening.done()
+
+    def make_expendable(self) -> None:
+        """Have the kernel kill this child before the daemon. It stays in the unit's group, to log to its journal."""
+        memory_budgets.set_oom_score(self.pid, _EXPENDABLE_SCORE)
 
     async def configure(self, line: bytes) -> None:
         """Send a configuration line, and wait until the child is ready. Raises ChildFailed."""

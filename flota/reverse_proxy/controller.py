@@ -160,7 +160,7 @@ class ReverseProxy:
 
     async def check_proxy(self) -> None:
         """Report an HAProxy that runs but does not answer. Runs until cancelled."""
-        await check_proxy(self._network.inside, self._serving_process)
+        await check_proxy(self._network.inside, self._proxy.directory / "admin", self._serving_process)
 
     async def check_routes(self) -> None:
         """Report routes whose requests mostly fail. Runs until cancelled."""

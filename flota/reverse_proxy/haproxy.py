@@ -3,7 +3,7 @@
 A new process takes over the listening sockets from its predecessor (`-x`). The old process exits when its connections
 have closed, and gets task changes until then (draining_process.py). Processes outlive the worker, as containers do. The
 next worker adopts the newest process if its configuration (in the file `running`) is the desired one, and replaces it
-otherwise.
+otherwise. A process is also replaced after an update of HAProxy or its libraries.
 """
 
 import asyncio
@@ -23,8 +23,10 @@ from pathlib import Path
 
 import structlog
 
-from flota.base import blocking_programs, conditions
+from flota.base import blocking_programs, conditions, file_versions
 from flota.base.conditions import RETRY_TTL, Code
+from flota.base.memory_budgets import PROXY, set_oom_score, within
+from flota.reverse_proxy import capacity
 from flota.reverse_proxy.access_log import AccessLog
 from flota.reverse_proxy.admin import HAProxyError, ask, process_id, run_command
 from flota.reverse_proxy.configuration import Configuration
@@ -39,6 +41,11 @@ MISSING = "haproxy is not installed: apt-get install haproxy"
 # Timeout of a start, which takes some hundredths of a second.
 _LIMIT = 20.0
 _CHECK_SECONDS = 0.01
+# Seconds between checks whether HAProxy has been updated.
+_UPDATE_INTERVAL = 10.0
+_UPDATE = "the update of HAProxy"
+# At the proxy's memory limit, the kernel kills replaced processes before the current one.
+_REPLACED_OOM_SCORE = 900
 # This path appears in the password checker's command line, so that a restarted worker can find the process.
 _CHECKER = "password-checker"
 
@@ -86,7 +93,8 @@ class Proxy:
         # The servers of the current process, and the replaced processes that still receive server updates.
         self._servers = Servers(self._ask, {})
         self._replaced: list[ReplacedProcess] = []
-        self._remembered, self._program = "", 0
+        self._remembered, self._program = "", ""
+        self._next_update_check = 0.0
         self._checker: subprocess.Popen[bytes] | AdoptedProcess | None = None
 
     @property
@@ -115,7 +123,7 @@ class Proxy:
         with suppress(ValueError, KeyError, FileNotFoundError, HAProxyError):
             running = json.loads(self._state_file.read_text())
             earlier = AdoptedProcess(running["pid"], self.directory / "haproxy.cfg")
-            if (running["digest"], running["program"]) != (wanted.digest, _version(installed())):
+            if (running["digest"], running["program"]) != (wanted.digest, file_versions.version(installed())):
                 return
             if await process_id(self._admin) != earlier.pid:
                 return
@@ -149,10 +157,11 @@ class Proxy:
         If a new process fails to start, the running ones still get the task changes.
         """
         await self._reconcile_checker(wanted.checks_passwords)
+        await self._use_updated_program()
         if self.alive and wanted is self._current and not self._replaced:
             return
         current, self._current = self._current if self.alive else None, None
-        servers = {(backend, one): words for backend, all in wanted.servers.items() for one, words in all.items()}
+        servers = _servers_of(wanted)
         try:
             commands = additions(current, wanted, self.directory) if current is not None else None
             if commands is None or any(self._servers.known.get(one, words) != words for one, words in servers.items()):
@@ -166,6 +175,24 @@ class Proxy:
                 await self._update_replaced(replaced, servers)
         self._current = wanted
         self._save_state(wanted)
+
+    async def _use_updated_program(self) -> None:
+        """Replace a process whose program or libraries were updated. It keeps serving if the new one does not start."""
+        now, current = asyncio.get_running_loop().time(), self._current
+        if now < self._next_update_check or current is None or not self.alive:
+            return
+        self._next_update_check, serving = now + _UPDATE_INTERVAL, self._processes[-1]
+        if file_versions.version(installed()) != self._program or file_versions.uses_replaced_library(serving.pid):
+            _log.info("starting a new haproxy", reason="its program or a library was updated")
+            try:
+                await self._start(current)
+            except (HAProxyError, OSError) as error:
+                self._processes.sort(key=lambda one: one is serving)
+                conditions.report(Code.COMPONENT_FAILING, _UPDATE, str(error), ttl=RETRY_TTL)
+                return
+            self._servers = Servers(self._ask, _servers_of(current))
+            self._save_state(current)
+        conditions.clear(Code.COMPONENT_FAILING, _UPDATE)
 
     async def _add(self, commands: list[Command]) -> bool:
         """Run the commands on the newest process. Return False if it refuses one, such as an oversized certificate."""
@@ -270,7 +297,7 @@ class Proxy:
         if program is None:
             raise HAProxyError(MISSING)
         _write(wanted, self.directory)
-        command = [program, "-db", "-f", str(self.directory / "haproxy.cfg")]
+        command = [program, "-db", "-n", str(capacity.max_connections()), "-f", str(self.directory / "haproxy.cfg")]
         answering = await _answering(self._admin)
         command += ["-x", str(self._admin)] if answering else []
         replaced: ReplacedProcess | None = None
@@ -278,7 +305,8 @@ class Proxy:
             with suppress(HAProxyError):
                 replaced = await ReplacedProcess.open(self._admin.resolve())
         managed = {one.pid for one in (*self._replaced, *([replaced] if replaced else []))}
-        if others := [pid for pid in _processes_with(self.directory / "haproxy.cfg") if pid not in managed]:
+        earlier = _processes_with(self.directory / "haproxy.cfg")
+        if others := [pid for pid in earlier if pid not in managed]:
             command += ["-sf", *map(str, others)]
         try:
             await self._run(program, command)
@@ -288,6 +316,16 @@ class Proxy:
             raise
         if replaced:
             await self._drain(replaced)
+        self._bound_replaced(earlier)
+
+    def _bound_replaced(self, pids: list[int]) -> None:
+        """Kill the oldest replaced processes if there are too many. This includes those that do not answer."""
+        for count, pid in enumerate(sorted(pids, key=_start_order, reverse=True), 1):
+            if count > capacity.max_replaced():
+                _log.warning("too many replaced haproxy processes: closing the connections of the oldest", pid=pid)
+                self._signal(pid, signal.SIGKILL)
+            elif _runs_with(Path("/proc", str(pid)), self.directory / "haproxy.cfg"):
+                set_oom_score(pid, _REPLACED_OOM_SCORE)
 
     async def _drain(self, replaced: ReplacedProcess) -> None:
         """Stop a replaced process from accepting connections. It still gets server changes."""
@@ -302,9 +340,9 @@ class Proxy:
         said = self.directory / "said"
         # Each process gets its own admin socket. With the same name, both processes would listen on one socket.
         admin = self.directory / f"admin{self._next}"
+        version = file_versions.version(program)
         process = await self._inside(lambda: _run(command, said, self._access_log, self._next))
         self._processes.append(process)
-        self._program = _version(program)
         try:
             async with asyncio.timeout(_LIMIT):
                 while await _answering(admin) != process.pid:
@@ -319,6 +357,7 @@ class Proxy:
         (link := self.directory / "newest").unlink(missing_ok=True)
         link.symlink_to(admin.name)
         link.rename(self._admin)
+        self._program = version
 
     @property
     def _next(self) -> str:
@@ -334,7 +373,7 @@ async def refusal(wanted: Configuration, directory: Path) -> str:
     if program is None:
         return MISSING
     await asyncio.to_thread(_write, wanted, directory)
-    command = [program, "-c", "-f", str(directory / "haproxy.cfg")]
+    command = within(PROXY, [program, "-c", "-f", str(directory / "haproxy.cfg")])
     # HAProxy 3.0 misreads a line that names a variable which is not set.
     env = os.environ | {"FLOTA_PROCESS": ".0"}
     try:
@@ -345,6 +384,10 @@ async def refusal(wanted: Configuration, directory: Path) -> str:
         shutil.rmtree(directory, ignore_errors=True)
     where = rf"(config : )?(parsing )?\[?{re.escape(str(directory))}/(haproxy.cfg:\d+\]\s*:?\s*)?"
     return re.sub(where, "", _first_alert(done.errors))[:200] if done.code else ""
+
+
+def _servers_of(wanted: Configuration) -> dict[tuple[str, str], str]:
+    return {(backend, one): words for backend, all in wanted.servers.items() for one, words in all.items()}
 
 
 def _write(wanted: Configuration, directory: Path) -> None:
@@ -381,7 +424,7 @@ def start_checker(directory: Path) -> "subprocess.Popen[bytes]":
         listener.bind(f"\0{checker_socket(directory)}".ljust(108, "\0"))
         listener.listen(socket.SOMAXCONN)
         return subprocess.Popen(
-            [sys.executable, "-m", "flota.reverse_proxy.password_checker", str(directory / _CHECKER)],
+            within(PROXY, [sys.executable, "-m", "flota.reverse_proxy.password_checker", str(directory / _CHECKER)]),
             stdin=listener.fileno(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True,
             cwd="/", env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
         )  # fmt: skip
@@ -409,15 +452,17 @@ def _runs_with(process: Path, configuration: Path) -> bool:
     return False
 
 
-def _version(program: str | None) -> int:
-    """Return a value that changes when the binary is replaced."""
-    return os.stat(program).st_mtime_ns if program is not None else 0
+def _start_order(pid: int) -> tuple[int, int]:
+    """A sort key for processes, the oldest first (proc(5): field 22 of stat). Process ids alone wrap around."""
+    with suppress(OSError):
+        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]), pid
+    return 0, pid
 
 
 def _run(command: list[str], said: Path, access_log: AccessLog, name: str) -> "subprocess.Popen[bytes]":
     with open(said, "wb") as output, open(access_log.open(), "wb") as log:
         return subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=log, stderr=output, start_new_session=True,
+            within(PROXY, command), stdin=subprocess.DEVNULL, stdout=log, stderr=output, start_new_session=True,
             env=os.environ | {"FLOTA_PROCESS": name},
         )  # fmt: skip
 

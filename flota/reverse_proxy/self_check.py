@@ -1,4 +1,4 @@
-"""Checks that HAProxy answers requests, and reports a process that hangs as a node condition.
+"""Checks that HAProxy answers requests, and reports a process that hangs or is full as a node condition.
 
 HAProxy answers the request itself (frontends.py), so no route counts it and no service wakes. The request starts in
 HAProxy's namespace, where no published port can divert it. overlay/data_path probes the paths to and from that
@@ -6,32 +6,51 @@ namespace.
 """
 
 import asyncio
+import re
 import socket
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 
 from flota.base import conditions
 from flota.base.conditions import Code
+from flota.reverse_proxy.admin import HAProxyError, ask
 from flota.reverse_proxy.frontends import PROBE_HOST, PROBE_SOURCE
 from flota.reverse_proxy.wake_probe import MakeSocket
 
 # The interval between requests, and their timeout, in seconds.
 INTERVAL, _TIMEOUT = 10.0, 5.0
+_FULL = 0.95
 _REQUEST = f"GET / HTTP/1.1\r\nHost: {PROBE_HOST}\r\nConnection: close\r\n\r\n".encode()
 
 
-async def check_proxy(inside: MakeSocket, process_id: Callable[[], int]) -> None:
+async def check_proxy(inside: MakeSocket, admin: Path, process_id: Callable[[], int]) -> None:
     """Run until cancelled. `process_id` returns the id of the HAProxy that should answer, or 0 if none should."""
     try:
         while True:
             await asyncio.sleep(INTERVAL)
             pid = process_id()
-            failure = await _failure(inside) if pid else ""
+            failure, full = await asyncio.gather(_failure(inside), shortage(admin)) if pid else ("", "")
+            if full:
+                # The process does not hang, and killing it would disconnect all visitors.
+                failure = ""
+                conditions.report(Code.COMPONENT_FAILING, "accepting visitors", full, after=INTERVAL, ttl=3 * INTERVAL)
             conditions.retain(Code.PROXY_DOWN, [str(pid)] if failure else [])
             if failure:
                 # The condition is listed only after a second failure.
                 conditions.report(Code.PROXY_DOWN, str(pid), failure, after=INTERVAL, ttl=3 * INTERVAL)
     finally:
         conditions.retain(Code.PROXY_DOWN)
+
+
+async def shortage(admin: Path) -> str:
+    """Describe a process that is at or very near its connection limit; empty otherwise."""
+    with suppress(HAProxyError):
+        info = dict(re.findall(r"^(CurrConns|Maxconn): (\d+)$", await ask(admin, "show info"), re.MULTILINE))
+        used, limit = int(info.get("CurrConns", 0)), int(info.get("Maxconn", 0))
+        if 0 < limit * _FULL <= used:
+            return f"the reverse proxy uses {used} of its {limit} connections: add memory or nodes"
+    return ""
 
 
 async def _failure(inside: MakeSocket) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 import structlog
 
 from flota.base import blocking_programs
+from flota.base.memory_budgets import TUNNELS, within
 from flota.overlay.errors import KernelRefused
 from flota.overlay.wireguard.wireguard_go import enlarge_buffers, steer
 
@@ -35,7 +36,7 @@ class Programs:
         # Pass it a listening control socket, as its own daemon mode does, so that requests queue until it is ready.
         with _listening(file) as listener, open(log_file, "wb") as said:
             self._processes[name] = subprocess.Popen(
-                [PROGRAM, "--foreground", name], stdin=subprocess.DEVNULL, stdout=said, stderr=said,
+                within(TUNNELS, [PROGRAM, "--foreground", name]), stdin=subprocess.DEVNULL, stdout=said, stderr=said,
                 start_new_session=True, pass_fds=[listener.fileno()],
                 env={**os.environ, "LOG_LEVEL": "error", "WG_UAPI_FD": str(listener.fileno())},
             )  # fmt: skip

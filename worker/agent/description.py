@@ -9,6 +9,7 @@ from functools import cache
 from pathlib import Path
 
 from flota.base import conditions
+from flota.base.memory_budgets import total_memory
 from flota.base.notifier import Notifier
 from flota.base.stored import release
 from flota.rpc.auth import x509_facts
@@ -151,11 +152,6 @@ def describe(
         renumbers_networks=True,
         conditions=conditions.listed(),
     )
-
-
-def total_memory() -> int:
-    """The machine's memory in bytes."""
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
 @cache

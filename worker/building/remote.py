@@ -10,12 +10,14 @@ import os
 import posixpath
 import re
 import shutil
+import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from flota.base import memory_budgets
 from flota.base.background import to_the_end
 from flota.worker.building.client import Client
 from flota.worker.runtime import mounts, processes
@@ -65,11 +67,13 @@ async def download(url: str, directory: Path, checksum: str, client: Client) -> 
     digest = hashlib.new(checksum.partition(":")[0] or "sha256")
     limits = aiohttp.ClientTimeout(sock_connect=_IDLE_TIMEOUT, sock_read=_IDLE_TIMEOUT)
     modified = 0.0
+    # aiohttp's default context keeps the CA certificates that the system had at its import.
+    trusted = await asyncio.to_thread(ssl.create_default_context)
     try:
         # A redirect may be signed, so it is followed as written. A Content-Encoding is decoded, as in BuildKit.
         async with (
             aiohttp.ClientSession(timeout=limits, trust_env=True, requote_redirect_url=False) as session,
-            session.get(url, headers=headers) as response,
+            session.get(url, headers=headers, ssl=trusted) as response,
         ):
             if response.status >= 400:
                 raise ValueError(f"{shown(url)} answers {response.status} {response.reason}")
@@ -180,7 +184,7 @@ async def _git(url: str, directory: Path, client: Client) -> Git:
         # Make file modes independent of the daemon's umask, and disable the reflog, which records times.
         script = 'umask 022; exec git -c core.logAllRefUpdates=false "$@"'
         command = ["sh", "-c", script, "git", "-C", str(directory), *arguments]
-        done = await processes.run(command, env=environment, limit=_GIT_LIMIT)
+        done = await processes.run(command, env=environment, limit=_GIT_LIMIT, budget=memory_budgets.PROGRAMS)
         if done.code:
             raise ValueError(shown(f"cannot fetch {url}: {' '.join(done.output.split())[:300]}"))
         return done.output

@@ -2,19 +2,30 @@
 
 Its denials follow Docker's documentation (docs.docker.com/engine/security/apparmor) and profile, and the syntax is
 described in apparmor.d(5). Capabilities and system calls are limited elsewhere, for each container. The worker loads
-the profile into the kernel at each start. Unlike with Docker's profile, all denials appear in the kernel's log.
+the profile into the kernel at each start, and whenever it is missing. Unlike with Docker's profile, all denials appear
+in the kernel's log.
 """
 
+import asyncio
+import json
 import shutil
+import time
+from contextlib import suppress
 from pathlib import Path
 
-from flota.base import blocking_programs
+import structlog
 
+from flota.base import blocking_programs, small_files
+from flota.worker.runtime.machine import is_system_service
+
+_log = structlog.get_logger("runtime")
 NAME = "flota-default"
 # The name in specs for no profile, and Docker's name for the default one.
 UNCONFINED, DOCKERS = "unconfined", "docker-default"
 _LABEL = Path("/proc/self/attr/current")
-_TIMEOUT = 60.0
+_LOADED = Path("/sys/kernel/security/apparmor/profiles")
+_FILE = Path("/etc/apparmor.d", NAME)
+_TIMEOUT, _RETRY_AFTER = 60.0, 5.0
 
 _PROFILE = """
 profile flota-default flags=(attach_disconnected, mediate_deleted) {
@@ -71,6 +82,63 @@ def load() -> None:
         raise NotLoaded(str(error)) from None
     if done.code:
         raise NotLoaded(" ".join(done.errors.split()) or f"apparmor_parser ended with {done.code}")
+    if is_system_service():
+        # aa-remove-unknown unloads profiles that have no file, which leaves running containers unconfined for good.
+        with suppress(OSError):
+            _save(f"# Written by flota; changes are lost.{profile(daemon)}".encode())
+
+
+def _save(content: bytes) -> None:
+    if not _FILE.exists() or _FILE.read_bytes() != content:
+        # AppArmor ignores hidden files, so a full disk leaves it no partial profile.
+        (new := _FILE.with_name(f".{NAME}")).write_bytes(content)
+        new.replace(_FILE)
+
+
+class DefaultProfile:
+    """Keeps the profile in the kernel. `enabled`: the kernel has AppArmor."""
+
+    def __init__(self, *, enabled: bool) -> None:
+        # Once this is true, containers fail to start rather than run without the profile.
+        self.was_loaded = False
+        self.failure = ""
+        self._enabled = enabled
+        self._lock = asyncio.Lock()
+        self._retry_at = 0.0
+
+    async def ensure(self) -> None:
+        """Load the profile if it is missing, or else set `failure`."""
+        if self._enabled:
+            async with self._lock:
+                await asyncio.to_thread(self._ensure)
+
+    def _ensure(self) -> None:
+        if self.was_loaded and not _is_missing():
+            self.failure = ""
+        elif time.monotonic() >= self._retry_at:
+            try:
+                load()
+            except NotLoaded as error:
+                if str(error) != self.failure:
+                    _log.warning("cannot load the containers' AppArmor profile", reason=str(error))
+                self.failure, self._retry_at = str(error), time.monotonic() + _RETRY_AFTER
+            else:
+                _log.info("loaded the containers' AppArmor profile")
+                self.was_loaded, self.failure = True, ""
+
+
+def _is_missing() -> bool:
+    with suppress(OSError):
+        return f"\n{NAME} (".encode() not in b"\n" + small_files.read(_LOADED)
+    return False
+
+
+def has_lost_profile(pid: int, config: Path) -> bool:
+    """Whether a started container is unconfined although its config.json names a profile. Blocks."""
+    with suppress(OSError, ValueError):
+        if small_files.read(f"/proc/{pid}/attr/current").strip() == UNCONFINED.encode():
+            return "apparmorProfile" in json.loads(config.read_bytes())["process"]
+    return False
 
 
 def chosen(wanted: str, *, enabled: bool, default: bool) -> str:

@@ -23,6 +23,7 @@ from pathlib import Path
 from flota.worker.runtime.machine import CGROUPS, Machine
 
 _MONITORS = "monitors"
+_NEEDED = frozenset({"cpu", "memory", "pids"})
 # The v1 hierarchies in which monitors leave the daemon's groups. systemd: it kills a service's processes through this
 # hierarchy. memory, pids: the daemon's limits must not apply to monitors, which outlive it. cpu: monitors of containers
 # that flood their logs would use up the daemon's CPU time.
@@ -69,6 +70,12 @@ class Cgroups:
         if self._unified:
             _set_weight(self._unlimited_monitors)
         self._move_earlier_monitors()
+
+    def missing_controllers(self) -> list[str]:
+        """The controllers that limits need, and that containers' groups cannot have."""
+        if self._unified:
+            return sorted(_NEEDED.difference(_text(self._memory / "cgroup.subtree_control").split()))
+        return sorted(name for name in _NEEDED if not any(_controls(one, [name]) for one in self._hierarchies))
 
     def _move_earlier_monitors(self) -> None:
         """Move monitors out of the parent group, where releases before 0.3.0 kept them."""
@@ -168,7 +175,8 @@ def _controls(hierarchy: Path, controllers: Iterable[str]) -> bool:
 
 def _enable_controllers(group: Path) -> None:
     """Delegate all controllers of a group to its child groups, as far as the kernel allows (v2)."""
-    for controller in _text(group / "cgroup.controllers").split():
+    enabled = _text(group / "cgroup.subtree_control").split()
+    for controller in (one for one in _text(group / "cgroup.controllers").split() if one not in enabled):
         # Write each controller separately, because the kernel rejects a whole list if one entry fails.
         with suppress(OSError):
             _write(group / "cgroup.subtree_control", f"+{controller}")

@@ -12,6 +12,7 @@ from flota.base.threads import Threads
 from flota.worker.runtime import (
     machine,
 )
+from flota.worker.runtime.apparmor import DefaultProfile
 from flota.worker.runtime.container import (
     ContainerError,
 )
@@ -34,12 +35,14 @@ class Commands:
     _freezer: Freezer
     _threads: Threads
     _machine: machine.Machine
+    _profile: DefaultProfile
 
     async def execute(self, container_id: str, argv: Sequence[str], *, limit: float) -> Completed:
         """Run a command to completion. If the container is paused, wait until it is resumed.
 
         Raises TimeoutError (the command is killed), or ContainerError if the container is not running.
         """
+        await self._profile.ensure()
         await self._freezer.thawed(container_id)
         known, paths = self._containers.require(container_id), self._directories.paths(container_id)
         try:
@@ -54,6 +57,7 @@ class Commands:
 
     async def run_hook(self, container_id: str, wanted: Execution, *, limit: float) -> Completed:
         """Like `execute`, but with the options of an exec. Also raises BadContainer."""
+        await self._profile.ensure()
         await self._freezer.thawed(container_id)
         known, paths = self._containers.require(container_id), self._directories.paths(container_id)
         with suppress(FileNotFoundError):
@@ -70,6 +74,7 @@ class Commands:
 
         Raises BadContainer (invalid options), CannotRun, ContainerError when the container does not run.
         """
+        await self._profile.ensure()
         await self._freezer.rested(container_id)
         known, paths = self._containers.require(container_id), self._directories.paths(container_id)
         if known.has_ended or not self._program.started(container_id):

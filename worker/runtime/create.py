@@ -49,7 +49,7 @@ AT_ONCE = 16
 _CREATE_LIMIT = 60.0
 
 
-@dataclass(frozen=True)
+@dataclass
 class Maker:
     """Creates containers on this machine. `conmon` is a path; `threads` are for blocking work."""
 

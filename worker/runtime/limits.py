@@ -92,6 +92,12 @@ def numbers(text: str) -> set[int]:
     return found
 
 
+def own_swap(wanted: ResourceRequirements, *, most: int) -> int:
+    """The bytes of swap that a container's own limits grant it; `most` if they grant any amount."""
+    limit, both = wanted.limits.memory_bytes, wanted.memory_swap_bytes
+    return most if both < 0 else max(0, (both or 2 * limit) - limit)
+
+
 def _memory(wanted: ResourceRequirements, swap_accounting: bool) -> dict[str, int]:
     limit, swap = wanted.limits.memory_bytes, wanted.memory_swap_bytes
     memory: dict[str, int] = {}

@@ -18,6 +18,8 @@ _SECCOMP = Path("/proc/sys/kernel/seccomp")
 _APPARMOR = Path("/sys/module/apparmor/parameters/enabled")
 _SYSTEM = Path("/sys/devices/system")
 _SYS_RESOURCE = "CAP_SYS_RESOURCE"
+# The inode number of the initial PID namespace (include/linux/proc_ns.h).
+_FIRST_PID_NAMESPACE = 0xEFFFFFFC
 
 
 class RuntimeUnavailable(Exception):
@@ -73,6 +75,17 @@ def inspect(cgroup_parent: str, init: str) -> Machine:
         memory_nodes=_online("node"),
         lowest_oom_score=0 if _SYS_RESOURCE in available else int(Path("/proc/self/oom_score_adj").read_text()),
     )
+
+
+def refreshed(machine: Machine, init: str) -> Machine:
+    """Detect again the features that can change while the machine runs."""
+    return replace(machine, init=init, cpus=_online("cpu"), memory_nodes=_online("node"))
+
+
+def is_system_service() -> bool:
+    """Whether this process is part of the machine's flota.service. Nodes in labs and containers share another host."""
+    is_on_host = os.stat("/proc/self/ns/pid").st_ino == _FIRST_PID_NAMESPACE
+    return is_on_host and "/flota.service" in Path("/proc/self/cgroup").read_text()
 
 
 def enforceable(wanted: ResourceRequirements, root: Path = CGROUPS) -> ResourceRequirements:

@@ -21,6 +21,7 @@ _UNLIMITED = 1 << 60
 _HEADROOM = 32 << 20
 # The kernel charges in batches, so a group's peak may stay this far below the limit that it ran into.
 _PEAK_SLACK = 2 << 20
+_WITH_SWAP = "memory.memsw.limit_in_bytes"
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -58,15 +59,31 @@ class MemoryGroups:
                 return True
         elif self.used() + _HEADROOM > wanted:
             return False
-        try:
-            small_files.write(file, str(wanted).encode())
-        except OSError as error:
-            # On v1 the kernel could not reclaim enough.
-            if error.errno == errno.EBUSY:
-                return False
-            raise
+        # On v1 the limit of memory cannot exceed that of memory plus swap.
+        if 0 < read_limit(self._parent / _WITH_SWAP) < wanted:
+            _set_limit(self._parent / _WITH_SWAP, wanted)
+        if not _set_limit(file, wanted):
+            return False
         small_files.replace(self._record, str(wanted).encode())
         return True
+
+    def limit_swap(self, limit: int, granted: int) -> bool:
+        """Count swap toward the `limit` of `limit_all`. Returns False if the containers use too much. Raises OSError.
+
+        v2 limits swap separately. There the containers get the swap that their own limits have `granted`, as far as
+        they leave memory unused. A leak therefore ends at the limit, and does not fill the swap space first.
+        """
+        file = self._parent / ("memory.swap.max" if self._unified else _WITH_SWAP)
+        if self._contains_flota or not file.exists():
+            return True
+        present, wanted = small_files.read(file).strip(), limit
+        if self._unified:
+            swapped = read_number(f"{self._parent}/memory.swap.current") if present == b"max" else 0
+            if swapped and self.used() + swapped + _HEADROOM > limit:
+                return False
+            wanted = min(granted, max(0, limit - self.used())) if granted else 0
+        wanted = wanted // _PAGE * _PAGE
+        return present == str(wanted).encode() or _set_limit(file, wanted)
 
     def protect_all(self, reserved: int) -> None:
         """Protect the containers' reservations from reclaim. Raises OSError.
@@ -135,5 +152,21 @@ class MemoryGroups:
 
     def _limit(self, group: Path) -> int:
         """Return the group's memory limit in bytes; 0 if it has none."""
-        limit = read_number(f"{group}/{self._limit_file}")
-        return limit if limit < _UNLIMITED else 0
+        return read_limit(group / self._limit_file)
+
+
+def read_limit(file: Path) -> int:
+    """Return the limit in a file in bytes; 0 if there is none."""
+    limit = read_number(str(file))
+    return limit if limit < _UNLIMITED else 0
+
+
+def _set_limit(file: Path, limit: int) -> bool:
+    """Returns False if the kernel cannot reclaim enough (v1). Raises OSError."""
+    try:
+        small_files.write(file, str(limit).encode())
+    except OSError as error:
+        if error.errno == errno.EBUSY:
+            return False
+        raise
+    return True

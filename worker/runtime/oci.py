@@ -19,6 +19,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from flota.base import file_versions
 from flota.worker.runtime import exec, process_tree, processes
 from flota.worker.runtime.container import BadContainer, BadProgram, ContainerError
 from flota.worker.runtime.exec import Command, Files, Size
@@ -50,6 +51,7 @@ class Program:
         self.name = ""
         self.version = ""
         self.path = ""
+        self._file_version = ""
         self._sealed = -1
         self._executed = 0
 
@@ -61,22 +63,42 @@ class Program:
         self.name = os.path.basename(installed)
         if self.name == "crun" and hybrid_cgroups():
             raise RuntimeUnavailable(_HYBRID)
-        with suppress(OSError):
-            self._sealed = _sealed_copy(installed)
-            self.path = f"/proc/{os.getpid()}/fd/{self._sealed}"
-            if await self._works():
-                return
-        # The kernel or a security policy does not allow executing files in memory.
-        self.close()
-        self.path = installed
-        if not await self._works():
-            raise RuntimeUnavailable(f"{installed} --version fails")
+        await self.refresh()
 
-    async def _works(self) -> bool:
-        done = await processes.run([self.path, "--version"])
-        words = done.output.partition("\n")[0].split()
-        self.version = words[-1] if words else ""
-        return done.code == 0
+    async def refresh(self) -> None:
+        """Switch to the installed file if it has changed. Raises RuntimeUnavailable, and then keeps the last copy."""
+        installed = shutil.which(self.name)
+        if installed is None:
+            raise RuntimeUnavailable(f"{self.name} is not installed: apt-get install {self.name}")
+        if (found := file_versions.version(installed)) == self._file_version:
+            return
+        if not await self._use_copy(installed):
+            # The kernel or a security policy may not allow executing files in memory.
+            if not await self._works(installed):
+                raise RuntimeUnavailable(f"{installed} --version fails")
+            self.path = installed
+        self._file_version = found
+
+    async def _use_copy(self, installed: str) -> bool:
+        descriptors = f"/proc/{os.getpid()}/fd"
+        with suppress(OSError), os.fdopen(_sealed_copy(installed), "rb") as copy:
+            if await self._works(f"{descriptors}/{copy.fileno()}"):
+                if self._sealed < 0:
+                    self._sealed = os.dup(copy.fileno())
+                else:
+                    # The path stays valid for the commands that are about to execute it.
+                    os.dup2(copy.fileno(), self._sealed, inheritable=False)
+                self.path = f"{descriptors}/{self._sealed}"
+                return True
+        return False
+
+    async def _works(self, path: str) -> bool:
+        with suppress(OSError):
+            done = await processes.run([path, "--version"])
+            if done.code == 0:
+                self.version = done.output.partition("\n")[0].rpartition(" ")[2]
+                return True
+        return False
 
     def arguments(self, *arguments: str) -> list[str]:
         """A command line for the program."""
@@ -180,7 +202,7 @@ class Program:
         """Free the copy in memory."""
         if self._sealed >= 0:
             os.close(self._sealed)
-            self._sealed = -1
+            self._sealed, self._file_version = -1, ""
 
 
 def error_from(output: str) -> ContainerError:

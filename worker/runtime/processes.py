@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from flota.base import programs
 from flota.base.background import to_the_end
+from flota.base.memory_budgets import Budget
 
 _OUTPUT_LIMIT = 64 << 10
 _KILL_LIMIT = 5.0
@@ -59,15 +60,24 @@ async def run(
     limit: float = 30,
     pass_fds: Sequence[int] = (),
     most: int = _OUTPUT_LIMIT,
+    budget: Budget | None = None,
 ) -> Completed:
     """Run a command to its end, for at most `limit` seconds; at most `most` bytes of its output are returned.
 
+    It has no memory `budget` by default, because containers and FUSE daemons would inherit that.
     Raises TimeoutError (the command is killed), OSError when it cannot be started.
     """
     output = os.memfd_create("output", os.MFD_CLOEXEC)
     try:
         async with programs.spawn(
-            command, timeout=limit, stdout=output, stderr=output, env=env, pass_fds=pass_fds, own_group=False
+            command,
+            timeout=limit,
+            stdout=output,
+            stderr=output,
+            env=env,
+            pass_fds=pass_fds,
+            own_group=False,
+            budget=budget,
         ) as child:
             code = await child.wait()
         return Completed(code, os.pread(output, most, 0).decode(errors="replace").strip())

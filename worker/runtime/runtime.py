@@ -125,10 +125,11 @@ class Runtime:
 
     async def start(self) -> None:
         """Check and prepare the machine. Raises RuntimeUnavailable."""
-        conmon = shutil.which("conmon")
-        if conmon is None:
-            raise RuntimeUnavailable("conmon is not installed: apt-get install conmon")
-        self._machine = await self._with_profile(machine.inspect(self._cgroup_parent, shutil.which(_INIT) or ""))
+        conmon = _find_conmon()
+        found = machine.inspect(self._cgroup_parent, shutil.which(_INIT) or "")
+        self._profile = apparmor.DefaultProfile(enabled=found.apparmor)
+        await self._profile.ensure()
+        self._machine = replace(found, apparmor_profile=self._profile.was_loaded)
         self._cgroups = Cgroups(self._machine)
         self.memory = MemoryGroups(self._machine, self._run / "memory-limit")
         self._freezer = Freezer(self._program, self._cgroups)
@@ -181,7 +182,7 @@ class Runtime:
             self._users,
         )
         shared = self._containers, self._directories, self._program
-        self.commands = Commands(*shared, self._freezer, self._threads, self._machine)
+        self.commands = Commands(*shared, self._freezer, self._threads, self._machine, self._profile)
         self.roots = Roots(*shared, self._mounter, self.volumes, self._threads, self._inspected)
         self._moves_are_free = await self._in_thread(cgroup_tuning.free)
         await self._in_thread(rootfs.make_skeleton, self._directories.skeleton)
@@ -203,16 +204,41 @@ class Runtime:
         finally:
             await self._in_thread(unmount_and_delete, scratch)
 
-    async def _with_profile(self, found: machine.Machine) -> machine.Machine:
-        """Load the default AppArmor profile, if the kernel supports AppArmor."""
-        if not found.apparmor:
-            return found
-        try:
-            await asyncio.to_thread(apparmor.load)
-        except apparmor.NotLoaded as error:
-            _log.warning("containers have no AppArmor profile by default", reason=str(error))
-            return found
-        return replace(found, apparmor_profile=True)
+    async def repair_cgroups(self) -> str:
+        """Restore the parent groups and their controllers, and describe what is still missing. Raises OSError."""
+        await self._cgroup_thread.call(self._cgroups.prepare)
+        missing = ", ".join(self._cgroups.missing_controllers())
+        return missing and f"containers cannot be limited without these cgroup controllers: {missing}"
+
+    async def refresh_programs(self) -> None:
+        """Use the programs and CPUs that the machine has now. Raises RuntimeUnavailable, OSError."""
+        self._maker.machine = self._machine = machine.refreshed(self._machine, shutil.which(_INIT) or "")
+        await self._program.refresh()
+        self._maker.conmon = _find_conmon()
+
+    async def check_confinement(self) -> str:
+        """Load the AppArmor profile if it is missing, and describe the confinement that could not be restored."""
+        await self._ensure_profile()
+        # `flota doctor` reports a machine that has never had the profile.
+        if not self._profile.was_loaded:
+            return ""
+        if self._profile.failure:
+            return f"the profile {apparmor.NAME} was unloaded, so no container starts: {self._profile.failure}"
+        pids = {id: one.record.pid for id, one in self._containers.items() if not one.has_ended}
+
+        def is_unconfined(id: str) -> bool:
+            return self._program.started(id) and apparmor.has_lost_profile(pids[id], self._directories.paths(id).config)
+
+        lost = await self._in_thread(lambda: ", ".join(id[:12] for id in sorted(pids) if is_unconfined(id)))
+        return lost and (
+            "a profile was unloaded, so these containers are unconfined until they are restarted "
+            f"(flota service update --force): {lost}"
+        )
+
+    async def _ensure_profile(self) -> None:
+        await self._profile.ensure()
+        if self._profile.was_loaded and not self._machine.apparmor_profile:
+            self._maker.machine = self._machine = replace(self._machine, apparmor_profile=True)
 
     async def stop(self) -> None:
         """Stop watching the containers. They and their monitors keep running."""
@@ -288,6 +314,7 @@ class Runtime:
                 not container.again and self._directories.paths(container.id).state.exists()
             ):
                 raise ContainerError(f"container {container.id} exists already")
+            await self._ensure_profile()
             self.warm_up()
             try:
                 if container.order is not None:
@@ -419,6 +446,7 @@ class Runtime:
     @asynccontextmanager
     async def workspace(self, container_id: str, skeleton: Path) -> AsyncIterator[Workspace]:
         """Provide a workspace for the duration of a build step. `skeleton` is its container's lowest layer."""
+        await self._ensure_profile()
         try:
             yield Workspace(
                 self._maker,
@@ -571,3 +599,9 @@ class Runtime:
 
     async def _in_thread(self, function: Callable[..., T], *args: Any) -> T:
         return await self._threads.call(partial(function, *args))
+
+
+def _find_conmon() -> str:
+    if (conmon := shutil.which("conmon")) is None:
+        raise RuntimeUnavailable("conmon is not installed: apt-get install conmon")
+    return conmon

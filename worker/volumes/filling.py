@@ -5,6 +5,7 @@ import sys
 from functools import partial
 from pathlib import Path
 
+from flota.base import memory_budgets
 from flota.base.durable_files import write_durably
 from flota.worker.runtime import network_shares, processes
 from flota.worker.runtime.container import ContainerError
@@ -29,7 +30,7 @@ async def copy_up(content: Path, data: Path, users: UserNamespace | None = None)
     if users is not None and (seen := users.inside(data)) != data:
         command[-1:] = [str(seen), str(users.path)]
     try:
-        done = await processes.run(command, limit=_COPY_LIMIT)
+        done = await processes.run(command, limit=_COPY_LIMIT, budget=memory_budgets.PROGRAMS)
     except TimeoutError:
         raise ContainerError(f"copying the image's content into {data} took more than {_COPY_LIMIT:g} s") from None
     if done.code != 0:

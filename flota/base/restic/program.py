@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
+from flota.base.memory_budgets import PROGRAMS
 from flota.base.programs import DEVNULL, PIPE, Child
 from flota.base.restic.access import MAX_REASON, ResticError
 
@@ -41,7 +42,8 @@ async def run(
     try:
         child = Child(
             [*_WRAPPER, *command], stdin=stdin, stdout=stdout, stderr=PIPE, cwd=cwd,
-            env={**environment, "RESTIC_PROGRESS_FPS": "0.2"},
+            # Near GOMEMLIMIT, Go collects garbage instead of doubling its heap.
+            env={"GOMEMLIMIT": str(PROGRAMS.limit() // 2), **environment, "RESTIC_PROGRESS_FPS": "0.2"},
         )  # fmt: skip
     except OSError as error:
         raise ResticError(f"{command[0]} cannot be started: {error}") from None
@@ -58,6 +60,8 @@ async def run(
         await to_the_end(_stop(child, reading))
     if status == _INCOMPLETE:
         raise Incomplete(errors.decode(errors="replace").partition("\n")[0][:MAX_REASON], last)
+    if status == -signal.SIGKILL:
+        raise ResticError(f"{command[0]} was killed, probably for lack of memory")
     if status:
         raise ResticError(reason(errors) or f"{command[0]} ended with status {status}")
     return last

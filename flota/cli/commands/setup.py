@@ -39,7 +39,7 @@ def setup(remove: bool) -> None:
             _systemctl("disable", "--now", *units)
         for path in paths:
             path.unlink()
-            if path.parent.name.endswith(".mount.d"):
+            if path.parent.name.endswith((".mount.d", ".slice.d")) and not any(path.parent.iterdir()):
                 path.parent.rmdir()
             click.echo(f"removed {path}")
         _systemctl("daemon-reload")

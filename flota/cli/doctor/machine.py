@@ -110,6 +110,7 @@ def versions(machine: Machine) -> Iterator[Finding]:
         yield ok("versions", " ".join(output.split()[:2]))
 
 
+_APPARMOR_PROFILES = "/sys/kernel/security/apparmor/profiles"
 _NETDEV_CHAIN = "add table netdev try; add chain netdev try try { type filter hook ingress device lo priority 0; }"
 # Each entry: feature name, test command, whether the feature is required, and the fix.
 _TRIALS: tuple[tuple[str, Sequence[str], bool, str], ...] = (
@@ -157,8 +158,11 @@ def kernel(machine: Machine) -> Iterator[Finding]:
         advice = "containers are less confined without it: boot a kernel with apparmor=1"
         yield warning("kernel", "AppArmor is not enabled", advice)
     elif machine.run(("apparmor_parser", "--version"))[0]:
-        advice = "apt-get install apparmor, and restart flota"
+        advice = "apt-get install apparmor, and restart the containers"
         yield warning("kernel", "containers have no AppArmor profile: there is no apparmor_parser", advice)
+    elif machine.in_swarm and (loaded := machine.read(_APPARMOR_PROFILES)) and "flota-default (enforce)" not in loaded:
+        advice = "systemctl restart flota; if that does not help: journalctl -u flota --grep AppArmor"
+        yield warning("kernel", "the AppArmor profile flota-default is not enforced", advice)
     else:
         fine.append("AppArmor")
     for name, command, needed, advice in _TRIALS:

@@ -21,6 +21,7 @@ _PLACES = {
     "flota-handover.service": ("systemd/system/flota-handover.service",),
     # For all mounts below /run/flota and /var/lib/flota.
     "mounts.conf": ("systemd/system/run-flota-.mount.d/flota.conf", "systemd/system/var-lib-flota-.mount.d/flota.conf"),
+    "slice.conf": ("systemd/system/system.slice.d/10-flota.conf",),
     "60-flota.conf": ("sysctl.d/60-flota.conf",),
 }
 

@@ -1,6 +1,7 @@
 """The runtime's requirements on the machine, and the errors when they are not met. Needs root."""
 
 import asyncio
+import os
 import shutil
 import time
 
@@ -111,3 +112,25 @@ async def test_containers_work_with_runc(world: World, monkeypatch: pytest.Monke
     await runtime.stop()
     assert not any(world.left().values()), world.left()
     assert world.groups() == []
+
+
+async def test_an_update_of_crun_is_used_unless_it_is_broken(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tools := world.directory / "tools").mkdir()
+    real, crun = str(shutil.which("crun")), tools / "crun"
+    shutil.copy(real, crun)
+    monkeypatch.setenv("PATH", str(tools), prepend=os.pathsep)
+    runtime, container = world.runtime(), world.container("sleep 600")
+    await runtime.start()
+    try:
+        shutil.copy("/bin/false", crun)
+        with pytest.raises(RuntimeUnavailable, match="crun --version fails"):
+            await runtime.refresh_programs()
+        await runtime.create(container)
+        await runtime.launch(container.id)
+        crun.write_text(f'#!/bin/sh\necho crun version 99\nexec {real} "$@"\n')
+        await runtime.refresh_programs()
+        done = await runtime.execute(container.id, ["echo", "hi"], limit=60)
+        assert (runtime.version, done.output) == ("99", "crun version 99\nhi")
+    finally:
+        await runtime.remove(container.id)
+        await runtime.stop()

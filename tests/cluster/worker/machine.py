@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from google.protobuf import json_format
 from google.protobuf.duration_pb2 import Duration
 
+from flota.base import memory_budgets
 from flota.lab.busybox import write_archive
 from flota.node.process import ENVIRONMENT
 from flota.rpc.channels import local_channel
@@ -218,7 +219,8 @@ class Machine:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             time.sleep(0.01)
-        for group in self.groups():
+        helpers = memory_budgets.directory(self.cgroup)
+        for group in (*self.groups(), *helpers.glob("*/"), helpers):
             with suppress(OSError):
                 group.rmdir()
 

@@ -6,12 +6,12 @@
 
 import os
 import ssl
-from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
 import structlog
 
+from flota.base import file_versions
 from flota.worker.images.errors import RegistryUnavailable
 from flota.worker.images.registry.configuration import HUB, HUB_SERVER
 
@@ -30,8 +30,7 @@ def contexts(host: str, *, insecure: bool) -> tuple[ssl.SSLContext, ...]:
             files += sorted(directory.iterdir()) if directory.is_dir() else ()
         except OSError as error:
             raise RegistryUnavailable(f"images cannot be pulled: {directory}: {error}") from None
-    system = ssl.get_default_verify_paths()
-    versions = tuple(_version(str(one)) for one in (*files, system.cafile, system.capath) if one)
+    versions = (*(file_versions.version(str(one)) for one in files), *file_versions.of_system_authorities())
     return _contexts(tuple(files), insecure, versions)
 
 
@@ -77,11 +76,3 @@ def _directories(host: str) -> list[Path]:
     home = os.environ.get("HOME")
     places = [*([f"{home}/.config/containers/certs.d"] if home else []), *_PLACES]
     return [Path(place, one) for place in places for one in ((HUB, HUB_SERVER) if host == HUB else (host,))]
-
-
-def _version(path: str) -> object:
-    """Return a value that changes whenever the file changes."""
-    with suppress(OSError):
-        status = os.stat(path)
-        return path, status.st_ino, status.st_ctime_ns, status.st_size
-    return None

@@ -11,7 +11,7 @@ from typing import Protocol
 
 import structlog
 
-from flota.base import conditions
+from flota.base import conditions, file_versions
 from flota.base.backoff import Backoff
 from flota.base.conditions import Code
 from flota.base.fairness import round_robin
@@ -97,6 +97,7 @@ class Destination:
         self.woken = asyncio.Event()
         self._stopping = asyncio.Event()
         self._collector: Collector | None = None
+        self._authorities = file_versions.of_system_authorities()
 
     def finish(self) -> None:
         """Make `run` return after the current batch is delivered, or fails."""
@@ -195,6 +196,10 @@ class Destination:
     async def _try_sending(self, parts: list[tuple[Order, list[Line]]]) -> str:
         """Make one attempt. Returns the reason for a failure, or an empty string."""
         driver = self._order.driver
+        before, self._authorities = self._authorities, file_versions.of_system_authorities()
+        if self._collector is not None and before != self._authorities:
+            self._collector.close()
+            self._collector = None
         try:
             if self._collector is None:
                 self._collector = _COLLECTORS[driver](self._order)

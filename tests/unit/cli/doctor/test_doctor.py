@@ -82,6 +82,13 @@ def test_a_kernel_without_apparmor_is_a_warning(tmp_path: Path) -> None:
     assert wrong(list(machine.kernel(without))) == [("warning", "kernel", "AppArmor is not enabled")]
 
 
+def test_an_unloaded_apparmor_profile_is_a_warning(tmp_path: Path) -> None:
+    for loaded, warnings in (("other (enforce)\n", 1), ("flota-default (enforce)\n", 0)):
+        node = made_up(tmp_path, sys__kernel__security__apparmor__profiles=loaded)
+        node.in_swarm = True
+        assert len(wrong(list(machine.kernel(node)))) == warnings
+
+
 def test_cgroup_memory_clock_and_port_problems_are_reported(tmp_path: Path) -> None:
     bad = made_up(
         tmp_path,

@@ -79,3 +79,24 @@ def test_the_profile_denies_mounts_and_allows_signals_from_the_daemon() -> None:
     text = apparmor.profile("flotad")
     assert not re.search(r"^ *(re)?mount\b", text, re.MULTILINE)
     assert 'signal (receive) peer="flotad",' in text
+
+
+async def test_the_profile_is_loaded_again_when_it_is_missing(tmp_path, monkeypatch) -> None:
+    """The machine that runs this test may have no AppArmor, so a file stands for the kernel's list."""
+    listed, errors = tmp_path / "profiles", ["", "no parser", ""]
+
+    def load() -> None:
+        if error := errors.pop(0):
+            raise apparmor.NotLoaded(error)
+        listed.write_text("flota-default (enforce)\n")
+
+    for name, value in (("load", load), ("_LOADED", listed), ("_RETRY_AFTER", 0)):
+        monkeypatch.setattr(apparmor, name, value)
+    profile = apparmor.DefaultProfile(enabled=True)
+    await profile.ensure()
+    await profile.ensure()
+    listed.write_text("not-flota-default (enforce)\n")
+    await profile.ensure()
+    assert (profile.was_loaded, profile.failure) == (True, "no parser")
+    await profile.ensure()
+    assert (listed.read_text(), profile.failure) == ("flota-default (enforce)\n", "")

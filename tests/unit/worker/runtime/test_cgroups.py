@@ -169,3 +169,8 @@ def test_swap_accounting_is_detected_from_flotas_own_group(kernel: Path) -> None
     (kernel / "machine/flota/memory.swap.max").touch()
     assert with_swap_known(fresh, kernel).swap_accounting
     assert not with_swap_known(replace(V1, swap_accounting=False), kernel).swap_accounting
+
+
+def test_controllers_that_containers_cannot_have_are_named(kernel: Path, group: Callable[[str], Path]) -> None:
+    (group("machine/flota") / "cgroup.subtree_control").write_text("cpu io pids\n")
+    assert Cgroups(V2, kernel).missing_controllers() == ["memory"]

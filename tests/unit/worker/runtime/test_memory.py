@@ -93,6 +93,27 @@ def test_no_limit_is_set_below_the_containers_current_usage(kernel: Kernel) -> N
     assert kernel.limit == GIB
 
 
+def test_the_common_limit_covers_swap(kernel: Kernel, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "total_memory", lambda: 2 * GIB)
+    file = kernel.parent / ("memory.swap.max" if kernel.unified else "memory.memsw.limit_in_bytes")
+    file.write_text((kernel.parent / kernel.limit_file).read_text())
+    limited, guard = task("limited"), MemoryGuard(kernel.groups, list, bool)
+    limited.spec.resources.limits.memory_bytes = 100 * MIB
+    for tasks, used, swap in (([task("a")], 0, 0), ([limited], 0, 100), ([limited], 1800, 16), ([limited], 1816, 0)):
+        kernel.use("", used * MIB)
+        guard.adjust(tasks, is_manager=False)
+        assert int(file.read_text()) == (swap if kernel.unified else 1816) * MIB
+
+
+def test_an_upgrade_leaves_containers_the_swap_that_they_depend_on(tmp_path: Path) -> None:
+    kernel = Kernel(tmp_path, unified=True)
+    (kernel.use("", 600 * MIB) / "memory.swap.max").write_text("max\n")
+    for swapped, limit in ((600, "max\n"), (100, "0")):
+        (kernel.parent / "memory.swap.current").write_text(str(swapped * MIB))
+        kernel.groups.limit_swap(GIB, 0)
+        assert (kernel.parent / "memory.swap.max").read_text() == limit
+
+
 def test_an_administrators_lower_limit_is_kept(kernel: Kernel) -> None:
     kernel.groups.limit_all(GIB)
     (kernel.parent / kernel.limit_file).write_text(str(300 * MIB))

@@ -1,0 +1,80 @@
+"""The memory budgets of the programs that flota starts, and how a program enters its budget's control group.
+
+The worker creates and limits the groups (worker/runtime/helper_groups.py). A program moves itself before it executes,
+so that all its memory and children count. A move can wait for seconds in the kernel, which an event loop must not.
+"""
+
+import os
+import shutil
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from flota.base import small_files
+
+_CGROUPS = Path("/sys/fs/cgroup")
+# A program also starts if its group is missing. The worker reports that.
+_ENTER = '{ echo "$1" >/proc/self/oom_score_adj; echo 0 >"$0"; } 2>/dev/null; shift; exec "$@"'
+_MAX_SCORE, _ABOVE_DAEMON = 1000, 100
+
+
+@dataclass(frozen=True)
+class Budget:
+    """A group of programs that may use 1/`divisor` of the node's memory together, but at least `least` bytes."""
+
+    group: str
+    title: str
+    divisor: int
+    least: int
+    oom_score: int
+
+    def limit(self) -> int:
+        """The limit on this node in bytes."""
+        return max(self.least, total_memory() // self.divisor >> 20 << 20)
+
+
+# This includes socket buffers, for which the kernel allows up to a tenth of the memory (tcp_mem).
+PROXY = Budget("proxy", "the reverse proxy", 4, 128 << 20, 0)
+TUNNELS = Budget("tunnels", "wireguard-go", 4, 256 << 20, 0)
+# restic, git, volume transfers and others whose work can be repeated.
+PROGRAMS = Budget("programs", "a helper program", 3, 256 << 20, _MAX_SCORE)
+ALL = (PROXY, TUNNELS, PROGRAMS)
+
+_directory: Path | None = None
+
+
+def total_memory() -> int:
+    """The machine's memory in bytes."""
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+
+
+def directory(cgroup_parent: str) -> Path:
+    """The parent of the budgets' groups. It is beside the containers' group, so it outlives the daemon's unit."""
+    hierarchy = _CGROUPS if (_CGROUPS / "cgroup.controllers").exists() else _CGROUPS / "memory"
+    return hierarchy / f"{cgroup_parent.strip('/')}-helpers"
+
+
+def enable(cgroup_parent: str) -> None:
+    """Apply the budgets to the programs that this process starts from now on."""
+    global _directory
+    _directory = directory(cgroup_parent) if cgroup_parent else None
+
+
+def within(budget: Budget | None, command: Sequence[str], env: Mapping[str, str] | None = None) -> Sequence[str]:
+    """Return a command line that runs `command` within the budget, under the same process id."""
+    # A missing program is not wrapped, so that starting it raises OSError.
+    if not budget or not _directory or not shutil.which(command[0], path=os.pathsep.join(os.get_exec_path(env))):
+        return command
+    members = _directory / budget.group / "cgroup.procs"
+    return ["/bin/sh", "-c", _ENTER, str(members), _above_own(budget.oom_score), *command]
+
+
+def set_oom_score(pid: int, score: int) -> None:
+    """Set the `oom_score_adj` of a process, unless it has ended. It is always above this process's own."""
+    with suppress(OSError):
+        small_files.write(f"/proc/{pid}/oom_score_adj", _above_own(score).encode())
+
+
+def _above_own(score: int) -> str:
+    return str(min(_MAX_SCORE, max(score, int(small_files.read("/proc/self/oom_score_adj")) + _ABOVE_DAEMON)))

@@ -1,0 +1,22 @@
+"""How many connections and replaced processes fit into the reverse proxy's memory budget."""
+
+import resource
+
+from flota.base.memory_budgets import PROXY
+
+# The budget per connection (TLS state, buffers, two sockets), and per replaced process, which itself needs about 8 MiB.
+_PER_CONNECTION, _PER_REPLACED = 48 << 10, 30 << 20
+_MAX_REPLACED = 64
+# Descriptors for listeners, threads and admin connections.
+_OTHER_FILES = 1000
+
+
+def max_connections() -> int:
+    """HAProxy's `maxconn`. Without it, HAProxy allocates tables for all descriptors: 90 MiB for a million."""
+    _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return min(PROXY.limit() // _PER_CONNECTION, (files - min(files // 2, _OTHER_FILES)) // 2)
+
+
+def max_replaced() -> int:
+    """The number of replaced processes that may keep serving their connections."""
+    return min(PROXY.limit() // _PER_REPLACED, _MAX_REPLACED)

@@ -1,0 +1,43 @@
+"""Maintains the kernel settings that apply to the whole machine. All functions block briefly."""
+
+import os
+import re
+from pathlib import Path
+
+import structlog
+
+from flota.base.memory_budgets import total_memory
+
+_log = structlog.get_logger("host")
+# As in sysctl.d(5), the first file hides the second.
+_FILES = ("etc/sysctl.d/60-flota.conf", "usr/lib/sysctl.d/60-flota.conf")
+_SETTING = re.compile(r"^[ \t]*(\w[\w.]*)[ \t]*=[ \t]*([0-9]{1,18})[ \t]*$", re.MULTILINE)
+# An entry takes about 320 bytes, so a full table takes 2 % of the memory.
+_MEMORY_PER_CONNECTION, _MIN_CONNECTIONS, _MAX_CONNECTIONS = 16 << 10, 1 << 16, 1 << 20
+
+
+def raise_sysctls(root: Path = Path("/")) -> str:
+    """Raise the connection table's size and the limits in 60-flota.conf where they are lower. Return the failures."""
+    connections = min(max(total_memory() // _MEMORY_PER_CONNECTION, _MIN_CONNECTIONS), _MAX_CONNECTIONS)
+    # sysctl.d cannot set these: they depend on the memory, and exist only once the module is loaded.
+    wanted = {f"net.netfilter.nf_conntrack_{name}": connections for name in ("buckets", "max")}
+    text = next(((root / name).read_text(errors="replace") for name in _FILES if (root / name).exists()), "")
+    wanted |= {name: int(value) for name, value in _SETTING.findall(text)}
+    failures = []
+    for name, least in wanted.items():
+        file = root / "proc/sys" / name.replace(".", "/")
+        try:
+            if file.exists() and (present := int(file.read_text())) < least:
+                file.write_text(str(least))
+                _log.info("raised a kernel limit", sysctl=name, before=present, now=least)
+        except (OSError, ValueError) as error:
+            failures.append(f"cannot raise {name} to {least}: {error}")
+    return "; ".join(failures)
+
+
+def missing_modules(root: Path = Path("/")) -> str:
+    """Describe why the kernel can no longer load modules on demand; empty if it can, or has no modules."""
+    loaded, release = root / "proc/modules", os.uname().release
+    if (root / "lib/modules" / release / "kernel").exists() or not loaded.exists() or not loaded.read_text():
+        return ""
+    return f"the modules of the running kernel {release} were removed, so new networks may fail: reboot the node"
