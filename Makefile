@@ -24,7 +24,7 @@ python: ## the virtual environment, without root
 
 runtime:
 	@[ "$$(id -u)" = 0 ] || { echo "needs root, for containers and Debian packages (make check does not)" >&2; exit 1; }
-	@tools/setup/packages.sh flota/cli/machine/debian-packages.txt tools/setup/debian-packages-python.txt
+	@tools/setup/packages.sh flota/cli/machine/debian-packages.txt tools/setup/debian-packages-{python,lab}.txt
 
 setup: runtime ## everything: Debian packages, the tools that tests drive, the virtual environment
 	@tools/setup/packages.sh tools/setup/debian-packages-build.txt

@@ -18,7 +18,7 @@ CACHE = ROOT / ".cache/vm"
 CACHE.mkdir(parents=True, exist_ok=True)
 # Preinstalled packages. Together with flota's dependencies, they let flota be installed without a network.
 BASE = ("systemd", "systemd-sysv", "dbus", "ca-certificates", "procps", "kmod", "python3", "runc", "wget", "haproxy",
-        "git", "openssh-server", "sudo")  # fmt: skip
+        "git", "openssh-server", "sudo", "busybox-static")  # fmt: skip
 # The packages of a user's computer. It also gets uv, which could fetch Python itself. git is for `uv tool install
 # git+URL`.
 LAPTOP = ("systemd", "systemd-sysv", "dbus", "python3", "openssh-client", "git", "curl")

@@ -1,4 +1,4 @@
-"""Builds busybox:latest from this machine's static busybox, as a test image that needs no registry.
+"""Builds busybox:latest from this machine's busybox, as a test image that needs no registry.
 
 The archive is reproducible, so every node has the same image ID.
 """
@@ -7,6 +7,8 @@ import hashlib
 import io
 import json
 import os
+import re
+import shutil
 import tarfile
 from pathlib import Path
 
@@ -14,7 +16,6 @@ from flota.base import blocking_programs
 from flota.lab.errors import LabError
 
 REFERENCE = "busybox:latest"
-_INSTALL = "apt-get install busybox-static"
 _ETC = {
     "passwd": "root:x:0:0:root:/root:/bin/sh\nwww-data:x:33:33:www-data:/var/www:/bin/false\n"
     "nobody:x:65534:65534:nobody:/home:/bin/false\n",
@@ -24,7 +25,7 @@ _DIRECTORIES = ("bin", "sbin", "usr", "usr/bin", "usr/sbin", "etc", "home", "roo
 
 
 def write_archive(target: Path, reference: str = REFERENCE) -> None:
-    """Write the image as `docker save` would. Raises LabError when there is no static busybox."""
+    """Write the image as `docker save` would. Raises LabError when there is no busybox."""
     layer = _layer(executable())
     digest = hashlib.sha256(layer).hexdigest()
     configuration = json.dumps(
@@ -44,16 +45,15 @@ def write_archive(target: Path, reference: str = REFERENCE) -> None:
 
 
 def executable() -> Path:
-    """Return the path of this machine's static busybox. Raises LabError."""
-    for directory in os.get_exec_path():
-        file = Path(directory) / "busybox"
-        if os.access(file, os.X_OK):
-            with file.open("rb") as opened:
-                # A dynamically linked binary names its loader near the start.
-                if b"/ld-" in opened.read(4096):
-                    raise LabError(f"{file} needs shared libraries, a lab needs a static one ({_INSTALL})")
-            return file
-    raise LabError(f"busybox is not installed ({_INSTALL})")
+    """Return the path of this machine's busybox. Raises LabError."""
+    if found := shutil.which("busybox"):
+        return Path(found)
+    raise LabError("busybox is not installed (apt-get install busybox)")
+
+
+def _libraries(program: Path) -> list[str]:
+    """Return the paths of a program's loader and shared libraries. A static program has none."""
+    return re.findall(r"(/\S+) \(0x", blocking_programs.run(["ldd", str(program)], timeout=60).output)
 
 
 def _layer(busybox: Path) -> bytes:
@@ -71,6 +71,8 @@ def _layer(busybox: Path) -> bytes:
         entry.type, entry.mode = tarfile.DIRTYPE, 0o1777
         layer.addfile(entry)
         _add_file(layer, "bin/busybox", busybox.read_bytes(), 0o755)
+        for library in _libraries(busybox):
+            _add_file(layer, library.lstrip("/"), Path(library).read_bytes(), 0o755)
         for name, content in _ETC.items():
             _add_file(layer, f"etc/{name}", content.encode())
         for applet in sorted(set(applets) - {"bin/busybox", "linuxrc"}):

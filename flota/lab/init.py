@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from flota.base.own_memory import set_command_line
-from flota.lab import cgroups, kernel, layout
+from flota.lab import cgroups, kernel, layout, unit_limits
 
 # The MACHINE argument that selects the launcher.
 LAUNCHER = "launcher"
@@ -109,6 +109,7 @@ def _become(boot: Boot) -> NoReturn:
         cgroups.enter(boot.cgroup)
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM, signal.SIGINT})
         if boot.switch_pid:
+            unit_limits.apply()
             # The current group becomes the root of the machine's view.
             kernel.unshare(kernel.CLONE_NEWCGROUP)
             _mount_and_name(boot)

@@ -1,6 +1,7 @@
 """A lab's nodes as machines. These labs run plain commands instead of daemons."""
 
 import os
+import resource
 import subprocess
 import sys
 from collections.abc import Callable
@@ -45,6 +46,20 @@ def test_a_node_is_an_isolated_machine(plain: Lab) -> None:
     assert sorted(sh(m1, "ls /sys/class/net").split()) == ["eth0", "lo"]
     assert sh(m1, "cat /proc/2/cmdline | tr '\\0' ' '").split() == SLEEP
     assert sh(m1, "pwd") == os.getcwd()
+
+
+def test_a_daemon_has_the_limits_and_the_umask_of_the_unit(make_lab: Callable[..., Lab]) -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1000, hard))
+    umask = os.umask(0o077)
+    try:
+        node = make_lab(1, 0, swarm=False, command=SLEEP).nodes["m1"]
+    finally:
+        os.umask(umask)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    wait_until(lambda: sh(node, "pgrep -x sleep || true"), "the daemon")
+    assert sh(node, "awk '/Umask/ {print $2}' /proc/$(pgrep -x sleep)/status") == "0022"
+    assert int(sh(node, "awk '/open files/ {print $4}' /proc/$(pgrep -x sleep)/limits")) in (1048576, hard)
 
 
 def test_each_node_has_its_own_cgroup_root(plain: Lab) -> None:
