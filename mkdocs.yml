@@ -46,6 +46,7 @@ nav:
           - guides/rollback.md
           - guides/canaries.md
           - guides/git.md
+          - guides/from-compose.md
           - guides/images.md
           - guides/secrets.md
           - guides/placement.md
@@ -89,6 +90,7 @@ nav:
           - reference/releases.md
           - reference/stack-releases.md
           - reference/git.md
+          - reference/project-files.md
           - reference/images.md
           - reference/disk.md
           - reference/autoscaling.md

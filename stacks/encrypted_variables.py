@@ -13,7 +13,7 @@ from flota.specs.rules.templates import check_template
 from flota.specs.services.hooks import HOOKS
 from flota.specs.services.secret_variables import reference
 from flota.stacks.compose.confidential import Confidential
-from flota.stacks.compose.tree import Items, Map, Place, Spot
+from flota.stacks.compose.tree import Items, Map, Place, Spot, map_of
 from flota.stacks.translation.names import scoped
 from flota.stacks.versions import FROM_VARIABLE
 
@@ -70,7 +70,7 @@ def hide_variables(tree: Map, stack: str) -> list[str]:
             service.put("secrets", Items(place))
         tree["secrets"].put(key, _secret(stack, key, name, value, place), place)
         if not any(one["source"] == key for one in service["secrets"]):
-            service["secrets"].put(_map(place, source=key, mode="0400"), place)
+            service["secrets"].put(map_of(place, source=key, mode="0400"), place)
         environment[name] = reference(key)
     return warnings
 
@@ -85,7 +85,7 @@ def _key(stack: str, wanted: str) -> str:
 def _secret(stack: str, key: str, variable: str, value: str, place: Place) -> Map:
     name = scoped(stack, key)
     # The worker strips one final newline. Adding one also makes an empty value a valid secret.
-    entry = _map(place, content=f"{value}\n", labels=_map(place, **{FROM_VARIABLE: variable}))
+    entry = map_of(place, content=f"{value}\n", labels=map_of(place, **{FROM_VARIABLE: variable}))
     entry.put("name", name if len(name) <= _MAX_NAME else name[: _MAX_NAME - len(key) - 1] + f"_{key}")
     if _is_template(value):
         entry.put("template_driver", "golang")
@@ -99,9 +99,3 @@ def _is_template(value: str) -> bool:
     except SpecError:
         return False
     return "{{" in value
-
-
-def _map(place: Place, **entries: object) -> Map:
-    made = Map(place)
-    made.update(entries)
-    return made

@@ -12,6 +12,7 @@ from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackSource, StackSpec
 
 if TYPE_CHECKING:
+    from flota.stacks.project_files import Shipment
     from flota.stacks.translation.builds import Build
 
 # Limits of a stack that the leader deploys: the log of its run must fit in a Raft entry, and the stack in one request.
@@ -43,6 +44,10 @@ class Stack:
     ambiguous_images: set[str] = field(default_factory=set)
     # The Compose source, which is stored with the revision.
     source: StackSource | None = None
+    # The files to ship first, if relative bind mounts are replaced.
+    shipments: list[Shipment] = field(default_factory=list)
+    # By the name of its volume: each data folder that has data on the deploying machine.
+    local_data: dict[str, str] = field(default_factory=dict)
 
     @property
     def specs(self) -> list[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]:

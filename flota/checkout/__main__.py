@@ -6,8 +6,8 @@ import resource
 import signal
 import sys
 
-from flota.checkout.fetching import LARGEST
 from flota.checkout.reading import read_commit
+from flota.stacks.project_files import MAX_BYTES
 from flota.v1.following_pb2 import ReadCommitRequest
 
 # Maximum lifetime of this process in seconds, in case the manager has been killed.
@@ -17,8 +17,10 @@ _MEMORY = 2 << 30
 
 
 def main() -> None:
-    resource.setrlimit(resource.RLIMIT_FSIZE, (LARGEST, LARGEST))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (MAX_BYTES, MAX_BYTES))
     resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY, _MEMORY))
+    # The files get the modes of the commit. The folders above them are private.
+    os.umask(0o022)
     signal.alarm(_LIFE)
     # Background work must not delay the node's worker or proxy.
     os.setpriority(os.PRIO_PROCESS, 0, 10)

@@ -3,12 +3,15 @@
 import asyncio
 import hashlib
 import os
+from collections.abc import Collection
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
-from flota.client.build_context import digest_of
-from flota.client.building import Options, build, default_dockerfile, is_address
+from flota.client.build_context import digest_of, paths_used
+from flota.client.building import Options, build, default_dockerfile, is_address, read_dockerfile
 from flota.client.session import Session
 from flota.client.stacks.building import (
     check_architecture,
@@ -19,6 +22,7 @@ from flota.client.stacks.building import (
     text_of,
     use_images,
 )
+from flota.client.stacks.shipping import ship, use_shipped
 from flota.specs.image_ownership import namespace_of
 from flota.stacks.build_architectures import Swarm
 from flota.stacks.errors import ComposeError
@@ -27,6 +31,9 @@ from flota.stacks.translation.builds import Build
 from flota.stacks.translation.names import IMAGE
 from flota.v1.following_pb2 import ReadCommitRequest
 from flota.v1.platforms import architecture_in, normal_architecture
+
+# The variable, and the build argument, with the id of the commit.
+COMMIT = "FLOTA_COMMIT"
 
 
 class NeedsBuild(Exception):
@@ -40,13 +47,14 @@ class NeedsBuild(Exception):
 async def build_all(
     stack: Stack, checkout: Checkout, request: ReadCommitRequest, output: BuildOutput
 ) -> dict[str, str]:
-    """Build the images, set them in the services, and return them keyed by the digest of their inputs.
+    """Build the images of services and shipped files, set them in the services, and return them by their inputs.
 
     Raises NeedsBuild, and any error of `run_builds`.
     """
     for one in stack.builds:
         _check(one, checkout, request.is_admin)
         output.hide(*one.secrets.values())
+    stack.builds = [_with_commit(one, checkout.commit) for one in stack.builds]
     built: dict[str, str] = {}
     swarm = Swarm(normal_architecture(os.uname().machine), request.nodes, request.placements, request.has_variants)
     # Include the stack's earlier images: they are the base images that need no rebuild.
@@ -56,15 +64,21 @@ async def build_all(
 
     async def run(one: Build, options: Options) -> str:
         key = await asyncio.to_thread(_digest, one, options, checkout.top)
-        if key not in request.built and not request.socket:
+        known = None if one.pull and request.pulls else request.built.get(key)
+        if not known and not request.socket:
             raise NeedsBuild(base_images)
         options.confined_to = "" if request.is_admin else stack.name
         options.image_stacks.extend(request.image_stacks)
         options.shared_images.update(request.shared_images)
-        built[key] = request.built.get(key) or await _build(session, stack.name, one, options, output)
+        built[key] = known or await _build(session, stack.name, one, options, checkout, output)
         return built[key]
 
     warnings = use_images(stack, await run_builds(stack, run, swarm), swarm)
+    for files in stack.shipments:
+        if files.image not in request.built and not request.socket:
+            raise NeedsBuild(base_images)
+        built[files.image] = request.built.get(files.image) or await ship(session, stack.name, files, checkout.folder)
+    use_shipped(stack, built)
     for text in warnings:
         stack.warnings.append(output.redacted(text.replace(f"{checkout.top}/", "").encode(errors="replace")))
     for spec in stack.services:
@@ -76,14 +90,30 @@ async def build_all(
     return built
 
 
-async def _build(session: Session, stack: str, one: Build, options: Options, output: BuildOutput) -> str:
+def _with_commit(one: Build, commit: str) -> Build:
+    """Pass the commit's id only to a Dockerfile that names it, because that build is repeated for every commit."""
+    text = text_of(one) or read_dockerfile(Path(one.context), dockerfile_of(one))
+    return replace(one, arguments={COMMIT: commit, **one.arguments}) if COMMIT.encode() in text else one
+
+
+async def _build(
+    session: Session, stack: str, one: Build, options: Options, checkout: Checkout, output: BuildOutput
+) -> str:
     name = f"{namespace_of(stack)}{_as_name(one.service)}:latest"
     options.references[:] = [name]
     # The folder cannot be the key, because it differs for each commit.
     options.context_key = f"git {stack} {one.service}"
-    own = BuildOutput()
+    own, check = BuildOutput(), partial(_check_fetched, one, checkout)
     try:
-        image = await build(session, Path(one.context), _dockerfile(one), options, text=text_of(one), on_output=own.add)
+        image = await build(
+            session,
+            Path(one.context),
+            _dockerfile(one),
+            options,
+            text=text_of(one),
+            on_output=own.add,
+            check_paths=check,
+        )
         check_architecture(image, options)
     except Exception:
         output.take(own)
@@ -105,7 +135,7 @@ def _folders(one: Build) -> list[Path]:
 
 
 def _check(one: Build, checkout: Checkout, is_admin: bool) -> None:
-    """Refuse a build that reads outside the checkout or needs submodules, SSH or a forbidden network.
+    """Refuse a build that reads outside the checkout or needs SSH or a forbidden network.
 
     Only the paths that are opened are checked: symlinks inside a context are sent as symlinks.
     """
@@ -120,14 +150,22 @@ def _check(one: Build, checkout: Checkout, is_admin: bool) -> None:
             checkout.inside(path)
         except (ValueError, OSError) as error:
             raise ComposeError(f"service {one.service} is built from {path}: {error}") from None
-    for folder in folders:
-        if within := [each for each in checkout.submodules if each.is_relative_to(folder.resolve())]:
-            raise ComposeError(f"service {one.service} is built with {within[0]}: submodules are not fetched")
     if one.ssh_agents:
         # The repository could name any socket of the node.
         raise ComposeError(f"service {one.service}: a build from a repository has no ssh: leave it out")
     if one.network == "host" and not is_admin:
         raise ComposeError(f"service {one.service}: a build in the node's network needs the role admin")
+
+
+def _check_fetched(one: Build, checkout: Checkout, context: str, paths: Collection[str]) -> None:
+    """Refuse a build that reads a submodule or a Git LFS pointer in `paths` of a context."""
+    folder = Path(one.contexts[context] if context else one.context).resolve()
+    for path in paths_used(folder, None if context or one.inline else _dockerfile(one), paths, checkout.submodules):
+        try:
+            checkout.check_complete(path)
+        except ValueError as error:
+            hint = "if the build does not need it, list it in .dockerignore"
+            raise ComposeError(f"service {one.service} cannot be built: {error} ({hint})") from None
 
 
 def _digest(one: Build, options: Options, top: Path) -> str:

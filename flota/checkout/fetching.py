@@ -4,17 +4,22 @@ An existing checkout in the folder is reused: the leader reads a commit again on
 """
 
 import os
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
 from flota.base.git import Remote
 from flota.stacks.errors import ComposeError
+from flota.stacks.project_files import MAX_BYTES, MAX_FILES
 
-# Limits: bytes of the fetched pack and of the files, number of files, and seconds per git command.
-LARGEST, _MAX_FILES, _LIMIT = 1 << 30, 200_000, 300.0
+# Seconds per git command.
+_LIMIT = 300.0
 # The same limit as Linux has for resolving a path.
 _MAX_LINKS = 40
 _OUTSIDE = "it leads out of the repository"
+# A Git LFS pointer and its maximum size, as in the Git LFS specification.
+_POINTER = re.compile(rb"version https://git-lfs\.github\.com/spec/v1\r?\n(?:ext-.*\n)*oid sha256:")
+_MAX_POINTER = 1024
 
 
 @dataclass
@@ -42,15 +47,15 @@ class Checkout:
         listing = await self._git("ls-tree", "-r", "-l", "-z", self.commit)
         entries = [entry.split(b"\t", 1) for entry in listing.split(b"\0") if entry]
         sizes = [about.split()[-1] for about, _ in entries]
-        if len(entries) > _MAX_FILES or sum(int(size) for size in sizes if size.isdigit()) > LARGEST:
-            raise ComposeError(f"the commit has more than {_MAX_FILES:,} files or {LARGEST >> 30} GiB")
+        if len(entries) > MAX_FILES or sum(int(size) for size in sizes if size.isdigit()) > MAX_BYTES:
+            raise ComposeError(f"the commit has more than {MAX_FILES:,} files or {MAX_BYTES >> 30} GiB")
         self.submodules = tuple(self.top / os.fsdecode(name) for about, name in entries if b" commit " in about)
         if not self.top.exists():
             self.top.mkdir()
             await self._git(f"--work-tree={self.top}", "read-tree", "--reset", "-u", self.commit)
 
     def inside(self, path: str | Path) -> Path:
-        """Resolve the symlinks in a path. Raises ValueError if the path leaves the checkout, or OSError."""
+        """Resolve the symlinks in a path. Raises ValueError (outside the checkout, or not fetched), OSError."""
         # realpath is unsafe here: on a symlink loop or a long name it returns a path that still contains symlinks.
         if not Path(path).is_relative_to(self.top):
             raise ValueError(_OUTSIDE)
@@ -70,7 +75,20 @@ class Checkout:
                 found /= name
         if any(found.is_relative_to(one) for one in self.submodules):
             raise ValueError("it is in a submodule, and those are not fetched")
+        self.check_complete(found)
         return found
+
+    def check_complete(self, path: Path) -> None:
+        """Raise ValueError if the commit only refers to the content of `path`. Also raises OSError."""
+        if path in self.submodules:
+            raise ValueError(f"{path} is a submodule, and those are not fetched")
+        is_small = not path.is_symlink() and path.is_file() and path.stat().st_size < _MAX_POINTER
+        if is_small and _POINTER.match(path.read_bytes()):
+            raise ValueError(f"{path} is in Git LFS, whose files are not fetched")
+
+    def holds_data(self, folder: Path) -> bool:
+        """False: all files of a commit are the project's."""
+        return False
 
     async def _git(self, *arguments: str) -> bytes:
         return await self.remote.git(f"--git-dir={self.folder / 'git'}", *arguments, limit=_LIMIT)

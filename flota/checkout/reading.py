@@ -8,12 +8,13 @@ from pathlib import Path
 import grpc
 
 from flota.base.git import GitError, Remote
-from flota.checkout.builds import NeedsBuild, build_all
+from flota.checkout.builds import COMMIT, NeedsBuild, build_all
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
 from flota.client.errors import ClientError
 from flota.client.registry_auth import credentials_for
 from flota.stacks import sops
+from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import read_variables
 from flota.stacks.compose.files import read_text, reading_through
 from flota.stacks.compose.loading import Source, load
@@ -21,7 +22,7 @@ from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES
 from flota.stacks.encrypted_variables import encrypted_variables, hide_variables
 from flota.stacks.errors import ComposeError, one_line
 from flota.stacks.model import Stack
-from flota.stacks.translation.stack import translate
+from flota.stacks.translation.relative_mounts import translate_with_files
 from flota.v1.following_pb2 import ReadCommitRequest, ReadCommitResponse
 from flota.v1.types_pb2 import Mount
 
@@ -87,6 +88,14 @@ def _variables(request: ReadCommitRequest, output: BuildOutput) -> dict[str, str
     return values | given
 
 
+def _as_env_file(request: ReadCommitRequest, variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables for `env_file: .env`. Those of the secret are kept from viewers, like decrypted ones."""
+    return {
+        name: Confidential(value) if value and name not in request.spec.variables else value
+        for name, value in variables.items()
+    }
+
+
 def _files(request: ReadCommitRequest, checkout: Checkout) -> tuple[list[str], list[str]]:
     """The paths of the Compose files, and warnings about their choice. Raises ComposeError."""
     if request.spec.paths:
@@ -125,10 +134,16 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
 
     variables = _variables(request, output)
     paths, warnings = _files(request, checkout)
+    folder = os.path.dirname(paths[0])
+    additions = dict.fromkeys(
+        (f"{os.path.normpath(folder)}/.env", f"{checkout.top}/.env"), _as_env_file(request, variables)
+    )
     with reading_through(lambda path: str(checkout.inside(path)), opened):
         try:
             sources = [Source(path, read_text(path)) for path in paths]
-            project = load(sources, os.path.dirname(paths[0]), variables, name=request.name)
+            project = load(
+                sources, folder, {COMMIT: checkout.commit} | variables, name=request.name, additions=additions
+            )
             answer.unset_variables.update(
                 {name: f"{os.path.relpath(at.file, checkout.top)}:{at.line}" for name, at in project.unset.items()}
             )
@@ -137,10 +152,12 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
                 warnings += hide_variables(project.tree, request.name)
             elif any(encrypted_variables(project.tree)):
                 warnings.append(_PLAIN_VARIABLES)
-            stack = translate(project, request.name, building=True)
+            stack = translate_with_files(project, request.name, folder, checkout, building=True)
         except ComposeError as error:
             if os.path.basename(error.file) not in encrypted:
                 message = output.redacted(error.message.encode(errors="replace"))
+                if any(error.message.startswith(f"cannot read {path}: No such") for path in additions):
+                    message += " (give its variables with `stack follow --env-secret`)"
                 raise ComposeError(message, error.file, error.line, error.key) from None
             # Viewers and notifications get the message, which may quote a value.
             hidden = "the decrypted text is invalid here; `flota stack config` on a decrypted copy says why"
@@ -154,8 +171,9 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
             source = mount.source if mount.type == Mount.TYPE_BIND else mount.volume_driver.options.get("device", "")
             if source.startswith(own):
                 name = service.annotations.name
+                source = source.replace(request.private_folder, "~")
                 raise ComposeError(
-                    f"service {name} mounts {source}, which no node has: use configs:, or an absolute path"
+                    f"service {name} mounts {source}, which no node has: use a relative bind mount, or an absolute path"
                 )
     if stack.is_too_large_for_leader:
         raise ComposeError("the stack is too large for the managers to deploy", paths[0])

@@ -6,7 +6,7 @@ import hashlib
 import os
 import stat
 import tarfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from io import BytesIO
 from itertools import accumulate
@@ -79,6 +79,23 @@ def digest_of(directory: Path, dockerfile: Path | None) -> bytes:
     return digest.digest()
 
 
+def paths_used(
+    directory: Path, dockerfile: Path | None, paths: Collection[str], unfetched: Iterable[Path]
+) -> Iterator[Path]:
+    """Yield the files that a build gets for `paths`, and the `unfetched` folders from which it could get some.
+
+    Raises ClientError.
+    """
+    with _as_client_errors(directory):
+        ignored = _ignored(_ignore_file(directory, dockerfile))
+        selection = Selection(directory, paths, ignored)
+        for folder in (one for one in unfetched if one.is_relative_to(directory)):
+            name = folder.relative_to(directory).as_posix()
+            if name in selection and not ignored.matches_content_of(name):
+                yield folder
+        yield from (Path(path) for path, _ in _chosen(directory, ignored, selection, set()) if os.path.isfile(path))
+
+
 @contextmanager
 def _as_client_errors(directory: Path) -> Iterator[None]:
     try:
@@ -89,14 +106,20 @@ def _as_client_errors(directory: Path) -> Iterator[None]:
         raise ClientError(str(error)) from None
 
 
-def _files(directory: Path, dockerfile: str, elsewhere: Path | None, paths: Iterable[str]) -> Iterator[tuple[str, str]]:
-    # DOCKERFILE.dockerignore takes precedence over .dockerignore.
-    named = directory / dockerfile if dockerfile else elsewhere
-    own = Path(f"{named}{IGNORING}")
-    ignoring = own if named is not None and own.exists() else directory / IGNORING
-    data = ignoring.read_bytes() if ignoring.exists() else b""
+def _ignore_file(directory: Path, dockerfile: Path | None) -> Path:
+    """DOCKERFILE.dockerignore takes precedence over .dockerignore."""
+    own = Path(f"{dockerfile}{IGNORING}")
+    return own if dockerfile is not None and own.exists() else directory / IGNORING
+
+
+def _ignored(file: Path) -> Ignored:
     # File names may be invalid UTF-8.
-    ignored = Ignored(decoded(data, "surrogateescape").split("\n"))
+    return Ignored(decoded(file.read_bytes() if file.exists() else b"", "surrogateescape").split("\n"))
+
+
+def _files(directory: Path, dockerfile: str, elsewhere: Path | None, paths: Iterable[str]) -> Iterator[tuple[str, str]]:
+    ignoring = _ignore_file(directory, directory / dockerfile if dockerfile else elsewhere)
+    ignored = _ignored(ignoring)
     # Always send the Dockerfile and the ignore file. The builder needs them, and excludes them from copies itself.
     always = {ignoring.relative_to(directory).as_posix(), dockerfile} if dockerfile else set()
     return _chosen(directory, ignored, Selection(directory, paths, ignored), always)

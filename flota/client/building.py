@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import os
 import re
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -42,13 +42,15 @@ async def build(
     on_output: Callable[[bytes], None] | None = None,
     keep_files: bool = False,
     on_other_node: bool = False,
+    check_paths: Callable[[str, Collection[str]], None] | None = None,
 ) -> Image:
     """Build an image and return it. The build's output goes to `on_output`.
 
     `text` replaces the Dockerfile. The values of `options.contexts` may be directory paths. An empty value in
     `options.ssh_agents` means the current shell's SSH agent. With `keep_files`, the node caches the files, and the next
     build of this directory sends only changed files. With `on_other_node`, the leader chooses a node for
-    `options.platform`. Raises ClientError.
+    `options.platform`. `check_paths` gets a context's name and the paths that the build asks for, and may raise to end
+    it. Raises ClientError.
     """
     if on_other_node and options.ssh_agents:
         raise ClientError("a build on another node cannot reach an SSH agent of this one")
@@ -111,6 +113,8 @@ async def build(
                 if message.HasField("image"):
                     image = message.image
                 elif message.HasField("question"):
+                    if check_paths is not None:
+                        await asyncio.to_thread(check_paths, message.question.name, message.question.paths)
                     questions.put_nowait(message.question)
                 elif on_output is not None:
                     on_output(message.output)

@@ -24,6 +24,11 @@ def namespace_of(stack: str) -> str:
     return f"{_HOST}/{hashlib.sha256(stack.encode()).hexdigest()[:8]}/"
 
 
+def files_repository(stack: str) -> str:
+    """The name of the images that hold the files which the stack's services mount from its project."""
+    return f"{namespace_of(stack)}project/files"
+
+
 def is_foreign_name(reference: str, stacks: Collection[str]) -> bool:
     """Whether the name is that of an image built from the repository of a stack other than `stacks`."""
     return reference.startswith(f"{_HOST}/") and not reference.startswith(tuple(map(namespace_of, stacks)))

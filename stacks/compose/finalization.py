@@ -24,6 +24,8 @@ _UNDER_DEPLOY = {
     "mem_reservation": ("resources", "reservations", "memory"),
 }
 _CONTENT = ("file", "environment", "content", "driver", GENERATE)
+# By the path of an env file: variables that override its own. Such a file need not exist.
+Additions = Mapping[str, Mapping[str, str]]
 
 
 def finish(
@@ -31,6 +33,7 @@ def finish(
     environment: Mapping[str, str],
     profiles: Sequence[str],
     unset: dict[str, Place] | None = None,
+    additions: Additions | None = None,
 ) -> list[str]:
     """Finish a merged tree, in place. Undefined variables in env files are added to `unset`.
 
@@ -49,7 +52,9 @@ def finish(
         )
     spot = top.of(tree, "services")
     for name, service in services.items():
-        _finish_service(service, spot.of(services, name), environment, unset if unset is not None else {})
+        _finish_service(
+            service, spot.of(services, name), environment, unset if unset is not None else {}, additions or {}
+        )
         warnings += _check_dependencies(service, services, written, disabled, spot.of(services, name))
     _check_references(tree, top)
     for section in ("networks", "volumes", "secrets", "configs"):
@@ -82,7 +87,9 @@ def _select(services: Map, profiles: Sequence[str]) -> set[str]:
 # --- a service ----------------------------------------------------------------------------------------------------
 
 
-def _finish_service(service: Map, spot: Spot, environment: Mapping[str, str], unset: dict[str, Place]) -> None:
+def _finish_service(
+    service: Map, spot: Spot, environment: Mapping[str, str], unset: dict[str, Place], additions: Additions
+) -> None:
     if not service.get("image") and "build" not in service:
         if "provider" in service:
             spot.of(service, "provider").fail("providers are not supported; name an image:")
@@ -90,9 +97,9 @@ def _finish_service(service: Map, spot: Spot, environment: Mapping[str, str], un
     for key in ("volumes_from", "volume_driver"):
         if key in service:
             spot.of(service, key).fail("it is not supported; name the volumes under volumes:")
-    _read_env_files(service, spot, environment, unset)
+    _read_env_files(service, spot, environment, unset, additions)
     for hook in (hook for kind in HOOKS for hook in service.get(kind, ())):
-        _read_env_files(hook, spot, environment, unset)
+        _read_env_files(hook, spot, environment, unset, additions)
     _fold(service, spot)
     health = service.get("healthcheck", {})
     if health.get("disable"):
@@ -104,7 +111,9 @@ def _finish_service(service: Map, spot: Spot, environment: Mapping[str, str], un
         service.put("networks", networks)
 
 
-def _read_env_files(service: Map, spot: Spot, environment: Mapping[str, str], unset: dict[str, Place]) -> None:
+def _read_env_files(
+    service: Map, spot: Spot, environment: Mapping[str, str], unset: dict[str, Place], additions: Additions
+) -> None:
     """Merge env files into `environment` and label files into `labels`, and resolve names without a value.
 
     Inline values take precedence. A file may refer to the service's own variables, and to earlier files.
@@ -119,7 +128,10 @@ def _read_env_files(service: Map, spot: Spot, environment: Mapping[str, str], un
         said = {name: value for name, value in (own or {}).items() if value is not None}
         for index, file in enumerate(files):
             here = spot.of(service, key).of(files, index)
-            for name, value in _variables_of(file, here, {**said, **environment}, made, unset).items():
+            added = additions.get(file["path"], {}) if key == "env_file" else {}
+            is_read = (file["required"] and not added) or is_to_be_read(file["path"])
+            read = _variables_of(file, here, {**said, **environment}, made, unset) if is_read else {}
+            for name, value in {**read, **added}.items():
                 made.put(name, value, files.place_of(index))
         if own is not None:
             for name, value in own.items():
@@ -138,8 +150,6 @@ def _variables_of(
     file: Map, spot: Spot, environment: Mapping[str, str], before: Map, unset: dict[str, Place]
 ) -> dict[str, str | None]:
     path = file["path"]
-    if not file["required"] and not is_to_be_read(path):
-        return {}
     text = read_text(path, spot)
     if file.get("format") == "raw":
         return read_raw(text, path)

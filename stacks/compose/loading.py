@@ -18,7 +18,7 @@ from flota.stacks.compose.canonical.simple_values import keeping_variables
 from flota.stacks.compose.confidential import Confidential, derived
 from flota.stacks.compose.dotenv import read_variables
 from flota.stacks.compose.files import is_to_be_read, may_read_files, read_text
-from flota.stacks.compose.finalization import finish, name_built_images
+from flota.stacks.compose.finalization import Additions, finish, name_built_images
 from flota.stacks.compose.interpolation import Variables, interpolate
 from flota.stacks.compose.merging import merge
 from flota.stacks.compose.reading import read_document
@@ -106,6 +106,7 @@ def load(
     env_files: Sequence[str] = (),
     with_variables: bool = True,
     building: bool = False,
+    additions: Additions | None = None,
 ) -> Project:
     """Load, merge and finish. With `building`, services that have only `build` get an image name. Raises ComposeError.
 
@@ -123,7 +124,7 @@ def load(
             if with_variables:
                 enabled = [*profiles, *filter(None, values.get("COMPOSE_PROFILES", "").split(","))]
                 written = dict(services) if isinstance(services := tree.get("services"), Map) else {}
-                passed_over = finish(tree, values, [profile.strip() for profile in enabled], loader.unset)
+                passed_over = finish(tree, values, [profile.strip() for profile in enabled], loader.unset, additions)
                 disabled = {key: service for key, service in written.items() if key not in tree["services"]}
                 if building and (stack := name or str(tree.get("name", ""))):
                     name_built_images(tree, stack)

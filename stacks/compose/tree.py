@@ -52,6 +52,13 @@ class Map(dict[str, Any]):
         return self.places.get(key, self.place)
 
 
+def map_of(place: Place, /, **entries: object) -> Map:
+    """A mapping whose keys all have one place."""
+    made = Map(place)
+    made.update(entries)
+    return made
+
+
 class Items(list[Any]):
     """A sequence whose items know their places."""
 

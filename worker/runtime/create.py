@@ -6,16 +6,19 @@ Stacks take turns, and no container waits for another's volumes. After a failure
 This module does not decide whether a container may be created, and does not monitor it.
 """
 
+import asyncio
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from flota.base import small_files
+from flota.base.background import to_the_end
 from flota.base.fairness import FairLimiter
 from flota.base.threads import Threads
 from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import Mount
+from flota.v1.volume_labels import DATA_FOLDER
 from flota.worker.logs import chain
 from flota.worker.logs.rotation import Rule
 from flota.worker.runtime import (
@@ -27,6 +30,7 @@ from flota.worker.runtime import (
     mount_config,
     mounts,
     network_shares,
+    project_mounts,
     rootfs,
     rootfs_paths,
 )
@@ -78,7 +82,7 @@ class Maker:
                 return await self._finish(container, paths, config)
             account, own = await self.mounter.call(assemble)
         # Volumes may be slow: they copy the image's files, or are mounted from a server.
-        wanted = await self._wanted_mounts(container, paths)
+        wanted = await self._wanted_mounts(container, paths, account)
         async with self._limiter.slot():
             return await self._finish(container, paths, await self.mounter.call(write_bundle, account, own, wanted))
 
@@ -138,7 +142,7 @@ class Maker:
     async def _place(self, monitor_pid: int) -> None:
         await self.cgroup_thread.finish(partial(self.cgroups.place_monitor, monitor_pid))
 
-    async def _wanted_mounts(self, container: Container, paths: ContainerPaths) -> list[HostMount]:
+    async def _wanted_mounts(self, container: Container, paths: ContainerPaths, account: Account) -> list[HostMount]:
         """The spec's mounts, and an anonymous volume for each one that the image declares."""
         spec = container.task.spec.container
         result = []
@@ -149,37 +153,51 @@ class Maker:
             elif mount.type == Mount.TYPE_TMPFS:
                 result.append(mount_config.tmpfs(mount))
             elif mount.type == Mount.TYPE_IMAGE:
-                result.append(await self._image(container, mount, paths, number))
+                result.append(await self._image(container, mount, paths, number, account))
             else:
-                result.append(await self._volume(container, mount, paths, number))
+                result.append(await self._volume(container, mount, paths, number, account))
         taken = {one.target for one in result}
         for number, path in enumerate(container.image.volumes, len(result)):
             if mount_config.target(path) not in taken:
                 mount = Mount(type=Mount.TYPE_VOLUME, target=path)
-                result.append(await self._volume(container, mount, paths, number))
+                result.append(await self._volume(container, mount, paths, number, account))
         return result
 
-    async def _image(self, container: Container, mount: Mount, paths: ContainerPaths, number: int) -> HostMount:
-        """Mount an image read-only, straight from its layers, so that it takes no further space."""
+    async def _image(
+        self, container: Container, mount: Mount, paths: ContainerPaths, number: int, account: Account
+    ) -> HostMount:
+        """Mount an image straight from its layers, so that only changed files take further space."""
         place = paths.bundle / "images" / str(number)
         whole, empty = place / "whole", place / "empty"
         for directory in (whole, empty):
             directory.mkdir(parents=True)
         users = self._users_of(container)
-        seen = users.inside if users is not None else None
-        await self.mounter.call(self.mounter.lowers, whole, empty, container.mounted[mount.source], seen)
-        if not mount.image_subpath:
-            return mount_config.directory(mount, str(whole), read_only=True)
-        part = place / "part"
-        try:
-            await self.mounter.call(mounts.bind_inside, whole, mount.image_subpath, part)
-        except OSError as error:
-            raise BadContainer(
-                f"invalid image-subpath {mount.image_subpath!r} of image {mount.source}: {error.strerror}"
-            ) from None
-        return mount_config.directory(mount, str(part), read_only=True)
+        layers, writes = container.mounted[mount.source], mount.image_writable and not mount.read_only
+        if writes:
+            own = paths.state / "images" / str(number)
+            await self.mounter.call(
+                project_mounts.mount_writable, self.mounter, whole, layers, own, users, container.again
+            )
+        else:
+            await self.mounter.call(
+                project_mounts.make_mount_points, empty, mount, container.task.spec.container.mounts
+            )
+            await self.mounter.call(self.mounter.lowers, whole, empty, layers, users.inside if users else None)
+        part = place / "part" if mount.image_subpath else whole
+        if mount.image_subpath:
+            try:
+                await self.mounter.call(mounts.bind_inside, whole, mount.image_subpath, part)
+            except OSError as error:
+                raise BadContainer(
+                    f"invalid image-subpath {mount.image_subpath!r} of image {mount.source}: {error.strerror}"
+                ) from None
+        if writes and account.uid:
+            await to_the_end(asyncio.to_thread(project_mounts.give_files, part, account, users))
+        return mount_config.directory(mount, str(part), read_only=not writes)
 
-    async def _volume(self, container: Container, mount: Mount, paths: ContainerPaths, number: int) -> HostMount:
+    async def _volume(
+        self, container: Container, mount: Mount, paths: ContainerPaths, number: int, account: Account
+    ) -> HostMount:
         users = self._users_of(container)
         content = rootfs_paths.resolve(paths.rootfs, mount_config.target(mount.target))
         if mount.source:
@@ -197,6 +215,9 @@ class Maker:
             data.chmod(0o755)
             if not mount.volume_nocopy and not there:
                 await copy_up(content, data, users)
+        if DATA_FOLDER in mount.volume_labels:
+            writer = None if mount.read_only else account
+            await network_shares.call(data, partial(project_mounts.make_folder, data, mount.volume_subpath, writer))
         if users is not None:
             data = users.inside(data)
         if not mount.volume_subpath:

@@ -48,7 +48,10 @@ def bind(mount: Mount) -> HostMount:
         except OSError as error:
             raise BadContainer(f"invalid mount source {mount.source!r} (bind): {error.strerror}") from None
     if not source.exists():
-        raise BadContainer(f"invalid mount source {mount.source!r} (bind): there is no such path on this node")
+        raise BadContainer(
+            f"invalid mount source {mount.source!r} (bind): there is no such path on this node "
+            "(for a relative path in a Compose file: flota stack deploy --ship-files)"
+        )
     propagation = _PROPAGATIONS[mount.bind_propagation]
     if propagation.endswith("shared") and not mounts.shared(source.resolve()):
         raise BadContainer(

@@ -9,7 +9,7 @@ from flota.cli.arguments.options import detach_option, timeout_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
-from flota.cli.stack.project import file_options, load_stack
+from flota.cli.stack.project import file_options, load_stack, ship_option
 
 
 @click.command(
@@ -22,6 +22,7 @@ from flota.cli.stack.project import file_options, load_stack
     ],
 )
 @file_options
+@ship_option
 @click.option("--prune", is_flag=True, help="Remove services that the files no longer define.")
 @click.option(
     "--resolve-image",
@@ -56,6 +57,7 @@ async def deploy(
     env_files: tuple[str, ...],
     profiles: tuple[str, ...],
     name: str | None,
+    shipping: bool,
     prune: bool,
     resolve_image: str,
     plan: bool,
@@ -75,9 +77,13 @@ async def deploy(
     from flota.client.stacks import actions
     from flota.client.stacks.reporting import Options
 
-    stack = load_stack(files, env_files, profiles, name, building=building, preview=plan)
+    stack = load_stack(files, env_files, profiles, name, building=building, preview=plan, shipping=shipping)
     for warning in stack.warnings:
         click.echo(f"Warning: {warning}", err=True)
+    if shipping:
+        from flota.cli.stack.shipping import ship_files
+
+        await ship_files(session, stack, preview=plan)
     source = ", ".join(files)
     options = Options(
         prune, resolve_image, with_registry_auth, detach, stall_timeout, source, on_failure=on_failure or ""

@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
-from flota.cli.stack.project import file_options, load_stack
+from flota.cli.stack.project import file_options, load_stack, ship_option
 
 
 @click.command(
@@ -19,6 +19,7 @@ from flota.cli.stack.project import file_options, load_stack
     ],
 )
 @file_options
+@ship_option
 @click.option("--prune", is_flag=True, help="Compare as `stack deploy --prune` would.")
 @data_format_option
 @click.argument("name", required=False, metavar="[STACK]", shell_complete=completion.stacks)
@@ -29,6 +30,7 @@ async def diff(
     env_files: tuple[str, ...],
     profiles: tuple[str, ...],
     name: str | None,
+    shipping: bool,
     prune: bool,
     form: str | None,
 ) -> None:
@@ -40,7 +42,11 @@ async def diff(
     from flota.client.stacks.actions import plan
     from flota.client.stacks.reporting import Options
 
-    stack = load_stack(files, env_files, profiles, name, preview=True)
+    stack = load_stack(files, env_files, profiles, name, preview=True, shipping=shipping)
     for warning in stack.warnings:
         click.echo(f"Warning: {warning}", err=True)
+    if shipping:
+        from flota.cli.stack.shipping import ship_files
+
+        await ship_files(session, stack, preview=True)
     show_plan(*await plan(session, stack, Options(prune=prune)), form)

@@ -18,6 +18,13 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+ship_option = click.option(
+    "--ship-files",
+    "shipping",
+    is_flag=True,
+    help="Send the files of relative bind mounts to the nodes, and keep their data folders in volumes.",
+)
+
 
 def file_options(function: F) -> F:
     """-c, --env-file and --profile: the sources of a stack."""
@@ -104,6 +111,7 @@ def load_stack(
     *,
     building: bool = False,
     preview: bool = False,
+    shipping: bool = False,
 ) -> Stack:
     """The stack that the files describe, with its builds if images are to be built. Raises CommandFailed."""
     from flota.specs.errors import BadValue
@@ -121,6 +129,15 @@ def load_stack(
         own = name or project.name
         if not own:
             raise BadFlag("the stack needs a name: flota stack deploy -c FILE NAME, or name: at the top of the file")
+        if shipping:
+            from flota.cli.stack.shipping import LocalFolder
+            from flota.stacks.translation.relative_mounts import translate_with_files
+
+            # No source is stored: in the dashboard's editor, its relative paths would be those of a node.
+            folder = project_folder(paths[0])
+            return translate_with_files(
+                project, check_stack_name(own), folder, LocalFolder(folder), building=building, preview=preview
+            )
         stack = translate(project, check_stack_name(own), building=building, preview=preview)
         # Do not store text from a pipe as the source: it may be decrypted, or have its variables substituted.
         if not preview and all(path != "-" and os.path.isfile(path) for path in paths):

@@ -43,8 +43,15 @@ class Patterns:
 
     def matches_all_of(self, path: str) -> bool:
         """Whether the path matches and no exception can apply below it, so that a directory need not be read."""
-        parts = path.split("/")
-        return path in self and not any(all(map(re.Pattern.fullmatch, each, parts)) for each in self._exceptions)
+        return path in self and not self._has_exception_below(path)
+
+    def matches_content_of(self, path: str) -> bool:
+        """Whether everything in a directory matches, whatever it is called."""
+        # No file has this name, so only a pattern for all names matches it.
+        return f"{path}/\0\0" in self and not self._has_exception_below(path)
+
+    def _has_exception_below(self, path: str) -> bool:
+        return any(all(map(re.Pattern.fullmatch, each, path.split("/"))) for each in self._exceptions)
 
     def __contains__(self, path: str) -> bool:
         above = list(accumulate(path.split("/"), "{}/{}".format))

@@ -51,7 +51,7 @@ def check_form(mount: Mount) -> None:
         raise SpecError.of("target", "mount target", mount.target, ABSOLUTE_TARGET)
     if posixpath.normpath(mount.target).lstrip("/") == "":
         raise SpecError.of("target", "mount target", mount.target, "the container's root cannot be mounted over")
-    if mount.image_subpath and mount.type != Mount.TYPE_IMAGE:
+    if (mount.image_subpath or mount.image_writable) and mount.type != Mount.TYPE_IMAGE:
         raise SpecError("type", f"mount {mount.target}: image options go with images only")
     check_word("bind_propagation", "mount propagation", mount.bind_propagation, Mount.Propagation)
     if mount.volume_on_loss:

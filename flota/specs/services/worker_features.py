@@ -3,10 +3,13 @@
 from flota.specs.services.secret_variables import secrets_in
 from flota.v1 import features
 from flota.v1.specs_pb2 import ContainerSpec
+from flota.v1.volume_labels import DATA_FOLDER
 
 
 def needed_feature(container: ContainerSpec) -> features.Feature | None:
     """The newest feature that the container's node has to support, if there is one."""
+    if any(one.image_writable or (one.volume_subpath and DATA_FOLDER in one.volume_labels) for one in container.mounts):
+        return features.SHIPPED_FILES
     if container.pre_start or container.post_start or container.pre_stop:
         return features.HOOKS
     if container.healthcheck.http or container.healthcheck.tcp:

@@ -23,6 +23,7 @@ MOUNT_SETTINGS = (
     Setting("tmpfs_mode", "tmpfs-mode", "MODE", key="tmpfs.mode"),
     Setting("tmpfs_options", help="Only standalone containers have it."),
     Setting("image_subpath", "image-subpath", "PATH", key="image.subpath"),
+    Setting("image_writable", "image-writable", key="image.x-writable"),
     Setting("volume_node_affinity", "affinity", "node", key="volume.x-affinity", label="Affinity"),
     Setting("volume_on_loss", "on-loss", "wait|empty|copy", key="volume.x-on-loss", title="on-loss", label="On Loss"),
     Setting("volume_copies", "copies", "COPIES", key="volume.x-flota.copies", label="Copies"),

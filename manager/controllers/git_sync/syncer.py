@@ -188,6 +188,7 @@ class StackSyncer:
         request.age_identities = secret_data(tx, op, spec.age_secret)
         request.registry_logins = secret_data(tx, op, spec.registry_secret)
         request.variables_file = secret_data(tx, op, spec.variables_secret)
+        request.pulls = status.applies_all
         request.is_admin = is_admin(op.caller_in(tx))
         if stacks := op.caller_in(tx).stacks:
             request.image_stacks.extend(sorted(stacks))

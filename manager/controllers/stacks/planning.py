@@ -9,6 +9,7 @@ from functools import partial
 from typing import TypeVar
 
 from flota.manager.access.permissions import may_read_secret
+from flota.manager.controllers.stacks.data_guard import check_data_kept
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.writes import write
 from flota.manager.operations import Operation
@@ -89,7 +90,7 @@ async def make_plan(
     kept: Collection[str] | None = None,
     since: Baseline | None = None,
 ) -> Planned:
-    """Plan a deploy or rollback. Raises InvalidArgument or NotFound.
+    """Plan a deploy or rollback. Raises FailedPrecondition, InvalidArgument or NotFound.
 
     `logins` are the registry credentials for a rollback, by service. `kept` is set for an automatic rollback, which
     removes none of these services and keeps the digests of services that follow their image. `since` is set for a
@@ -152,7 +153,9 @@ async def make_plan(
             since=since,
         )
 
-    return Planned(stack, state, await asyncio.to_thread(work), warnings)
+    made = await asyncio.to_thread(work)
+    warnings += await check_data_kept(store, made, state, is_rollback=rollback)
+    return Planned(stack, state, made, warnings)
 
 
 async def _from_revision(

@@ -848,6 +848,7 @@ class ReadCommitRequest(_message.Message):
     ALLOWED_UNSET_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
     KEEPS_PLAIN_VARIABLES_FIELD_NUMBER: _builtins.int
+    PULLS_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     PLACEMENTS_FIELD_NUMBER: _builtins.int
     HAS_VARIANTS_FIELD_NUMBER: _builtins.int
@@ -871,6 +872,8 @@ class ReadCommitRequest(_message.Message):
     """The commit to read. Empty = the branch's newest."""
     keeps_plain_variables: _builtins.bool
     """Values of encrypted files stay in the services' variables, because a node is too old to take them from secrets."""
+    pulls: _builtins.bool
+    """Repeat the builds with `pull: true` even if they are in `built`: a base image may have changed."""
     has_variants: _builtins.bool
     @_builtins.property
     def spec(self) -> Global___FollowSpec: ...
@@ -912,13 +915,14 @@ class ReadCommitRequest(_message.Message):
         allowed_unset: _abc.Iterable[_builtins.str] | None = ...,
         commit: _builtins.str = ...,
         keeps_plain_variables: _builtins.bool = ...,
+        pulls: _builtins.bool = ...,
         nodes: _abc.Iterable[_objects_pb2.Node] | None = ...,
         placements: _abc.Mapping[_builtins.str, _types_pb2.Placement] | None = ...,
         has_variants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "folder", b"folder", "git_credentials", b"git_credentials", "has_variants", b"has_variants", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "keeps_plain_variables", b"keeps_plain_variables", "name", b"name", "nodes", b"nodes", "placements", b"placements", "private_folder", b"private_folder", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "folder", b"folder", "git_credentials", b"git_credentials", "has_variants", b"has_variants", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "keeps_plain_variables", b"keeps_plain_variables", "name", b"name", "nodes", b"nodes", "placements", b"placements", "private_folder", b"private_folder", "pulls", b"pulls", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1052,14 +1052,14 @@ class Mount(_message.Message):
         TYPE_VOLUME: Mount._Type.ValueType  # 1
         TYPE_TMPFS: Mount._Type.ValueType  # 2
         TYPE_IMAGE: Mount._Type.ValueType  # 3
-        """An image's files, read-only."""
+        """An image's files, read-only unless image_writable is set."""
 
     class Type(_Type, metaclass=_TypeEnumTypeWrapper): ...
     TYPE_BIND: Mount.Type.ValueType  # 0
     TYPE_VOLUME: Mount.Type.ValueType  # 1
     TYPE_TMPFS: Mount.Type.ValueType  # 2
     TYPE_IMAGE: Mount.Type.ValueType  # 3
-    """An image's files, read-only."""
+    """An image's files, read-only unless image_writable is set."""
 
     class _Propagation:
         ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -1119,6 +1119,7 @@ class Mount(_message.Message):
     BIND_WRITABLE_BELOW_FIELD_NUMBER: _builtins.int
     TMPFS_OPTIONS_FIELD_NUMBER: _builtins.int
     IMAGE_SUBPATH_FIELD_NUMBER: _builtins.int
+    IMAGE_WRITABLE_FIELD_NUMBER: _builtins.int
     VOLUME_ON_LOSS_FIELD_NUMBER: _builtins.int
     VOLUME_COPIES_FIELD_NUMBER: _builtins.int
     VOLUME_COPY_EVERY_FIELD_NUMBER: _builtins.int
@@ -1147,6 +1148,8 @@ class Mount(_message.Message):
     """Leave the submounts of a read-only bind mount writable. Otherwise they are read-only too (Linux 5.12)."""
     image_subpath: _builtins.str
     """Mount only this path of the image."""
+    image_writable: _builtins.bool
+    """The container gets its own writable copy of the image's files, which is removed with it."""
     volume_on_loss: Global___OnLoss.ValueType
     """Named volumes only. Unspecified = wait if volume_node_affinity is set, otherwise the swarm's default."""
     volume_copies: _builtins.int
@@ -1195,6 +1198,7 @@ class Mount(_message.Message):
         bind_writable_below: _builtins.bool = ...,
         tmpfs_options: _abc.Iterable[_builtins.str] | None = ...,
         image_subpath: _builtins.str = ...,
+        image_writable: _builtins.bool = ...,
         volume_on_loss: Global___OnLoss.ValueType = ...,
         volume_copies: _builtins.int = ...,
         volume_copy_every: _duration_pb2.Duration | None = ...,
@@ -1203,7 +1207,7 @@ class Mount(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume_copy_every", b"volume_copy_every", "volume_copy_pause", b"volume_copy_pause", "volume_driver", b"volume_driver", "volume_lease", b"volume_lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind_create_source", b"bind_create_source", "bind_nonrecursive", b"bind_nonrecursive", "bind_propagation", b"bind_propagation", "bind_writable_below", b"bind_writable_below", "image_subpath", b"image_subpath", "read_only", b"read_only", "source", b"source", "target", b"target", "tmpfs_mode", b"tmpfs_mode", "tmpfs_options", b"tmpfs_options", "tmpfs_size_bytes", b"tmpfs_size_bytes", "type", b"type", "volume_copies", b"volume_copies", "volume_copy_every", b"volume_copy_every", "volume_copy_pause", b"volume_copy_pause", "volume_driver", b"volume_driver", "volume_labels", b"volume_labels", "volume_lease", b"volume_lease", "volume_nocopy", b"volume_nocopy", "volume_node_affinity", b"volume_node_affinity", "volume_on_loss", b"volume_on_loss", "volume_subpath", b"volume_subpath"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind_create_source", b"bind_create_source", "bind_nonrecursive", b"bind_nonrecursive", "bind_propagation", b"bind_propagation", "bind_writable_below", b"bind_writable_below", "image_subpath", b"image_subpath", "image_writable", b"image_writable", "read_only", b"read_only", "source", b"source", "target", b"target", "tmpfs_mode", b"tmpfs_mode", "tmpfs_options", b"tmpfs_options", "tmpfs_size_bytes", b"tmpfs_size_bytes", "type", b"type", "volume_copies", b"volume_copies", "volume_copy_every", b"volume_copy_every", "volume_copy_pause", b"volume_copy_pause", "volume_driver", b"volume_driver", "volume_labels", b"volume_labels", "volume_lease", b"volume_lease", "volume_nocopy", b"volume_nocopy", "volume_node_affinity", b"volume_node_affinity", "volume_on_loss", b"volume_on_loss", "volume_subpath", b"volume_subpath"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

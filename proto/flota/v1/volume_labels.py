@@ -1,4 +1,6 @@
-"""Volume labels that flota interprets in the same way as Docker."""
+"""Volume labels that flota interprets."""
 
-# The label of an anonymous volume.
+# The label of an anonymous volume, as in Docker.
 ANONYMOUS = "com.docker.volume.anonymous"
+# The relative path of the bind mount that the volume replaces.
+DATA_FOLDER = "flota.stack.folder"

@@ -30,6 +30,17 @@ _ON_LOSS = "x-on-loss"
 _READERS = readers(MOUNT_SETTINGS, {"volume": {"labels": pairs()}})
 
 
+class RelativeSource(str):
+    """The absolute source of a bind mount that the file gives as a relative path."""
+
+    __slots__ = ()
+
+
+def _bind_source(written: str, folder: str) -> str:
+    path = absolute(written, folder)
+    return path if written.startswith(("/", "~")) else RelativeSource(path)
+
+
 def mounts(folder: str) -> Reader:
     """Return the reader for `volumes`, a list of {type, source, target, …}. Relative sources start at `folder`."""
 
@@ -55,7 +66,9 @@ def _short_mount(text: str, folder: str, spot: Spot) -> Map:
         note(spot, warning)
     entry = Map(spot.place)
     entry.put("type", word(Mount.Type, mount.type))
-    if mount.source:
+    if mount.type == Mount.TYPE_BIND:
+        entry.put("source", _bind_source(text.partition(":")[0], folder))
+    elif mount.source:
         entry.put("source", mount.source)
     entry.put("target", mount.target)
     if mount.read_only:
@@ -82,7 +95,7 @@ def _long_mount(entry: Map, folder: str, spot: Spot) -> Map:
         if other in entry and other != kind:
             spot.of(entry, other).fail(f"{other}: options do not fit a mount of type {kind}")
     if kind == "bind" and source and not source.startswith("{{"):
-        entry["source"] = absolute(source, folder)
+        entry["source"] = _bind_source(source, folder)
     if EXTENSION in entry:
         _move_extension(entry, spot)
     if "volume" in entry:

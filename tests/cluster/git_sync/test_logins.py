@@ -14,7 +14,7 @@ from tests.cluster.dashboard.scene import chromium, dashboard, visit
 from tests.cluster.git_sync.shop import Shop
 from tests.cluster.images.registry import PASSWORD, USER, Registry
 from tests.cluster.swarm import Swarm
-from tests.unit.worker.images.making import MadeImage
+from tests.unit.worker.images.making import MadeImage, tar
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("git"), pytest.mark.slow]
 QUICK = "init: true, command: sleep 1000, deploy: {update_config: {monitor: 500ms}}"
@@ -31,7 +31,8 @@ def test_ssh_and_a_private_registry(make_lab, tmp_path: Path, monkeypatch) -> No
         with Swarm(lab) as swarm, sshd(lab.nodes["w1"], tmp_path):
             shop, image = Shop(swarm, tmp_path), f"{registry.address}/web:1"
             digest = registry.push(MadeImage([busybox._layer(busybox.executable())], compression="gzip"), "web:1")
-            compose = f'services: {{web: {{image: "{image}", {QUICK}}}, built: {{build: app, {QUICK}}}}}'
+            build = "{context: app, pull: true}"
+            compose = f'services: {{web: {{image: "{image}", {QUICK}}}, built: {{build: {build}, {QUICK}}}}}'
             first = shop.repository.commit({"compose.yml": compose, "app/Dockerfile": f"FROM {image}\nENV A=1\n"})
             logins = {"auths": {registry.address: {"auth": base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode()}}}
             shop.as_operator("secret", "create", "shop_logins", "-", input=json.dumps(logins))
@@ -48,6 +49,11 @@ def test_ssh_and_a_private_registry(make_lab, tmp_path: Path, monkeypatch) -> No
             assert (done.stderr, done.stdout.splitlines()[-1]) == ("", f"Stack shop runs commit {first}")
             assert swarm.tasks("shop_web")[0].spec.container.image == f"{image}@{digest}"
             assert (tmp_path / "host.pub").read_text().split()[1] in shop.stack().spec.known_hosts
+
+            layers = [busybox._layer(busybox.executable()), tar([("patched", b"yes")])]
+            registry.push(MadeImage(layers, compression="gzip"), "web:1")
+            shop.flota("stack", "sync", "shop")
+            assert shop.flota("exec", "shop_built", "cat", "/patched") == "yes"
 
             (tmp_path / "known").write_text(f"[{server}]:2222 {(tmp_path / 'user.pub').read_text()}")
             refused = follow("--git-secret", "shop_key", "--known-hosts", str(tmp_path / "known"))

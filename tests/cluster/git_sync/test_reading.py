@@ -20,6 +20,7 @@ from tests.cluster.git_sync.encrypting import KEY, encrypted
 from tests.cluster.git_sync.repository import Repository
 
 pytestmark = pytest.mark.needs("git")
+POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 9\n"
 WEB = "services: {web: {image: busybox, %s}}\n"
 
 
@@ -86,7 +87,12 @@ def read(tmp_path: Path, monkeypatch):
         ({"compose.yml": WEB % "build: {context: ., network: host}"}, "needs the role admin"),
         ({"compose.yml": WEB % "env_file: [{path: ../none, required: false}]"}, "leads out of the repository"),
         ({"compose.yml": WEB % "", ".env": Path("../none")}, "leads out of the repository"),
-        ({"compose.yml": WEB % "volumes: ['./html:/html']"}, "mounts html, which no node has"),
+        ({"compose.yml": WEB % "volumes: ['~/html:/html']"}, "mounts ~/html, which no node has"),
+        ({"compose.yml": WEB % "volumes: ['../git:/a']"}, "leads out of the repository"),
+        ({"compose.yml": WEB % "volumes: ['./a:/a']", "a": Path("../git")}, "leads out of the repository"),
+        ({"compose.yml": WEB % "volumes: ['./a:/a']", "a/b": POINTER, "a/c": ""}, "a/b is in Git LFS"),
+        ({"compose.yml": WEB % "" + "configs: {a: {file: a}}", "a": POINTER}, "a is in Git LFS"),
+        ({"compose.yml": WEB % "env_file: .env"}, "--env-secret"),
         ({"compose.yml": WEB % "secrets: [a]" + "secrets: {a: {environment: PATH}}"}, "PATH is not set"),
         ({"compose.yml": "\n" + WEB % "user: $WHO"}, "compose.yml:2: the variable WHO is not set"),
         ({"compose.yml": WEB % "env_file: a.env", "a.env": "\n\nA=$B"}, "a.env:3: the variable B is not set"),
@@ -116,7 +122,9 @@ def test_links_and_includes_within_the_repository_are_followed(read):
     assert read({**files, "v": "A=1\n"}).stack.services[0].task.container.env == ["A=1"]
 
 
-@pytest.mark.parametrize("key", ["env_file: [{path: lib/env, required: false}]", "build: ."])
+@pytest.mark.parametrize(
+    "key", ["env_file: [{path: lib/env, required: false}]", "build: lib", "volumes: [./lib:/a]", "volumes: [.:/a]"]
+)
 def test_a_commit_that_needs_a_submodule_is_refused(read, key):
     assert "not fetched" in read({"compose.yml": WEB % key, "Dockerfile": "FROM scratch"}, submodule="lib").error
 
@@ -188,3 +196,11 @@ def test_the_default_file_follows_compose_precedence_and_warnings_are_kept(read)
 def test_an_older_commit_is_read_by_its_id(read):
     answer = read({"compose.yml": WEB % "hostname: older"}, later={"compose.yml": "services: 1"})
     assert (answer.error, answer.stack.services[0].task.container.hostname) == ("", "older")
+
+
+@pytest.mark.parametrize("committed", [{}, {".env": "A=file\nB=file\n"}])
+def test_the_env_file_has_the_given_variables_and_hides_those_of_the_secret(read, committed):
+    compose = WEB % "env_file: .env, environment: {C: $FLOTA_COMMIT}"
+    answer = read({"compose.yml": compose, **committed}, secret=b"B='a$b'\nC=no\n", variables={"A": "flag"})
+    assert answer.stack.services[0].task.container.env == ["A=flag", 'B={{secret "env.B"}}', f"C={answer.commit}"]
+    assert [one.data for one in answer.stack.secrets] == [b"a$b\n"]

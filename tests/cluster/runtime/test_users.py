@@ -175,3 +175,13 @@ async def test_mounted_images_secrets_and_configs_have_the_right_owners(world: W
             "toolshare/data/privateshare/data/privateoldold", "read only",
             "new and longer", "0:0:400", "1000:1000:440", "end",
         ]  # fmt: skip
+
+
+@pytest.mark.parametrize("user", ["0", "1000"])
+async def test_a_writable_image_mount_is_a_copy_of_the_containers_user(world: World, runtime: Runtime, user) -> None:
+    (site := world.layers / f"site{user}").mkdir()
+    (site / "page").write_text("one")
+    mount = Mount(type=Mount.TYPE_IMAGE, source="site:1", target="/site", image_writable=True)
+    line = "echo two >>/site/page; touch /site/new; cat /site/page; stat -c %u /site/page /site/new"
+    wanted = replace(world.container(line, mounts=[mount], user=user), mounted={"site:1": (site.name,)})
+    assert (await said(world, runtime, wanted), (site / "page").read_text()) == (["onetwo", user, user], "one")

@@ -1,13 +1,15 @@
 """Builds from a Git commit: forbidden options, and the digest that decides whether an image is reused."""
 
 import os
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from flota.checkout.builds import _check, _digest, _dockerfile
+from flota.checkout.builds import _check, _check_fetched, _digest, _dockerfile, _with_commit
+from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
 from flota.client.building import Options
 from flota.stacks.errors import ComposeError
@@ -66,3 +68,28 @@ def test_the_output_of_a_build_is_bounded_plain_and_without_secrets() -> None:
 def test_a_dockerfile_in_lower_case_is_found(tmp_path: Path) -> None:
     (tmp_path / "dockerfile").write_text("FROM scratch")
     assert _dockerfile(build_of(tmp_path)) == tmp_path / "dockerfile"
+
+
+@pytest.mark.parametrize(
+    ("path", "ignored", "is_used"),
+    [
+        (".", "", True),
+        ("docs/theme/a.css", "", True),
+        (".", "*\n!docs/theme/css", True),
+        (".", "docs/theme/*.md", True),
+        ("src", "", False),
+        (".", "docs", False),
+        (".", "docs/theme/*", False),
+    ],
+)
+def test_a_submodule_fails_only_a_build_that_reads_it(tmp_path: Path, path: str, ignored: str, is_used: bool) -> None:
+    checkout = Checkout(None, tmp_path, submodules=(tmp_path / "files/docs/theme",))
+    checkout.submodules[0].mkdir(parents=True)
+    (checkout.top / ".dockerignore").write_text(ignored)
+    with pytest.raises(ComposeError, match="is a submodule") if is_used else nullcontext():
+        _check_fetched(build_of(checkout.top), checkout, "", [path])
+
+
+def test_a_build_that_does_not_name_the_commit_does_not_depend_on_it(tmp_path: Path) -> None:
+    one = replace(build_of(tmp_path), inline="FROM scratch")
+    assert _with_commit(one, "abc") == one

@@ -1,0 +1,102 @@
+"""`--ship-files`: treats a folder of this machine as a followed stack treats a commit."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+import grpc
+
+from flota.base import blocking_programs
+from flota.cli.failures import CommandFailed
+from flota.client.stacks.inventory import services_of
+from flota.client.stacks.shipping import ship, use_shipped
+from flota.specs.services.task_images import images_of
+from flota.stacks.left_data import how_to_fill
+from flota.stacks.project_files import entries, has_content, is_placeholder
+from flota.v1 import features
+from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
+from flota.v1.local_pb2 import ResolveImageRequest
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+    from flota.stacks.model import Stack
+
+_TIMEOUT = 30.0
+
+
+class LocalFolder:
+    """The `Origin` of a project on this machine. Unlike a commit, it may contain the data of earlier containers."""
+
+    def __init__(self, folder: str) -> None:
+        self._folder = Path(folder)
+
+    def inside(self, path: str | Path) -> Path:
+        return Path(os.path.realpath(path))
+
+    def check_complete(self, path: Path) -> None:
+        """The files are shipped as Compose would mount them."""
+
+    def holds_data(self, folder: Path) -> bool:
+        """Ask git. Without it, data is recognized by another owner, or by the private folder that databases make."""
+        try:
+            if not has_content(folder, self, is_written=True):
+                return False
+            if _tracked(self._folder):
+                return all(is_placeholder(os.path.basename(name), is_written=True) for name in _tracked(folder))
+            own = self._folder.stat()
+            is_private = own.st_mode & ~folder.stat().st_mode & stat.S_IXGRP
+            return bool(is_private) or any(status.st_uid != own.st_uid for _, status in entries(folder))
+        except PermissionError:
+            return True
+
+
+def _tracked(folder: Path) -> list[str]:
+    """The files that git tracks in a folder; none without git or a repository."""
+    try:
+        listed = blocking_programs.run(["git", "-C", str(folder), "ls-files", "-z"], timeout=_TIMEOUT)
+    except FileNotFoundError:
+        return []
+    return listed.output.split("\0")[:-1]
+
+
+async def ship_files(session: Session, stack: Stack, *, preview: bool) -> None:
+    """Pin the stack's mounts to images of their files. A preview builds none. Raises CommandFailed, ClientError."""
+    await _check(session, stack)
+    services = await services_of(session, stack.name)
+    running = {image.partition("@")[0]: image for one in services for image in images_of(one.spec.task)}
+    images = {}
+    for one in stack.shipments:
+        # A new image of the same files could have another id, and would replace the tasks.
+        if one.image in running and (preview or await _is_held(session, running[one.image])):
+            images[one.image] = running[one.image]
+        elif not preview:
+            click.echo(f"Shipping {one.shown}")
+            images[one.image] = await ship(session, stack.name, one)
+    use_shipped(stack, images)
+
+
+async def _check(session: Session, stack: Stack) -> None:
+    # Only a leader with this feature checks that no deployed service loses its data.
+    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+    if not features.supports(cluster, features.SHIPPED_FILES):
+        raise CommandFailed(features.refusal(cluster, features.SHIPPED_FILES, "--ship-files"))
+    if stack.is_too_large_for_leader:
+        raise CommandFailed(f"stack {stack.name} is too large for --ship-files, which needs the leader to deploy it")
+    nodes = (await session.control.ListNodes(ListNodesRequest())).nodes if stack.local_data else ()
+    for volume in sorted(stack.local_data.keys() - {one.name for node in nodes for one in node.description.volumes}):
+        raise CommandFailed(
+            f"{stack.local_data[volume]} holds data, and would become the empty volume {volume}: "
+            f"{how_to_fill(volume)}; if these are files of the project, add :ro or commit them"
+        )
+
+
+async def _is_held(session: Session, image: str) -> bool:
+    with suppress(grpc.aio.AioRpcError):
+        await session.control.ResolveImage(ResolveImageRequest(reference=image), timeout=_TIMEOUT)
+        return True
+    return False

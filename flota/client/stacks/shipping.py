@@ -1,0 +1,45 @@
+"""Turns the files that a stack's services mount into images, which nodes fetch from each other like any built image.
+
+One image serves all architectures, because nothing runs in it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+from flota.client.building import Options, build
+from flota.client.errors import ClientError
+from flota.specs.image_ownership import BUILT_FOR
+from flota.v1.types_pb2 import Mount
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+    from flota.stacks.model import Stack
+    from flota.stacks.project_files import Shipment
+
+_DOCKERFILE = b"FROM scratch\nCOPY . /\n"
+
+
+async def ship(session: Session, stack: str, one: Shipment, scratch: Path | None = None) -> str:
+    """Build the image, with a temporary copy of the files in `scratch`. Returns NAME@ID. Raises ClientError."""
+    options = Options(references=[one.image], labels={BUILT_FOR: stack}, confined_to=stack)
+    options.series = f"{stack}/{one.shown}"
+    with TemporaryDirectory(dir=scratch) as folder:
+        try:
+            await asyncio.to_thread(one.copy_to, Path(folder))
+        except OSError as error:
+            raise ClientError(f"cannot copy {one.shown}: {error.strerror}") from None
+        image = await build(session, Path(folder), None, options, text=_DOCKERFILE, on_other_node=session.remote)
+    return f"{one.image}@{image.id}"
+
+
+def use_shipped(stack: Stack, images: Mapping[str, str]) -> None:
+    """Pin the stack's mounts to the `images`, which are NAME@ID by `Shipment.image`."""
+    for spec in stack.services:
+        for mount in spec.task.container.mounts:
+            if mount.type == Mount.TYPE_IMAGE:
+                mount.source = images.get(mount.source, mount.source)

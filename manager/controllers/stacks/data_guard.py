@@ -1,0 +1,37 @@
+"""Refuses a deploy that would take a service away from the data of a relative bind mount (stacks/left_data.py)."""
+
+import asyncio
+
+from flota.manager.store import Store
+from flota.rpc.errors import FailedPrecondition
+from flota.stacks.left_data import left_data
+from flota.stacks.model import StackState
+from flota.stacks.plan import Plan
+from flota.stacks.records import CONVERGED
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import TaskState
+
+
+async def check_data_kept(store: Store, plan: Plan, state: StackState, *, is_rollback: bool) -> list[str]:
+    """Return warnings. Raises FailedPrecondition, except for a rollback, which must always be possible."""
+    tasks = {name: store.tasks.by("service", service.id) for name, service in state.services.items()}
+    nodes = list(store.nodes)
+    # The history of tasks is short, so rejected tasks alone do not prove that a service never ran.
+    has_run = any(one.outcome == CONVERGED for one in store.stack_revisions.by("stack", plan.stack))
+
+    def never_ran(name: str) -> bool:
+        states = {task.status.state for task in tasks[name] if task.status.state >= TaskState.TASK_STATE_STARTING}
+        return not has_run and states == {TaskState.TASK_STATE_REJECTED}
+
+    def work() -> list[str]:
+        live = {name: service.spec for name, service in state.services.items()}
+        after = (live.get(step.name) if step.untouched else step.spec for step in plan.steps)
+        wanted = [spec for spec in after if isinstance(spec, ServiceSpec)]
+        volumes = {volume.name for node in nodes for volume in node.description.volumes}
+        found = list(left_data(plan.stack, wanted, live, volumes, set(filter(never_ran, live))))
+        for one in found:
+            if one.remedy and not is_rollback:
+                raise FailedPrecondition(f"{one.change}: {one.remedy}; nothing of stack {plan.stack} was changed")
+        return [one.change for one in found]
+
+    return await asyncio.to_thread(work)

@@ -1,0 +1,76 @@
+"""Finds the mounts that a deploy would take away from their data, because a relative path changes its meaning. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from posixpath import normpath
+from typing import NamedTuple
+
+from flota.specs.image_ownership import files_repository
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount
+from flota.v1.volume_labels import DATA_FOLDER
+
+
+class LeftData(NamedTuple):
+    """A change of a mount. Without a remedy it is allowed: the user has prepared it, or there is no data."""
+
+    change: str
+    remedy: str = ""
+
+
+def left_data(
+    stack: str,
+    wanted: Iterable[ServiceSpec],
+    live: Mapping[str, ServiceSpec],
+    volumes: Collection[str],
+    never_ran: Collection[str] = (),
+) -> Iterator[LeftData]:
+    """Compare the specs after a deploy with the `live` ones. `volumes` are the names of the volumes that nodes have."""
+    after = {spec.annotations.name: spec.task.container.mounts for spec in wanted}
+    gone = [
+        (name, old)
+        for name, spec in live.items()
+        for old in spec.task.container.mounts
+        if old.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and old.source
+        if _storage(old) not in map(_storage, after.get(name, ()))
+    ]
+    for owner, old in gone:
+        # A service that the files no longer have may have been renamed.
+        for name in [owner] if owner in after else sorted(after.keys() - live.keys()):
+            for new in after[name]:
+                if _replaces(new, old) and (found := _judge(stack, owner, old, new, volumes)):
+                    yield LeftData(f"service {owner}: {found.change}", "" if owner in never_ran else found.remedy)
+
+
+def how_to_fill(volume: str) -> str:
+    """The remedy for a volume that would start empty."""
+    return f"copy the data into that volume first, or start without it: flota volume create {volume}"
+
+
+def _storage(mount: Mount) -> tuple[int, str, str]:
+    return mount.type, mount.source, mount.volume_subpath
+
+
+def _replaces(new: Mount, old: Mount) -> bool:
+    folder = re.sub(r"^(\.\.?/)+", "/", new.volume_labels.get(DATA_FOLDER, ""))
+    is_same_folder = bool(folder) and old.source.endswith(normpath(f"{folder}/{new.volume_subpath}"))
+    return (is_same_folder or normpath(new.target) == normpath(old.target)) and _storage(new) != _storage(old)
+
+
+def _judge(stack: str, service: str, old: Mount, new: Mount, volumes: Collection[str]) -> LeftData | None:
+    is_bind = old.type == Mount.TYPE_BIND
+    change = f"{old.target} changes from {old.source if is_bind else f'the volume {old.source}'} to"
+    keep = f"to keep the former, write it in the file as {'an absolute path' if is_bind else 'a named volume'}"
+    drop = f"to give up its data: flota service rm {service}"
+    if DATA_FOLDER in new.volume_labels and new.source != old.source:
+        if new.source in volumes:
+            return LeftData(f"{change} the existing volume {new.source}")
+        return LeftData(f"{change} the empty volume {new.source}", f"{how_to_fill(new.source)}; {keep}")
+    is_shipped = new.type == Mount.TYPE_IMAGE and new.source.startswith(f"{files_repository(stack)}:")
+    if is_shipped and new.image_writable and not old.read_only:
+        return LeftData(f"{change} a copy of the project's files", f"add :ro if it only reads; {keep}; {drop}")
+    if DATA_FOLDER in old.volume_labels and new.type == Mount.TYPE_BIND:
+        return LeftData(f"{change} {new.source} of its node", f"deploy a relative path with --ship-files; {drop}")
+    return None

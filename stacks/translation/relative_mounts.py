@@ -1,0 +1,149 @@
+"""Replaces a project's relative bind mounts: its files become image mounts, and its data folders named volumes.
+
+See docs/reference/project-files.md. The result depends only on the project; stacks/left_data.py compares it with the
+deployed stack.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from flota.stacks.compose.canonical.mounts import RelativeSource
+from flota.stacks.compose.loading import Project
+from flota.stacks.compose.tree import Map, Spot, copy, map_of
+from flota.stacks.model import Stack
+from flota.stacks.project_files import CONTENT, Origin, Shipment, has_content
+from flota.stacks.translation.names import scoped
+from flota.stacks.translation.stack import translate
+from flota.v1.volume_labels import DATA_FOLDER
+
+# A volume in place of such a file would give the program a directory.
+_FILE_NAME = re.compile(r".*\.(cfg|cnf|conf|crt|env|ini|json|key|pem|php|py|sh|sql|sqlite3?|toml|txt|xml|ya?ml)")
+_MAX_KEY = 100
+
+
+@dataclass(frozen=True)
+class _Bind:
+    """A relative bind mount. `path` has no links, and `shown` starts at the project's folder."""
+
+    service: str
+    entry: Map
+    spot: Spot
+    path: Path
+    shown: str
+
+    @property
+    def writes(self) -> bool:
+        return not self.entry.get("read_only")
+
+    def become(self, kind: str, source: str, options: dict[str, object]) -> None:
+        self.entry.drop("bind")
+        self.entry.update({"type": kind, "source": source, kind: map_of(self.spot.place, **options)})
+
+
+def translate_with_files(
+    project: Project, name: str, folder: str, origin: Origin, *, building: bool = False, preview: bool = False
+) -> Stack:
+    """Like `translate`, but with the relative bind mounts replaced. `folder` is the project's. Raises ComposeError."""
+    tree = copy(project.tree)
+    binds = list(_binds(tree, folder, origin))
+    data, filled = _data_folders(binds, origin)
+    # Folders within another data folder share its volume, so that all services see the same files.
+    keys = _volume_keys({path: one for path, one in data.items() if data.keys().isdisjoint(path.parents)}, tree, name)
+    warnings = []
+    for path, key in keys.items():
+        shown, place = data[path].shown, data[path].spot.place
+        volumes = tree.setdefault("volumes", Map(place))
+        volumes.put(key, map_of(place, labels=map_of(place, **{DATA_FOLDER: shown})), place)
+        warnings.append(
+            f"{shown} has no files of the project, so it is the volume {scoped(name, key)}: "
+            "data from a folder of that name is not copied into it"
+        )
+    shipments: dict[Path, Shipment] = {}
+    for bind in binds:
+        if bind.path in data:
+            top = next(path for path in keys if bind.path.is_relative_to(path))
+            # The image's files would be copied to the top of the volume, not to the subpath.
+            part: dict[str, object] = {"subpath": str(bind.path.relative_to(top)), "nocopy": True}
+            bind.become("volume", keys[top], part if top != bind.path else {})
+            continue
+        if bind.path not in shipments:
+            with _blaming(bind.spot, bind.shown):
+                shipments[bind.path] = Shipment.of(name, bind.shown, bind.path, frozenset(filled), origin)
+        bind.become("image", shipments[bind.path].image, {"subpath": CONTENT, "x-writable": bind.writes})
+        if bind.writes:
+            warnings.append(
+                f"service {bind.service}: each task gets its own copy of {bind.shown}, so writes to "
+                f"{bind.entry['target']} end with the task (add :ro, or keep data in a named volume)"
+            )
+    stack = translate(replace(project, tree=tree), name, building=building, preview=preview)
+    # These come first, because a revision keeps a limited number of warnings.
+    stack.warnings[:0] = warnings
+    stack.shipments = list({one.image: one for one in shipments.values()}.values())
+    stack.local_data = {scoped(name, key): data[path].shown for path, key in keys.items() if path in filled}
+    return stack
+
+
+def _binds(tree: Map, folder: str, origin: Origin) -> Iterator[_Bind]:
+    for key, service in tree["services"].items():
+        for index, entry in enumerate(service.get("volumes", ())):
+            if not isinstance(source := entry.get("source"), RelativeSource):
+                continue
+            spot = Spot(service["volumes"].place_of(index), ("services", key, "volumes", index))
+            relative = os.path.relpath(source, folder)
+            shown = relative if relative.partition("/")[0] in (".", "..") else f"./{relative}"
+            with _blaming(spot, shown):
+                if "{{" in shown:
+                    raise ValueError("a template needs a named volume or an absolute path")
+                path = origin.inside(source)
+                if path.exists() and not (path.is_dir() or path.is_file()):
+                    raise ValueError("a socket or device needs an absolute path")
+            yield _Bind(key, entry, spot, path, shown)
+
+
+def _data_folders(binds: list[_Bind], origin: Origin) -> tuple[dict[Path, _Bind], set[Path]]:
+    """Return a mount of each data folder, and those folders that already have data where the project is."""
+    data: dict[Path, _Bind] = {}
+    filled: set[Path] = set()
+    for bind in sorted(binds, key=lambda one: (one.path, one.shown)):
+        path = bind.path
+        is_written = any(one.writes and one.path.is_relative_to(path) for one in binds)
+        with _blaming(bind.spot, bind.shown):
+            is_required = bind.entry.get("bind", {}).get("create_host_path") is False
+            if not path.exists() and (is_required or _FILE_NAME.fullmatch(path.name)):
+                raise ValueError("the project has no such file: add it, or use secrets:, configs: or a named volume")
+            if path.is_dir() and not data.keys().isdisjoint((path, *path.parents)):
+                data.setdefault(path, bind)
+            elif is_written and path.is_dir() and origin.holds_data(path):
+                data[path] = bind
+                filled.add(path)
+            elif not has_content(path, origin, is_written=is_written):
+                data.setdefault(path, bind)
+    return data, filled
+
+
+def _volume_keys(folders: dict[Path, _Bind], tree: Map, stack: str) -> dict[Path, str]:
+    """Name each folder's volume after its path. A name that is ambiguous ends with a digest of the path."""
+    keys = {path: "-".join(re.findall(r"\w+", one.shown, re.ASCII))[:_MAX_KEY] for path, one in folders.items()}
+    uses = Counter(["", *keys.values()])
+    for key, entry in tree.get("volumes", {}).items():
+        uses.update({key, (entry.get("name") or key).removeprefix(scoped(stack, ""))})
+    return {
+        path: key if uses[key] == 1 else f"{key}-{hashlib.sha256(os.fsencode(folders[path].shown)).hexdigest()[:8]}"
+        for path, key in keys.items()
+    }
+
+
+@contextmanager
+def _blaming(spot: Spot, shown: str) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        raise spot.error(f"cannot mount {shown}: {getattr(error, 'strerror', None) or error}") from None

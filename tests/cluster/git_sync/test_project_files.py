@@ -1,0 +1,75 @@
+"""A project with relative bind mounts moves from one machine to a followed stack, as in its guide."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.git_sync.shop import Shop
+from tests.cluster.swarm import Swarm
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("git"), pytest.mark.slow]
+DB = """
+x-all: &all {image: "busybox:latest", init: true, command: sleep 1000, user: "1000"}
+x-quick: &quick {update_config: {monitor: 500ms}, rollback_config: {monitor: 0s}}
+services:
+  db: {<<: *all, deploy: *quick, volumes: ["./data:/data"]}
+"""
+WEB = """
+  web:
+    <<: *all
+    deploy: {<<: *quick, mode: global}
+    volumes: ["./site:/site:ro", "./site/up:/site/up", "./site/up/a:/a", "./site:/copy", "./site/page:/page"]
+"""
+
+
+def test_a_project_keeps_its_files_and_data(make_lab, tmp_path: Path) -> None:
+    with Swarm(make_lab(1, 1)) as swarm:
+        shop = Shop(swarm, tmp_path)
+        folder, commit = shop.repository.folder, shop.repository.commit
+        deploy = ("stack", "deploy", "-c", str(folder / "compose.yml"), "shop")
+
+        def on_all_nodes(script: str) -> list[str]:
+            return [shop.flota("exec", task, "sh", "-ec", script) for task in shop.tasks("web")]
+
+        commit({"compose.yml": DB, ".gitignore": "/data", "data/table": "orders"})
+        os.chown(folder / "data/table", 1000, 1000)
+        shop.flota(*deploy)
+        with pytest.raises(Exception, match="data holds data, and would become the empty volume shop_data"):
+            shop.flota(*deploy, "--ship-files")
+        follow = ("stack", "follow", "shop", "--git", shop.url, "--every", "1s")
+        assert "to the empty volume shop_data" in shop.as_operator(*follow).stderr
+
+        mount = "--mount=source=shop_data,target=/data"
+        shop.flota("service", "create", "--name=import", "--init", mount, "busybox:latest", "sleep", "1d")
+        shop.flota("cp", "--archive", f"{folder}/data/.", "import:/data")
+        shop.flota("service", "rm", "import")
+        site = {"site/page": "one", "site/link": Path("page"), "site/.dockerignore": "*"}
+        shop.runs(commit({"compose.yml": DB + WEB, **site}))
+        shop.flota("exec", "shop_db", "sh", "-c", "printf ,more >>/data/table")
+        script = "touch /copy/new /a/x; rm /site/up/a/x; echo >/page; echo >/copy/page; stat -c %a /site /site/page"
+        assert on_all_nodes(f"{script}; readlink /site/link; cat /site/link") == ["755\n644\npage\none"] * 2
+
+        db = shop.tasks("db")
+        shop.runs(commit({"site/page": "two"}))
+        assert on_all_nodes("test ! -e /copy/new; cat /site/page /page") == ["twotwo"] * 2
+        assert "Nothing changed" in shop.flota(*deploy, "--ship-files")
+        (folder / "site/page").write_text("three")
+        shop.flota(*deploy, "--ship-files")
+        assert on_all_nodes("cat /page") == ["three"] * 2
+        shop.flota("stack", "rollback", "shop")
+        assert on_all_nodes("cat /page") == ["two"] * 2
+
+        with pytest.raises(Exception, match="with --ship-files"):
+            shop.flota(*deploy)
+        assert "to a copy of the project's files" in shop.fails(commit({".gitignore": ""}))
+        assert (shop.tasks("db"), shop.flota("exec", "shop_db", "cat", "/data/table")) == (db, "orders,more")
+
+        built = DB + "  built: {build: app, init: true, command: sleep 1000, deploy: *quick}"
+        pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 9\n"
+        dockerfile = "FROM busybox:latest\nARG FLOTA_COMMIT\nENV ID=$FLOTA_COMMIT\nCOPY . /app\n"
+        (folder / "data/table").unlink()
+        files = {"compose.yml": built, "app/Dockerfile": dockerfile, "app/model": pointer}
+        assert "app/model is in Git LFS" in shop.fails(commit(files))
+        shop.runs(last := commit({"app/.dockerignore": "model"}))
+        assert shop.flota("exec", "shop_built", "sh", "-c", "echo $ID").startswith(last)

@@ -1,0 +1,133 @@
+"""Relative bind mounts become shipped files or volumes, and no deployed service loses its data by that."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from flota.cli.failures import CommandFailed
+from flota.cli.stack.project import load_stack
+from flota.specs.services.worker_features import needed_feature
+from flota.stacks.left_data import left_data
+from flota.stacks.model import Stack
+from flota.v1 import features
+from flota.v1.types_pb2 import Mount
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    tmp_path.chmod(0o755)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))
+
+
+def write(*names: str) -> None:
+    for name in names:
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(name)
+
+
+def stack_with(volumes: str, more: str = "", *, shipping: bool = True, service: str = "db") -> Stack:
+    Path("compose.yml").write_text(f"services:\n  {service}: {{image: busybox, volumes: [{volumes}]}}\n{more}")
+    return load_stack(["compose.yml"], (), (), "shop", shipping=shipping)
+
+
+def mounts(volumes: str, more: str = "") -> list[Mount]:
+    return list(stack_with(volumes, more).services[0].task.container.mounts)
+
+
+@pytest.mark.parametrize(
+    ("files", "volume", "kind"),
+    [
+        ([], "./a:/a", Mount.TYPE_VOLUME),
+        (["a/.gitkeep", "a/b/.gitignore"], "./a:/a", Mount.TYPE_VOLUME),
+        (["a/README.md"], "./a:/a", Mount.TYPE_VOLUME),
+        (["a/README.md"], "./a:/a:ro", Mount.TYPE_IMAGE),
+        (["a/.gitkeep", "a/b/c"], "./a:/a", Mount.TYPE_IMAGE),
+        (["a"], "{type: bind, source: a, target: /a, bind: {propagation: slave}}", Mount.TYPE_IMAGE),
+        (["a"], "HERE/a:/a", Mount.TYPE_BIND),
+    ],
+)
+def test_the_content_of_a_path_decides_its_mount(files: list[str], volume: str, kind: int) -> None:
+    write(*files)
+    assert mounts(volume.replace("HERE", os.getcwd()))[0].type == kind
+
+
+@pytest.mark.parametrize("volume", ["./app.conf:/a", "{source: ./a, target: /a, bind: {create_host_path: false}}"])
+def test_a_missing_file_is_refused_with_its_line(volume: str) -> None:
+    with pytest.raises(CommandFailed, match=r"compose.yml:2: .*volumes\[0\].*no such file"):
+        stack_with(volume)
+
+
+def test_only_writable_files_warn_and_need_a_new_node() -> None:
+    write("a")
+    reading, writing = stack_with("./a:/a:ro"), stack_with("./a:/a")
+    assert (reading.warnings, needed_feature(reading.services[0].task.container)) == ([], None)
+    assert "writes to /a end with the task" in writing.warnings[0]
+    assert needed_feature(writing.services[0].task.container) == features.SHIPPED_FILES
+
+
+@pytest.mark.parametrize(
+    ("change", "is_same"),
+    [
+        ("touch -d 2001-01-01 a/f; chmod 600 a/f; touch other a/.git", True),
+        ("echo >>a/f", False),
+        ("chmod +x a/f", False),
+        ("mv a/f a/g", False),
+        ("ln -sf g a/link", False),
+    ],
+)
+def test_the_image_name_follows_what_git_would_store(change: str, is_same: bool) -> None:
+    write("a/f")
+    Path("a/link").symlink_to("f")
+    before = mounts("./a:/a:ro")
+    subprocess.run(["sh", "-ec", change], check=True)
+    assert (mounts("./a:/a:ro") == before) == is_same
+
+
+def test_nested_folders_share_a_volume_and_different_ones_never_do() -> None:
+    assert [(one.source, one.volume_subpath) for one in mounts("./a/b:/b, ./a:/a")] == [("shop_a", "b"), ("shop_a", "")]
+    found = mounts("./a/b:/1, ./a-b:/2, ./c:/3, c:/4, ./d:/5, e:/6, ./ñ:/7", "volumes: {c: {}, e: {name: shop_d}}")
+    assert len({one.source for one in found}) == 7
+
+
+@pytest.mark.parametrize(
+    "prepare", ["chmod 700 data", pytest.param("git init -q; git add conf data/.keep", marks=pytest.mark.needs("git"))]
+)
+def test_data_of_this_machine_is_not_shipped(prepare: str) -> None:
+    write("data/table", "data/.keep", "conf/site")
+    subprocess.run(["sh", "-ec", prepare], check=True)
+    stack = stack_with("./data:/data, .:/app")
+    assert stack.local_data == {"shop_data": "./data"}
+    (copy := Path("copy").absolute()).mkdir()
+    stack.shipments[0].copy_to(copy)
+    assert sorted(os.listdir(copy / "content")) == ["compose.yml", "conf"]
+
+
+def remedies(old: Stack, new: Stack, volumes: tuple[str, ...] = (), never_ran: tuple[str, ...] = ()) -> list[str]:
+    live = {spec.annotations.name: spec for spec in old.services}
+    return [one.remedy for one in left_data("shop", new.services, live, volumes, never_ran)]
+
+
+@pytest.mark.parametrize(("volume", "service"), [("./data:/a", "db"), ("./data:/b", "db"), ("./data:/a", "renamed")])
+def test_a_deployed_bind_mount_becomes_only_a_volume_that_exists(volume: str, service: str) -> None:
+    old, new = stack_with("./data:/a", shipping=False), stack_with(volume, service=service)
+    assert "flota volume create shop_data" in remedies(old, new)[0]
+    assert remedies(old, new, volumes=("shop_data",)) == remedies(old, new, never_ran=("shop_db",)) == [""]
+
+
+def test_a_data_folder_stays_its_volume() -> None:
+    old = stack_with("./data/db:/a")
+    assert remedies(old, old) == remedies(old, stack_with("data-db:/a", "volumes: {data-db: {}}")) == []
+    assert "--ship-files" in remedies(old, stack_with("./data/db:/a", shipping=False))[0]
+    assert "volume create shop_data;" in remedies(old, stack_with("./data/db:/a, ./data:/all"))[0]
+    write("data/db/seed")
+    assert "as a named volume" in remedies(old, stack_with("./data/db:/a"))[0]
+
+
+def test_a_written_bind_mount_becomes_only_a_read_only_copy() -> None:
+    write("a/f")
+    old = stack_with("./a:/a", shipping=False)
+    assert "add :ro" in remedies(old, stack_with("./a:/a"))[0]
+    assert remedies(old, stack_with("./a:/a:ro")) == []

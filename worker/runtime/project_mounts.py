@@ -1,0 +1,71 @@
+"""Makes image mounts and volumes behave like the folders of a project that they replace. Blocks; raises OSError.
+
+On one machine, such a folder belongs to the user who runs the project, and missing folders are created.
+"""
+
+import os
+from collections.abc import Iterable
+from contextlib import nullcontext, suppress
+from pathlib import Path, PurePosixPath
+
+from flota.v1.types_pb2 import Mount
+from flota.worker.runtime import mount_config, mounts
+from flota.worker.runtime.user_namespace import UserNamespace
+from flota.worker.runtime.users import Account
+
+
+def make_mount_points(base: Path, mount: Mount, others: Iterable[Mount]) -> None:
+    """Create the targets of the volumes within a read-only image mount in `base`, its lowest layer."""
+    top = PurePosixPath(mount_config.target(mount.target))
+    for other in others:
+        target = PurePosixPath(mount_config.target(other.target))
+        if other.type in (Mount.TYPE_VOLUME, Mount.TYPE_TMPFS) and top in target.parents:
+            make_folder(base, str(mount.image_subpath / target.relative_to(top)), None)
+
+
+def mount_writable(
+    mounter: mounts.Mounter, target: Path, layers: Iterable[str], place: Path, users: UserNamespace | None, again: bool
+) -> None:
+    """Mount an image with a writable layer in `place`. Must be called on the mounting thread."""
+    base, upper, work = (place / name for name in ("base", "upper", "work"))
+    for directory in (base, upper, work):
+        directory.mkdir(parents=True, exist_ok=True)
+    with users.acting() if users is not None else nullcontext():
+        mounter.overlay(target, base, list(layers), upper, work, again=again, seen=users.inside if users else None)
+
+
+def give_files(top: Path, account: Account, users: UserNamespace | None) -> None:
+    """Give the files of a writable image mount, which no container uses yet, to the container's user."""
+    waiting = [top]
+    while waiting:
+        path = waiting.pop()
+        (os.lchown if users is None else users.give)(path, account.uid, account.gid)
+        if not path.is_symlink() and path.is_dir():
+            waiting += path.iterdir()
+
+
+def make_folder(root: Path, path: str, writer: Account | None) -> None:
+    """Create `path` below `root`, which containers may be using. If it is empty and root's, give it to `writer`."""
+    reached = "."
+    for name in (*PurePosixPath(path).parts, ""):
+        folder = mounts.open_inside(root, reached, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            if name:
+                _make_child(folder, name)
+            elif writer is not None and writer.uid and not os.fstat(folder).st_uid:
+                with os.scandir(folder) as found:
+                    if next(found, None) is None:
+                        os.fchown(folder, writer.uid, writer.gid)
+        finally:
+            os.close(folder)
+        reached += f"/{name}"
+
+
+def _make_child(parent: int, name: str) -> None:
+    with suppress(FileExistsError):
+        os.mkdir(name, dir_fd=parent)
+        made = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+        try:
+            os.fchmod(made, 0o755)
+        finally:
+            os.close(made)
