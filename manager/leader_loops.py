@@ -46,6 +46,7 @@ from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.loop import BackupLoop, RestoreTestLoop
 from flota.manager.volumes.backups.restore_tests import RestoreTests
 from flota.manager.volumes.backups.search import BackupSearches
+from flota.manager.volumes.bind_tracker import BindTracker, CheckTask
 from flota.manager.volumes.home_tracker import Homes
 from flota.specs.recovery import is_isolated, is_restoring
 
@@ -88,6 +89,7 @@ class ManagerParts:
     backups: BackupJobs
     restore_tests: RestoreTests
     problems: Problems
+    check_task: CheckTask
     # Other loops that also answer RPCs. They live as long as the process, and reset their state when `run` ends.
     servicers: Sequence[LeaderLoop]
     # Like `servicers`, for loops with effects outside the cluster.
@@ -120,6 +122,7 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         _alone(lambda: ConstraintEnforcer(store, clock)),
         _alone(lambda: Orphans(store, clock)),
         _alone(lambda: Homes(store, clock)),
+        _alone(lambda: BindTracker(store, clock, parts.check_task if parts else None)),
         _alone(lambda: TaskReaper(store, clock)),
         _alone(lambda: RolloutRecorder(store, clock)),
         external(_alone(lambda: Schedules(operations))),

@@ -172,8 +172,9 @@ class Manager:
         images = ImageBackups(self.store, self._node_calls, self._dispatcher.image_holders)
         self._backups = BackupJobs(self.store, clock, self._node_calls, config.node_id, swarm_file, images)
         self._restore_tests = RestoreTests(self._backups, self._dispatcher.registry_auth)
-        transfers = CalledTransferNodes(self._node_calls, self._dispatcher.registry_auth)
-        self._moves = Moves(self.store, clock, transfers, rng)
+        self._transfers = CalledTransferNodes(self._node_calls, self._dispatcher.registry_auth)
+        self._operations.measure_volumes = self._transfers.measure
+        self._moves = Moves(self.store, clock, self._transfers, rng)
         state, run = Path(config.raft_directory).parent, Path(config.socket).parent
         self._builders = Builders(self.store, self._node_calls, self._dispatcher.image_holders, config.node_id)
         repositories = Repositories(state / "checkouts", run / "checkouts", self._builders)
@@ -377,6 +378,7 @@ class Manager:
             backups=self._backups,
             restore_tests=self._restore_tests,
             problems=self._problems,
+            check_task=self._transfers.check_task,
             servicers=[
                 self._leases,
                 self._copies,

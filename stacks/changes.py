@@ -45,6 +45,7 @@ def deploy_changes(
     revision.services.extend(without_credentials(step.declared for step in services if step.declared is not None))
     revision.objects.extend(plan.objects)
     revision.warnings.extend(stack.stored_warnings)
+    revision.lists_warnings = True
     record = StackChange(action=StackChange.ACTION_RECORD_REVISION, revision=pack(revision))
     if len(record.revision) + _REVISION_HEAD >= MAX_BYTES:
         record.ClearField("revision")

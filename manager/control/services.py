@@ -14,6 +14,7 @@ from flota.manager.operations.routes import on_proxy_ports, resolution_warnings,
 from flota.manager.operations.statuses import status_of
 from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
+from flota.manager.volumes.forecast import empty_copies
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.constraints import node_fits
 from flota.specs.networks.policy import policy_warnings
@@ -83,11 +84,15 @@ class Services(ControlBase):
         Raises OutOfSequence, NotFound, InvalidArgument, Unsupported (a changed name or mode), AlreadyExists (a port),
         FailedPrecondition.
         """
+        before = self._store.services.get(request.service_id)
         changed = await self._operate(lambda tx, op: update_as_requested(tx, op, request))
         after = self._store.services.get(changed.id)
         if after is None:
             raise FailedPrecondition(f"service {request.service_id} was removed in the meantime")
         warnings = self._all_warnings(after)
+        if before is not None:
+            found = empty_copies(after.spec, before.spec, {}, self._store, self._operations.measure_volumes)
+            warnings += [text async for text in found]
         if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS and not request.rollback_to:
             warnings += rollback_warnings(self._store, changed)
         return UpdateServiceResponse(service=shown_service(after), warnings=warnings)

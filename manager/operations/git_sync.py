@@ -1,7 +1,7 @@
 """Starts, changes and stops a stack's following of a Git repository, inside a transaction."""
 
 import copy
-from collections.abc import MutableMapping
+from collections.abc import MutableMapping, Sequence
 
 from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack, may_read_secret
@@ -15,6 +15,8 @@ from flota.v1 import features
 from flota.v1.following_pb2 import FollowedStack, FollowSpec
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import FieldPaths
+
+_MAX_PLAN_WARNINGS = 20
 
 
 def secret_data(tx: Transaction, op: Operation, name: str) -> bytes:
@@ -91,11 +93,12 @@ def declared_form(tables: Store | Transaction, stored: ServiceSpec) -> ServiceSp
     return by_names(stored, {network.id: network.spec.annotations.name for network in networks})
 
 
-def note_commit(tx: Transaction, name: str, fields: Fields) -> None:
-    """Remember the fields that a commit's run is about to write, by service."""
+def note_commit(tx: Transaction, name: str, fields: Fields, warnings: Sequence[str] = ()) -> None:
+    """Remember the fields that a commit's run is about to write, by service, and the warnings of its plan."""
     if (stored := tx.followed_stacks.by_name(name)) is not None:
         stack = copy.deepcopy(stored)
         _add(stack.status.unfinished, fields)
+        stack.status.warnings.extend(warnings[:_MAX_PLAN_WARNINGS])
         tx.update(stack)
 
 

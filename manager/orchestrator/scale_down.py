@@ -5,6 +5,7 @@ from collections import Counter
 from flota.manager.orchestrator.slots import Slot, World, has_ended
 from flota.manager.orchestrator.start_time import ran_since
 from flota.manager.orchestrator.tasks import is_node_ready, is_unschedulable, serves
+from flota.manager.volumes.bind_homes import paths_of, stored_home
 from flota.manager.volumes.homes import local_volumes, own_home
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
@@ -39,8 +40,11 @@ def keep_order(service: Service, slots: list[Slot], world: World) -> list[Slot]:
 
 def _is_at_home(task: Task, world: World) -> bool:
     names = (name for name, mount in local_volumes(task, world.tables).items() if ".Task.Slot" not in mount.source)
-    homes = (own_home(name, task.service_annotations.name, world.tables) for name in names)
-    return any(home is not None and home.node_id == task.node_id for home in homes)
+    service = task.service_annotations.name
+    paths = paths_of(task) & {mount.source for mount in task.spec.container.mounts}
+    nodes = [home.node_id for name in names if (home := own_home(name, service, world.tables))]
+    nodes += [bind.node_id for path in paths if (bind := stored_home(service, path, world.tables))]
+    return task.node_id in nodes
 
 
 def _use(task: Task, world: World) -> int:

@@ -9,7 +9,13 @@ from collections.abc import Iterator, Sequence
 from flota.specs.problems import is_advice, is_alarm
 from flota.v1.problems_pb2 import Problem
 
-_MISSING_VOLUME = ("volume-lost", "volume-only-copy-left", "volume-only-backup-left", "volume-backup-unknown")
+_MISSING_VOLUME = (
+    "volume-lost",
+    "volume-only-copy-left",
+    "volume-only-backup-left",
+    "volume-backup-unknown",
+    "bind-source-missing",
+)
 # For each code, the problems of the same object that explain it. The first match wins.
 SAME_OBJECT: dict[str, tuple[str, ...]] = {
     "service-replicas": (*_MISSING_VOLUME, "service-crashing"),

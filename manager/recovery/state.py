@@ -34,6 +34,9 @@ def prepare_state(data: bytes, recovery: Recovery, now: float) -> bytes:
                 continue
             case "task" if not _is_finished(one.task, services.get(one.task.service_id)):
                 continue
+            case "bind_home" if recovery.drill:
+                # A drill tests the backups, which have no bind mounts.
+                continue
             case "cluster":
                 _prepare_cluster(one.cluster, nodes, recovery, now)
             case "service":

@@ -28,7 +28,7 @@ FindNetwork = Callable[[str], Network | None]
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """A volume that restricts a task to the nodes with its data (homes.py)."""
+    """A volume, or the source of a bind mount, that restricts a task to the nodes with its data (homes.py)."""
 
     volume: str
     # Empty if the volume's home node is reachable but has lost the volume.
@@ -39,6 +39,15 @@ class Binding:
     held: bool = False
     # The reason, for users, why no node is eligible for now.
     obstacle: str = ""
+
+    @property
+    def is_path(self) -> bool:
+        return self.volume.startswith("/")
+
+    @property
+    def what(self) -> str:
+        """The storage's name in messages."""
+        return f"{'bind source' if self.is_path else 'volume'} {self.volume}"
 
 
 @dataclass(frozen=True, slots=True)

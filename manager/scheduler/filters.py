@@ -137,18 +137,18 @@ def _broken_affinity(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
 
 def _other_holders(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
     missing = [name for name in demand.volumes if not nodes.has_volumes(info.id, (name,))]
-    places = {name: tuple(nodes.hostnames_of(name)) for name in missing}
-    places |= {home.volume: home.hostnames for home in demand.homes if info.id not in home.node_ids}
+    places = {f"volume {name}": tuple(nodes.hostnames_of(name)) for name in missing}
+    places |= {home.what: home.hostnames for home in demand.homes if info.id not in home.node_ids}
     if not places:
         return "its volume is being moved"
-    return ", ".join(f"volume {name} is on {' and '.join(hostnames)}" for name, hostnames in places.items())
+    return ", ".join(f"{name} is on {' and '.join(hostnames)}" for name, hostnames in places.items())
 
 
 def _awaited_home(demand: Demand, nodes: NodeSet) -> str:
     """Describe the volumes that a task waits for, and why it cannot run on their node."""
-    where = ", ".join(f"volume {home.volume} on {' or '.join(home.hostnames)}" for home in demand.homes)
+    where = ", ".join(f"{home.what} on {' or '.join(home.hostnames)}" for home in demand.homes)
     if blocked := next((home for home in demand.homes if home.obstacle), None):
-        return f"waits for volume {blocked.volume} on {' and '.join(blocked.hostnames)}: {blocked.obstacle}"
+        return f"waits for {blocked.what} on {' and '.join(blocked.hostnames)}: {blocked.obstacle}"
     info = nodes.nodes.get(demand.homes[0].node_ids[0])
     if info is None:
         return f"waits for {where}: that node was removed"

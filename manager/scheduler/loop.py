@@ -499,12 +499,16 @@ def _may_change_bindings(event: Event) -> bool:
             old = event.old
             if not task.spec.container.mounts or not isinstance(old, Task):
                 return False
-            return old.desired_state != task.desired_state or old.backup_searches != task.backup_searches
+            return _binding_inputs(old) != _binding_inputs(task)
         case Service() as service:
             return bool(service.spec.task.container.mounts)
         case Node():
             return event.kind == StoreAction.KIND_REMOVE
     return True
+
+
+def _binding_inputs(task: Task) -> object:
+    return task.desired_state, task.backup_searches, task.HasField("bind_search"), task.bind_search
 
 
 def _assign(task: Task, placed: Placed, now: Timestamp) -> None:

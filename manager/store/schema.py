@@ -21,7 +21,18 @@ from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
-from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
+from flota.v1.objects_pb2 import (
+    BindHome,
+    Cluster,
+    Config,
+    Network,
+    Node,
+    Secret,
+    Service,
+    ServiceHistory,
+    Task,
+    VolumeHome,
+)
 from flota.v1.problems_pb2 import Problem
 from flota.v1.reverse_proxy import PURPOSE, place_of
 from flota.v1.rollouts_pb2 import Rollout
@@ -53,6 +64,7 @@ StoreObject = (
     | VolumeHome
     | Problem
     | Rollout
+    | BindHome
 )
 Keys = Callable[[Any], Iterable[Hashable]]
 
@@ -316,6 +328,7 @@ KINDS: dict[str, Kind] = {
             feature=features.NOTIFIERS,
             summary=summaries.of_notifier,
         ),
+        Kind("bind_home", BindHome, feature=features.BIND_HOMES),
         Kind("problem", Problem, feature=features.PROBLEM_LIST),
         Kind("rollout", Rollout, feature=features.ROLLOUTS, watchable=True),
         Kind(

@@ -31,7 +31,18 @@ from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
-from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
+from flota.v1.objects_pb2 import (
+    BindHome,
+    Cluster,
+    Config,
+    Network,
+    Node,
+    Secret,
+    Service,
+    ServiceHistory,
+    Task,
+    VolumeHome,
+)
 from flota.v1.problems_pb2 import Problem
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
@@ -118,6 +129,7 @@ class Store:
         self.stack_runs: Table[StackRun] = self._tables["stack_run"]
         self.followed_stacks: Table[FollowedStack] = self._tables["followed_stack"]
         self.stack_batches: Table[StackBatch] = self._tables["stack_batch"]
+        self.bind_homes: Table[BindHome] = self._tables["bind_home"]
         self.volume_homes: Table[VolumeHome] = self._tables["volume_home"]
         self.backup_targets: Table[BackupTarget] = self._tables["backup_target"]
         self.backup_statuses: Table[BackupStatus] = self._tables["backup_status"]

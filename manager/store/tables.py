@@ -10,7 +10,18 @@ from typing import Generic, Protocol, TypeVar
 from flota.manager.store.schema import Kind, StoreObject
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
-from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
+from flota.v1.objects_pb2 import (
+    BindHome,
+    Cluster,
+    Config,
+    Network,
+    Node,
+    Secret,
+    Service,
+    ServiceHistory,
+    Task,
+    VolumeHome,
+)
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun
 from flota.v1.task_states import TaskKind, of_kinds
 
@@ -152,6 +163,8 @@ class ReadTables(Protocol):
     def histories(self) -> Reader[ServiceHistory]: ...
     @property
     def audits(self) -> Reader[AuditPage]: ...
+    @property
+    def bind_homes(self) -> Reader[BindHome]: ...
     @property
     def volume_homes(self) -> Reader[VolumeHome]: ...
     @property

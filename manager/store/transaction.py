@@ -16,7 +16,18 @@ from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.features import Feature, refusal, supports
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
-from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
+from flota.v1.objects_pb2 import (
+    BindHome,
+    Cluster,
+    Config,
+    Network,
+    Node,
+    Secret,
+    Service,
+    ServiceHistory,
+    Task,
+    VolumeHome,
+)
 from flota.v1.problems_pb2 import Problem
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
@@ -101,6 +112,7 @@ class Transaction:
         self.stack_runs: View[StackRun] = self._views["stack_run"]
         self.followed_stacks: View[FollowedStack] = self._views["followed_stack"]
         self.stack_batches: View[StackBatch] = self._views["stack_batch"]
+        self.bind_homes: View[BindHome] = self._views["bind_home"]
         self.volume_homes: View[VolumeHome] = self._views["volume_home"]
         self.backup_targets: View[BackupTarget] = self._views["backup_target"]
         self.backup_statuses: View[BackupStatus] = self._views["backup_status"]

@@ -15,14 +15,22 @@ from dataclasses import replace
 from flota.manager.availability import availability
 from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes import external_volumes, forgotten_copies, lineages, lost_volumes, recovered_volumes
+from flota.manager.volumes import (
+    bind_homes,
+    common_homes,
+    external_volumes,
+    forgotten_copies,
+    lineages,
+    lost_volumes,
+    recovered_volumes,
+)
 from flota.manager.volumes.planned_targets import backup_targets
 from flota.specs.constraints import task_fits
 from flota.specs.node_names import node_name
 from flota.specs.services.task_templates import expand
 from flota.specs.sort_keys import slot_order
 from flota.specs.volumes.copies import is_copied
-from flota.specs.volumes.writers import is_only_writer, lasting_volumes, on_loss, written_alone
+from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volumes, on_loss, written_alone
 from flota.v1 import features
 from flota.v1.objects_pb2 import BackupSearch, Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
 from flota.v1.task_states import is_terminal
@@ -38,16 +46,9 @@ def local_volumes(task: Task, tables: ReadTables) -> dict[str, Mount]:
     found: dict[str, Mount] = {}
     for mount in lasting_volumes(task.spec.container.mounts):
         name = expand(mount.source, task, None)
-        if not mount.volume_driver.options and not _has_options(name, tables):
+        if not mount.volume_driver.options and not lineages.has_options(name, tables):
             found[name] = found[name] if name in found and mount.read_only else mount
     return found
-
-
-def _has_options(name: str, tables: ReadTables) -> bool:
-    holders = tables.nodes.by("volume", name)
-    return bool(holders) and all(
-        volume.options for node in holders for volume in node.description.volumes if volume.name == name
-    )
 
 
 def mounting(name: str, tasks: Iterable[Task]) -> list[Task]:
@@ -126,7 +127,7 @@ def _names_written_alone(service: Service) -> set[str]:
 def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mount, list[str]]]:
     """The volumes whose home the task follows, with their writers. The tasks of a global service follow none."""
     service = tables.services.get(task.service_id) if task.spec.container.mounts else None
-    if service is None or service.spec.HasField("global") or service.spec.HasField("global_job"):
+    if service is None or is_global(service.spec):
         return
     # The service's current mount settings also apply to tasks of its earlier versions.
     present = {(mount.source, mount.target): mount for mount in service.spec.task.container.mounts}
@@ -137,8 +138,14 @@ def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mo
 
 
 def follows_volumes(task: Task, tables: ReadTables) -> bool:
-    """Whether the task mounts a volume that has or will get a home, or that restricts its placement without one."""
-    return any(_followed(task, tables)) or any(external_bindings(task, tables)) or any(_kept_from_global(task, tables))
+    """Whether the task mounts storage that has or will get a home, or that restricts its placement without one."""
+    return bool(task.spec.container.mounts) and (
+        any(_followed(task, tables))
+        or any(external_bindings(task, tables))
+        or any(_kept_from_global(task, tables))
+        or any(bind_homes.homes_of(task, tables))
+        or common_homes.is_linked(task, tables)
+    )
 
 
 def _kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
@@ -146,7 +153,7 @@ def _kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
     data.
     """
     service = tables.services.get(task.service_id) if task.spec.container.mounts else None
-    if service is None or not (service.spec.HasField("global") or service.spec.HasField("global_job")):
+    if service is None or not is_global(service.spec):
         return
     for name, mount in local_volumes(task, tables).items():
         for home in tables.volume_homes.by("name", name):
@@ -320,7 +327,15 @@ def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
 
 
 def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
-    """Return the allowed nodes for each volume that binds the task."""
+    """Return the allowed nodes for each volume and bind mount that binds the task."""
+    if not task.spec.container.mounts:
+        return ()
+    volumes = volume_bindings(task, tables)
+    return (*volumes, *bind_homes.bindings(task, volumes, tables)) or tuple(common_homes.bindings(task, tables))
+
+
+def volume_bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
+    """Return the allowed nodes for each existing volume that binds the task."""
     found = list(external_bindings(task, tables))
     found += [Binding(wait.volume, (), wait.places, obstacle=wait.obstacle) for wait in waits(task, tables)]
     for service, name, mount, writers in _followed(task, tables):
@@ -372,9 +387,9 @@ def _rule(name: str, mount: Mount, service: Service, writers: list[str], tables:
 
 def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
     """The demand with the task's bindings, which take the place of `affinity=node` for their volumes."""
-    followed = {name for _, name, _, _ in _followed(task, tables)}
-    if not followed and not any(external_bindings(task, tables)):
+    if not task.spec.container.mounts:
         return demand
+    followed = {name for _, name, _, _ in _followed(task, tables)}
     others = tuple(name for name in demand.volumes if name not in followed)
     return replace(demand, homes=bindings(task, tables), volumes=others)
 

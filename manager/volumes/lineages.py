@@ -113,6 +113,14 @@ def expected(home: VolumeHome) -> VolumeLineage:
     return lineage
 
 
+def has_options(name: str, tables: ReadTables) -> bool:
+    """Whether the volume exists, and has driver options on all its nodes."""
+    holders = tables.nodes.by("volume", name)
+    return bool(holders) and all(
+        volume.options for node in holders for volume in node.description.volumes if volume.name == name
+    )
+
+
 def data_holders(name: str, tables: ReadTables) -> list[Node]:
     """Return the nodes that may have the data of a volume without a home.
 

@@ -16,7 +16,7 @@ def backup_targets(name: str, task: Task, service: Service, tables: ReadTables) 
     Services that a deploy has yet to create count too, because an init job runs before the service that depends on it.
     """
     others = [(one.id, one.spec) for one in tables.services.by("volume", name)]
-    others += [("", spec) for spec in _pending_specs(service, tables)]
+    others += [("", spec) for spec in pending_specs(service, tables)]
     targets = set(_targets_of(name, task, service.spec))
     for id, spec in others:
         targets.update(_targets_of(name, Task(service_id=id, service_annotations=spec.annotations, slot=1), spec))
@@ -29,10 +29,11 @@ def _targets_of(name: str, task: Task, spec: ServiceSpec) -> Iterator[str]:
             yield plan.to
 
 
-def _pending_specs(service: Service, tables: ReadTables) -> Iterator[ServiceSpec]:
+def pending_specs(service: Service, tables: ReadTables) -> Iterator[ServiceSpec]:
     """The specs that the running deploy of the service's stack has not written yet."""
     stack = tables.stacks.by_name(service.spec.annotations.labels.get(STACK, ""))
     if stack is None or (run := tables.stack_runs.get(stack.run_id)) is None:
         return
+    pending = set(run.pending_services)
     for batch in filter(None, map(tables.stack_batches.get, run.batch_ids)):
-        yield from (one.service for one in batch.changes if one.name in run.pending_services)
+        yield from (one.service for one in batch.changes if one.name in pending and one.HasField("service"))

@@ -8,9 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from flota.specs.networks.shared_mode import is_shared
 from flota.specs.syntax.security_options import security_options
 from flota.stacks.translation.gpus import is_gpu, overridden_gpus
 from flota.stacks.translation.scheduling import SPREAD_OVER_NODES
+from flota.v1.network_options import NONE
 
 _NAMES = "containers are named by the swarm; other services find them by the service's name"
 _MACHINE = "it applies only to standalone containers"
@@ -44,7 +46,6 @@ SERVICE_KEYS: dict[str, str] = {
     "links": "services of a network find each other by name; use depends_on: for the order, aliases: for other names",
     "mac_address": _MACHINE,
     "models": "no models are run here",
-    "network_mode": "use networks: (for the node's own an external one whose name is host)",
     "oom_kill_disable": _KERNEL,
     "provider": "image: is run",
     "pull_policy": "a worker pulls what it does not have",
@@ -77,6 +78,11 @@ def _found(tree: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
         for key in service:
             if key in SERVICE_KEYS and service[key] not in (False, [], {}, ""):
                 yield name, key, SERVICE_KEYS[key]
+        if (mode := service.get("network_mode", "")) == NONE:
+            if service.get("ports"):
+                yield name, "ports", "the service has network_mode: none"
+        elif mode and not is_shared(mode):
+            yield name, f"network_mode: {mode}", "use networks: (for the node's own an external one whose name is host)"
         for key in ("entrypoint", "command"):
             if key in service and not service[key]:
                 yield name, f"{key}: []", "the image's value is used, because a task cannot clear it"

@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 
 from flota.specs.errors import within
+from flota.specs.networks import shared_mode
 from flota.specs.rules.container import check_files
 from flota.specs.rules.service import check_service
 from flota.specs.schedules import asks_for_runs
@@ -30,7 +31,7 @@ from flota.stacks.translation.objects import config_spec, network_spec, secret_s
 from flota.stacks.translation.ordering import CONDITIONS, Cycle, in_order
 from flota.stacks.translation.scheduling import set_deploy
 from flota.stacks.translation.spec_errors import SERVICE, refusing
-from flota.v1.network_options import PREDEFINED
+from flota.v1.network_options import NONE, PREDEFINED
 from flota.v1.network_policy import parse_entry
 from flota.v1.reverse_proxy import AUTH_ONLY
 from flota.v1.specs_pb2 import ServiceSpec
@@ -72,6 +73,8 @@ def _translate(project: Project, name: str) -> Stack:
         _check(specs[scoped(name, key)], service, spot.of(services, key))
         if is_made_to_stop_first(specs[scoped(name, key)]):
             stack.warnings.append(f"service {key}: it {STOPS_FIRST}")
+        if shared_mode.is_shared(mode := service.get("network_mode", "")):
+            stack.warnings.append(f"service {key}: {shared_mode.consequence(mode)}; a new service with it is refused")
         if why := unexpanded_reference(specs[scoped(name, key)]):
             stack.warnings.append(f"service {key}: {why}")
     _add_objects(stack, project, top)
@@ -95,7 +98,13 @@ def _service(name: str, key: str, service: Map, spot: Spot, tree: Map, container
         normalize_sizes(spec.task.log_driver.options)
     if not spec.task.log_driver.ByteSize():
         spec.task.ClearField("log_driver")
-    spec.task.networks.extend(_attachments(name, key, service, spot, tree))
+    if (mode := service.get("network_mode", "")) == NONE:
+        spec.task.networks.add(target=NONE, aliases=[key])
+        del spec.endpoint.ports[:]
+    else:
+        spec.task.networks.extend(_attachments(name, key, service, spot, tree))
+    if shared_mode.is_shared(mode):
+        spec.annotations.labels[shared_mode.LABEL] = mode
     _set_dependencies(spec, name, service)
     return spec
 
@@ -232,7 +241,7 @@ def _used(services: Iterable[Map], key: str) -> set[str]:
 def _add_objects(stack: Stack, project: Project, top: Spot) -> None:
     """Add the networks that services use, and all secrets and configs."""
     tree = project.tree
-    used = _used(tree["services"].values(), "networks")
+    used = _used((one for one in tree["services"].values() if one.get("network_mode") != NONE), "networks")
     for section in ("networks", "secrets", "configs"):
         entries = tree.get(section, Map(tree.place))
         spot = top.of(tree, section)

@@ -36,6 +36,7 @@ from flota.rpc.errors import FlotaError, NotFound
 from flota.specs.constraints import node_fits, parse_all
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
+from flota.specs.volumes.writers import data_binds, is_only_writer
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
 from flota.v1.objects_pb2 import Node, NodeDescription
 from flota.v1.recovery_pb2 import LostVolume, Recovery
@@ -135,6 +136,11 @@ def _gaps(state: State, recovery: Recovery, catalog: Catalog) -> Iterator[str]:
         mounts = service.spec.task.container.mounts
         if paths := [mount.source for mount in mounts if mount.type == Mount.TYPE_BIND]:
             yield f"service {service.spec.annotations.name} mounts {', '.join(paths)} of its node, which no backup has"
+        if paths := [
+            one.source for one in data_binds(mounts) if one.bind_create_source and is_only_writer(service.spec, one)
+        ]:
+            name = service.spec.annotations.name
+            yield f"except in a drill, service {name} waits until you restore or create {', '.join(paths)} on a node"
 
 
 async def signs_of_life(access: BackupRepository, contents: Contents, cluster_id: str) -> str:

@@ -14,6 +14,8 @@ STOPS_FIRST = "stops first despite start-first, as its volume has one writer"
 # Templates that give each node, or each task, a separate volume.
 _NOT_LASTING = (".Node.", ".Task.ID", ".Task.Name")
 _NOT_STORAGE = ("/dev/", "/proc/", "/run/", "/sys/", "/var/run/")
+# Files that describe the node. Compose files often mount them without `:ro`.
+_NODE_SETTINGS = ("/etc/localtime", "/etc/timezone", "/etc/machine-id", "/lib/modules")
 
 
 def lasting_volumes(spec_mounts: Iterable[Mount]) -> list[Mount]:
@@ -24,8 +26,35 @@ def lasting_volumes(spec_mounts: Iterable[Mount]) -> list[Mount]:
         if mount.type == Mount.TYPE_VOLUME
         and mount.source
         and mount.volume_driver.options.get("type") != "tmpfs"
-        and not ("{{" in mount.source and any(field in mount.source for field in _NOT_LASTING))
+        and _is_lasting(mount.source)
     ]
+
+
+def plain_volumes(spec: ServiceSpec, swarm: ClusterSpec | None) -> list[Mount]:
+    """The mounts of volumes that have a fixed name and no driver options, and are no caches."""
+    return [
+        mount
+        for mount in lasting_volumes(spec.task.container.mounts)
+        if "{{" not in mount.source
+        and not mount.volume_driver.options
+        and on_loss(mount, swarm) != OnLoss.ON_LOSS_EMPTY
+    ]
+
+
+def data_binds(spec_mounts: Iterable[Mount]) -> list[Mount]:
+    """The bind mounts in which a task can leave data for its replacement."""
+    return [
+        mount
+        for mount in spec_mounts
+        if mount.type == Mount.TYPE_BIND
+        and is_written_storage(mount)
+        and mount.source not in _NODE_SETTINGS
+        and _is_lasting(mount.source)
+    ]
+
+
+def _is_lasting(source: str) -> bool:
+    return not ("{{" in source and any(field in source for field in _NOT_LASTING))
 
 
 def written_mounts(spec_mounts: Iterable[Mount]) -> list[Mount]:
@@ -59,9 +88,14 @@ def is_on_server(options: Mapping[str, str]) -> bool:
     return bool(options) and options.get("type") != "tmpfs" and not may_be_local(options)
 
 
+def is_global(spec: ServiceSpec) -> bool:
+    """Whether the service or job has a task on every node."""
+    return spec.HasField("global") or spec.HasField("global_job")
+
+
 def is_only_writer(spec: ServiceSpec, mount: Mount) -> bool:
     """Whether only one task at a time writes to the volume: the service has one slot, or one volume per slot."""
-    if mount.read_only or spec.HasField("global") or spec.HasField("global_job"):
+    if mount.read_only or is_global(spec):
         return False
     if "{{" in mount.source and ".Task.Slot" in mount.source:
         return True

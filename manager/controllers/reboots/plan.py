@@ -124,8 +124,10 @@ class _Forecast:
             return PlannedTask(outcome=_STOPS if self._is_drain else _AWAY, reason="its service is global")
         if self._is_drain or moves_before_reboot(service, task, self._node, self._tables):
             return None
-        volumes = sorted({binding.volume for binding in homes.bindings(task, self._tables)})
-        reason = f"volume {', '.join(volumes)} stays on the node" if volumes else "its placement allows no move"
+        bindings = homes.bindings(task, self._tables)
+        volumes = sorted({one.volume for one in bindings if not one.is_path})
+        staying = f"volume {', '.join(volumes)}" if volumes else ", ".join(one.what for one in bindings)
+        reason = f"{staying} stays on the node" if staying else "its placement allows no move"
         return PlannedTask(outcome=_AWAY, volumes=volumes, reason=reason)
 
     async def _place(self, moving: dict[str, tuple[Service, Task]], planned: dict[str, PlannedTask]) -> None:

@@ -16,12 +16,13 @@ from flota.manager.access.permissions import check_stack
 from flota.manager.controllers.stacks import lock, members, release
 from flota.manager.controllers.stacks.order import in_release_order
 from flota.manager.controllers.stacks.planning import Planned, first_refusal, make_plan, state_of, versions_of
+from flota.manager.controllers.stacks.verdict import Observation
 from flota.manager.controllers.stacks.writes import add_proofs
 from flota.manager.operations import Operation, git_sync
 from flota.manager.operations.operation import commit
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, OutOfSequence, Unavailable
-from flota.specs.stack_releases import yields_to_commit
+from flota.specs.stack_releases import Event, yields_to_commit
 from flota.stacks import records
 from flota.stacks.changes import add_fingerprints, deploy_changes, removal_changes, service_names
 from flota.stacks.difference import Baseline, differing_fields
@@ -87,6 +88,10 @@ class Submission:
         # Rolling back a failed rollback would return to the rejected version.
         run.release.on_failure = ON_FAILURE_HOLD if goes_back else self.options.on_failure
         run.detach, run.unattended = self.options.detach, bool(self.followed_id)
+        if run.unattended and not goes_back and features.supports(self.store.cluster, features.HELD_COMMITS):
+            # Nobody reads the warnings of a commit before it is applied.
+            run.release.awaits_promotion = bool(planned.empty_copies)
+            run.release.reason = _text("; ".join(planned.empty_copies))
         needs_verdict = not run.detach or run.release.on_failure == ON_FAILURE_ROLLBACK
 
         def work() -> list[StackChange]:
@@ -116,7 +121,7 @@ class Submission:
         steps = [step for step in planned.plan.steps if step.kind == "service"]
         if is_commit:
             written = {one.name: one.fields or () for one in steps if one.spec is not None or one.action == "remove"}
-            return partial(git_sync.note_commit, fields=written)
+            return partial(git_sync.note_commit, fields=written, warnings=planned.storage_warnings)
         live = {name: git_sync.declared_form(self.store, one.spec) for name, one in planned.state.services.items()}
 
         def fields_of(step: Step) -> Collection[str]:
@@ -225,6 +230,8 @@ class Submission:
             lease = records.LEASE_SECONDS
             run.events.add(text=f"That deploy has not renewed its lock for {lease:g} seconds: taking the lock over")
         lock.hold(tx, run, self.op.now())
+        if run.release.awaits_promotion:
+            release.observe(tx, run, Observation(Event.HOLD, run.release.reason), self.op.now())
         stack.run_id = run.id
         stack.release.CopyFrom(run.release)
         (tx.create if stored is None else tx.update)(stack)

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TypeVar
 
 from flota.manager.access.permissions import may_read_secret
+from flota.manager.controllers.stacks import network_modes
 from flota.manager.controllers.stacks.data_guard import check_data_kept
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.writes import write
@@ -16,6 +17,7 @@ from flota.manager.operations import Operation
 from flota.manager.operations.rules import check_network, check_service
 from flota.manager.store import Reader, Store, Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
+from flota.manager.volumes import forecast
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.errors import BadValue
@@ -29,7 +31,7 @@ from flota.stacks.records import stack_of, unpack
 from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
 from flota.v1 import features
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
-from flota.v1.specs_pb2 import SecretSpec
+from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import DeployInput, StackChange
 from flota.v1.stack_records import is_record
 from flota.v1.task_states import is_replica, is_wanted
@@ -46,6 +48,9 @@ class Planned:
     state: StackState
     plan: Plan
     warnings: list[str]
+    # The warnings about storage, and those of them that hold a commit.
+    storage_warnings: Sequence[str] = ()
+    empty_copies: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -113,6 +118,8 @@ async def make_plan(
     # Work that grows with the stack's size runs in a thread, because the event loop sends Raft heartbeats.
     await asyncio.to_thread(_check, stack)
     state = state_of(store, name)
+    if not rollback:
+        await asyncio.to_thread(network_modes.check, stack, state, revisions(store, name))
     in_hand = state.services
     if rollback and kept is not None:
         left = set(kept) - {spec.annotations.name for spec in stack.services}
@@ -155,7 +162,29 @@ async def make_plan(
 
     made = await asyncio.to_thread(work)
     warnings += await check_data_kept(store, made, state, is_rollback=rollback)
-    return Planned(stack, state, made, warnings)
+    empty_copies, others = await _storage_warnings(store, op, made, state)
+    storage = [*empty_copies, *others]
+    stack.warnings[:0] = storage
+    return Planned(stack, state, made, [*warnings, *storage], storage, empty_copies)
+
+
+async def _storage_warnings(store: Store, op: Operation, made: Plan, state: StackState) -> tuple[list[str], list[str]]:
+    """Return the warnings about replicas that get empty volumes, and the other warnings about volumes."""
+    steps = [step for step in made.changes if step.kind == "service"]
+    changes = {step.name: step.spec if isinstance(step.spec, ServiceSpec) else None for step in steps}
+    before = {name: service.spec for name, service in state.services.items()}
+    empty_copies: list[str] = []
+    others: list[str] = []
+    for name, spec in {**before, **changes}.items():
+        if spec is None or not spec.task.container.mounts:
+            continue
+        copies = forecast.empty_copies(spec, before.get(name), changes, store, op.measure_volumes)
+        empty_copies += [f"service {name}: {one}" async for one in copies]
+        if name in changes:
+            found = (*forecast.separate_homes(spec, changes, store), *forecast.missing_external(spec, store))
+            others += [f"service {name}: {one}" for one in found]
+        await asyncio.sleep(0)
+    return empty_copies, others
 
 
 async def _from_revision(

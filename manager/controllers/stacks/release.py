@@ -109,7 +109,7 @@ def _hold(tx: Transaction, run: StackRun, advice: tuple[str, ...]) -> None:
 
 def _end_hold(tx: Transaction, run: StackRun, now: float) -> None:
     run.failure = run.failed_task_id = run.release.reason = run.release.failed_service_id = ""
-    run.release.has_failed = False
+    run.release.has_failed = run.release.awaits_promotion = False
     del run.advice[:]
     history.set_outcome(tx, run, "")
     if run.pending_services and lock.older_clients_lock(tx, run.stack) is None:
@@ -168,7 +168,7 @@ def _begin_rollback(tx: Transaction, run: StackRun, batch_id: str) -> None:
     lock.drop_changes(tx, run)
     tx.create(StackBatch(id=batch_id, run_id=run.id, changes=[StackChange(action=StackChange.ACTION_ROLL_BACK)]))
     run.batch_ids.append(batch_id)
-    run.failure, run.release.has_failed = "", False
+    run.failure, run.release.has_failed, run.release.awaits_promotion = "", False, False
     del run.advice[:]
     run.events.add(text=f"Rolling back stack {run.stack}: {run.release.reason}")
     history.set_outcome(tx, run, run.release.reason)
@@ -207,7 +207,7 @@ def supersede(tx: Transaction, previous: StackRun, by: StackRun) -> None:
 def promote(tx: Transaction, op: Operation, name: str) -> StackRun:
     """Accept the canaries of a stack's release, and resume its paused updates. Raises FailedPrecondition."""
     run = _decided_run(tx, op, "PromoteStack", name, Event.PROMOTE)
-    acts = run.release.has_failed
+    acts = run.release.has_failed or run.release.awaits_promotion
     for member in run.release.members:
         service = tx.services.get(member.id)
         if service is None or service.spec.stopped or member.name in run.pending_services:

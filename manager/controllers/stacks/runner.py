@@ -86,6 +86,9 @@ class Runner:
         batch = self._store.stack_batches.get(run.batch_ids[0])
         if batch is None:
             raise FailedPrecondition("the stored plan is incomplete")
+        if run.release.awaits_promotion:
+            await waits.until_redirected(self._store, run)
+            return
         if run.release.has_failed:
             await self._renewing(run, waits.until_retried(self._store, run))
             await self._report(run, Observation(Event.PROGRESS))

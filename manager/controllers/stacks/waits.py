@@ -129,7 +129,12 @@ async def until_redirected(store: Store, run: StackRun) -> None:
     """Return when a user or another run has ended, aborted, promoted or superseded the run."""
 
     def course(one: StackRun | None) -> object:
-        return one and (list(one.batch_ids), one.release.has_failed, is_active(one.release))
+        return one and (
+            list(one.batch_ids),
+            one.release.has_failed,
+            one.release.awaits_promotion,
+            is_active(one.release),
+        )
 
     await _until(store, "stack_run", lambda: course(store.stack_runs.get(run.id)) != course(run))
 

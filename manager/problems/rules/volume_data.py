@@ -2,13 +2,13 @@
 
 import shlex
 
-from flota.manager.problems.model import WARNING, Code, Findings, View, each_node, each_service
-from flota.manager.volumes import homes, lineages
+from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_node, each_service
+from flota.manager.volumes import bind_homes, forecast, homes, lineages
 from flota.manager.volumes.lost_volumes import Cause
 from flota.manager.volumes.moves.groups import is_wanted
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node, Service
-from flota.v1.types_pb2 import NodeState, TaskState
+from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 
 LOST = Code(
     "volume-lost",
@@ -51,6 +51,25 @@ HIDDEN = Code(
     remedy="Save those files while the task runs, and then mount a volume at the image's path. If those "
     "files are disposable, acknowledge the problem.",
 )
+SPLIT = Code(
+    "volume-split",
+    "copies",
+    WARNING,
+    meaning="Replicas of a service run on nodes that lack the data of their volume, and use separate directories "
+    "there. It is advice if the volume never had a single writer.",
+    remedy="Scale the service to one replica, which keeps the task on the volume's home, or constrain it to that node. "
+    "Files that were written on other nodes stay there. To spread replicas, use shared storage. For a cache, set "
+    "`on-loss=empty` on the mount.",
+)
+BIND_SOURCE_MISSING = Code(
+    "bind-source-missing",
+    "copies",
+    WARNING,
+    meaning="A task cannot run on the node where it wrote to a bind mount, and no other available node has the source. "
+    "flota neither moves such a directory nor creates it again.",
+    remedy="Make that node available again, or copy the source to the same path on another node. The task starts "
+    "within seconds after the path exists, so copy to another name first. To start empty, create the directory.",
+)
 # The other causes have their own rules, or resolve within seconds.
 _CODES = {Cause.LOST: LOST, Cause.ONLY_BACKUP: ONLY_BACKUP_LEFT, Cause.SEARCH_FAILED: BACKUP_UNKNOWN}
 
@@ -66,6 +85,50 @@ def awaited_volumes(view: View, service: Service) -> Findings:
             where = f"volume {wait.volume} on {' and '.join(wait.places)}"
             text = f"service {service.spec.annotations.name} waits for {where}: {wait.finding}"
             yield code.problem(service, text, wait.fix, part=wait.volume)
+
+
+@each_service
+def awaited_bind_sources(view: View, service: Service) -> Findings:
+    if not service.spec.task.container.mounts:
+        return
+    store, name = view.store, service.spec.annotations.name
+    for task in store.tasks.by("service", service.id):
+        if task.node_id or not is_wanted(task) or not task.HasField("bind_search") or task.bind_search.node_ids:
+            continue
+        if left := bind_homes.left_homes(task, homes.volume_bindings(task, store), store):
+            paths, hostname = ", ".join(home.path for home in left), left[0].hostname
+            text = f"service {name} waits for bind source {paths} on {hostname}: no other available node has it"
+            fix = f"copy it to the same path on a node that may run the service, or let it run on {hostname} again"
+            node = store.nodes.get(left[0].node_id)
+            if node is not None and node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
+                fix += f": flota node update --availability active {hostname}"
+            else:
+                fix += f"; see: flota service explain {name}"
+            yield BIND_SOURCE_MISSING.problem(service, text, fix)
+            return
+
+
+@each_service
+def split_volumes(view: View, service: Service) -> Findings:
+    if not service.spec.task.container.mounts:
+        return
+    store, name = view.store, service.spec.annotations.name
+    for volume in sorted({mount.source for mount in forecast.per_node_volumes(service.spec, {}, store)}):
+        holders, home = forecast.nodes_with_files(volume, store), homes.own_home(volume, name, store)
+        holders = [node for node in holders if home is None or node.id == home.node_id]
+        tasks = homes.mounting(volume, store.tasks.by("service", service.id))
+        ids = {task.node_id for task in tasks if is_wanted(task) and homes.has_run(task)}
+        others = list(filter(None, map(store.nodes.get, ids - {node.id for node in holders})))
+        if holders and others:
+            text = (
+                f"the replicas of service {name} on {forecast.listed(others)} do not see the data of volume {volume} "
+                f"on {forecast.listed(holders)}"
+            )
+            fix = (
+                "use shared storage, or on-loss=empty for a cache; or keep the replicas with the data: "
+                f"flota service update --constraint-add node.hostname=={min(map(node_name, holders))} {name}"
+            )
+            yield SPLIT.problem(service, text, fix, part=volume, severity=ADVICE if home is None else WARNING)
 
 
 @each_node

@@ -11,7 +11,7 @@ from flota.manager.keyed_controller import KeyedController
 from flota.manager.orchestrator.tasks import is_news_for_tasks
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store, Transaction
-from flota.manager.volumes import homes
+from flota.manager.volumes import bind_homes, homes
 from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import cause_of, has_turn, retry_at
 from flota.manager.volumes.moves.groups import Group, group_of, groups_on, is_wanted
@@ -111,7 +111,7 @@ class Moves(KeyedController[_Key]):
         for task in tasks:
             try:
                 async with asyncio.timeout(_CHECK_TIMEOUT):
-                    await self._nodes.check_task(node, task)
+                    await self._nodes.check_task(node, bind_homes.without_creation(task, self._store))
             except (FlotaError, TimeoutError) as error:
                 return f"{targets.slot_name(task)}: {str(error) or 'the node does not answer'}"
         return ""

@@ -308,6 +308,7 @@ class Release(_message.Message):
     HAS_FAILED_FIELD_NUMBER: _builtins.int
     ROLLBACK_FAILURE_FIELD_NUMBER: _builtins.int
     FAILED_DETACHED_FIELD_NUMBER: _builtins.int
+    AWAITS_PROMOTION_FIELD_NUMBER: _builtins.int
     state: Global___Release.State.ValueType
     on_failure: Global___OnFailure.ValueType
     reason: _builtins.str
@@ -320,6 +321,8 @@ class Release(_message.Message):
     rollback_failure: _builtins.str
     failed_detached: _builtins.bool
     """The release has failed after a detached deploy, so no client has reported the failure."""
+    awaits_promotion: _builtins.bool
+    """The release is held before its first change, until a user promotes it. Feature level 6."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Release.Member]: ...
     def __init__(
@@ -334,10 +337,11 @@ class Release(_message.Message):
         has_failed: _builtins.bool = ...,
         rollback_failure: _builtins.str = ...,
         failed_detached: _builtins.bool = ...,
+        awaits_promotion: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed_detached", b"failed_detached", "failed_service_id", b"failed_service_id", "failed_update_mark", b"failed_update_mark", "has_failed", b"has_failed", "members", b"members", "on_failure", b"on_failure", "reason", b"reason", "rollback_failure", b"rollback_failure", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_promotion", b"awaits_promotion", "failed_detached", b"failed_detached", "failed_service_id", b"failed_service_id", "failed_update_mark", b"failed_update_mark", "has_failed", b"has_failed", "members", b"members", "on_failure", b"on_failure", "reason", b"reason", "rollback_failure", b"rollback_failure", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -359,6 +363,7 @@ class StackRevision(_message.Message):
     NETWORKS_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    LISTS_WARNINGS_FIELD_NUMBER: _builtins.int
     COMPOSE_FIELD_NUMBER: _builtins.int
     stack: _builtins.str
     revision: _builtins.int
@@ -369,6 +374,8 @@ class StackRevision(_message.Message):
     """A human-readable origin: the file names, or "rollback to 3"."""
     summary: _builtins.str
     """A human-readable summary of the changes, such as "1 created, 2 changed"."""
+    lists_warnings: _builtins.bool
+    """Set from 0.4.0 on, to tell a revision without warnings from one of a release that stored none."""
     @_builtins.property
     def deployed_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -404,11 +411,12 @@ class StackRevision(_message.Message):
         networks: _abc.Iterable[_specs_pb2.NetworkSpec] | None = ...,
         objects: _abc.Iterable[_builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        lists_warnings: _builtins.bool = ...,
         compose: Global___StackSource | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "networks", b"networks", "objects", b"objects", "revision", b"revision", "services", b"services", "source", b"source", "stack", b"stack", "summary", b"summary", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "lists_warnings", b"lists_warnings", "networks", b"networks", "objects", b"objects", "revision", b"revision", "services", b"services", "source", b"source", "stack", b"stack", "summary", b"summary", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

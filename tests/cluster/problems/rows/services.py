@@ -144,3 +144,9 @@ def follow(scene, name, port, flota=None, more="init: false"):
     wait_until(lambda: not server.exec(["git", "ls-remote", url], check=False).returncode, "git serves", step=0.3)
     (flota or scene.flota)("stack", "follow", name, "--git", url, "--every", "5s")
     return repository
+
+
+@row("network-mode-ignored", "services", "leaky", "network_mode: service:vpn is not supported")
+def network_mode_from_an_earlier_release(scene):
+    scene.service("leaky", "--label", "flota.stack.network-mode=service:vpn")
+    scene.run_fix((yield))

@@ -59,3 +59,23 @@ def mount_above_the_images_volume(scene):
     flags = ("--name", "covered", *ON_M1, "--stop-grace-period", "0s", "--mount", "source=covered,target=/srv")
     scene.flota("service", "create", "-d", *flags, "covered", "sleep", "1d")
     scene.run_fix((yield), VOLUME="uncovered")
+
+
+@row("volume-split", "services", "gallery", "on w1 do not see the data of volume gallery on m1")
+def second_replica_on_another_node(scene):
+    scene.service("gallery", *ON_M1, "--mount", "source=gallery,target=/data", script="touch /data/a; exec sleep 1d")
+    scene.flota("service", "update", "--constraint-rm", ON_M1[1], "--replicas", "2", "gallery")
+    scene.run_fix((yield))
+
+
+@row("bind-source-missing", "services", "settler", "on m1: no other available node has it")
+def created_directory_on_an_excluded_node(scene):
+    (disk := scene.folder / "settler").mkdir()
+    scene.nodes["m1"].exec(["mount", "-t", "tmpfs", "none", str(disk)])
+    scene.service("settler", *ON_M1, "--mount", f"type=bind,source={disk}/data,target=/data,bind-create-src")
+    away = ("--constraint-rm", ON_M1[1], "--constraint-add", "node.hostname==w1")
+    scene.flota("service", "update", "-d", *away, "settler")
+    problem = yield
+    # This fails if w1 has created the directory.
+    (disk / "data").mkdir()
+    scene.run_fix(problem)

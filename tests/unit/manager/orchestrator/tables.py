@@ -34,6 +34,8 @@ class Tables:
         self.secrets: Table[Secret] = Table(KINDS["secret"])
         self.configs: Table[Config] = Table(KINDS["config"])
         self.histories: Table[ServiceHistory] = Table(KINDS["service_history"])
+        self.bind_homes = Table(KINDS["bind_home"])
+        self.stacks = Table(KINDS["stack"])
         self.volume_homes = Table(KINDS["volume_home"])
         self.backup_targets = Table(KINDS["backup_target"])
         self.now = 1000.0

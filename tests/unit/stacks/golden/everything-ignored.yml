@@ -93,7 +93,7 @@ x-anything:
 # Warning: isolation (one) is ignored: only Windows has it
 # Warning: links (one) is ignored: services of a network find each other by name; use depends_on: for the order, aliases: for other names
 # Warning: mac_address (one) is ignored: it applies only to standalone containers
-# Warning: network_mode (one) is ignored: use networks: (for the node's own an external one whose name is host)
+# Warning: network_mode: host (one) is ignored: use networks: (for the node's own an external one whose name is host)
 # Warning: networks.gw_priority (two) is ignored: the node chooses the gateway
 # Warning: networks.interface_name (two) is ignored: interfaces are named by the node
 # Warning: networks.priority (two) is ignored: networks are attached in the order of their names

@@ -1,0 +1,38 @@
+"""Refuses `network_mode: service:…` for a service that was not deployed with it before. Pure.
+
+Earlier releases ignored the key, and stacks that they deployed must remain deployable.
+"""
+
+import re
+from collections.abc import Sequence
+
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.networks.shared_mode import LABEL, REMEDY, consequence
+from flota.stacks.model import Stack, StackState
+from flota.stacks.records import CONVERGED, unpack
+from flota.v1.stack_pb2 import StoredRevision
+
+# The warning that clients of release 0.3.0 store with a revision. It names five services at most.
+_FORMER_WARNING = re.compile(r"network_mode \((.*?)( and \d+ more)?\) is ignored")
+
+
+def check(stack: Stack, state: StackState, past: Sequence[StoredRevision]) -> None:
+    """`past` has the newest revision first. Raises FailedPrecondition. Slow."""
+    for spec in stack.services:
+        name, mode = spec.annotations.name, spec.annotations.labels.get(LABEL)
+        stored = state.services.get(name)
+        if mode and (stored is None or not (LABEL in stored.spec.annotations.labels or _had_key(name, past))):
+            raise FailedPrecondition(f"service {name}: {consequence(mode)}; {REMEDY}")
+
+
+def _had_key(name: str, past: Sequence[StoredRevision]) -> bool:
+    """Whether the service's last complete deploy may have had the key. Docker and release 0.2.0 leave no evidence."""
+    stored = next((one for one in past if one.outcome in ("", CONVERGED) and not one.incomplete), None)
+    stored = stored or next(iter(past), None)
+    if stored is None or (revision := unpack(stored.content)) is None:
+        return True
+    if found := next(filter(None, map(_FORMER_WARNING.match, revision.warnings)), None):
+        return bool(found[2]) or name.removeprefix(f"{revision.stack}_") in found[1].split(", ")
+    if any(spec.annotations.name == name and LABEL in spec.annotations.labels for spec in revision.services):
+        return True
+    return not (revision.lists_warnings or revision.warnings or stored.HasField("compose"))

@@ -1,0 +1,133 @@
+"""Keeps the only writer of a bind mount on the node that has its files. Pure.
+
+flota cannot tell a local directory from shared storage. A task that has to leave therefore goes only to a node on which
+the source exists. volumes/bind_tracker.py stores the homes and asks the nodes. See docs/reference/volumes.md.
+"""
+
+import copy
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+
+from flota.manager.availability import availability, awaits_reboot
+from flota.manager.scheduler.demand import Binding
+from flota.manager.store import ReadTables
+from flota.specs.constraints import task_fits
+from flota.specs.node_names import node_name
+from flota.specs.services.task_templates import expand
+from flota.specs.sort_keys import slot_order
+from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes
+from flota.v1.objects_pb2 import BindHome, Node, Service, Task
+from flota.v1.platforms import platform_fits
+from flota.v1.task_states import is_release, is_replica, is_wanted
+from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+
+
+def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
+    """The homes of the bind sources that only the task's slot writes to. They may not be stored yet."""
+    mounts = data_binds(task.spec.container.mounts)
+    if not mounts or (service := tables.services.get(task.service_id)) is None:
+        return []
+    paths = dict.fromkeys(expand(one.source, task, None) for one in mounts if is_only_writer(service.spec, one))
+    return [home for path in paths if (home := _home(path, task, service, tables)) is not None]
+
+
+def stored_home(service_name: str, path: str, tables: ReadTables) -> BindHome | None:
+    return tables.bind_homes.get(_id_of(service_name, path))
+
+
+def _id_of(service_name: str, path: str) -> str:
+    return hashlib.sha256(f"{service_name} {path}".encode()).hexdigest()[:25]
+
+
+def paths_of(task: Task) -> set[str]:
+    """The bind sources in which the task may keep data."""
+    return {expand(mount.source, task, None) for mount in data_binds(task.spec.container.mounts)}
+
+
+def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHome | None:
+    """The node of the last task that ran with the path. The stored home outlasts the task history, but lags behind."""
+    name = service.spec.annotations.name
+    stored = stored_home(name, path, tables)
+    # A first release command may have prepared the directory. It does not follow volumes, which take precedence.
+    follows_release = stored is None and not lasting_volumes(service.spec.task.container.mounts)
+
+    def counts(one: Task) -> bool:
+        is_writer = is_replica(one) or (follows_release and is_release(one))
+        if not is_writer or one.desired_state == TaskState.TASK_STATE_REMOVE or not _has_started(one):
+            return False
+        is_news = stored is None or _runs(one) or one.meta.created_index > stored.meta.version.index
+        return is_news and tables.nodes.get(one.node_id) is not None and path in paths_of(one)
+
+    is_per_slot = path not in paths_of(Task(spec=task.spec, service_annotations=task.service_annotations))
+    tasks = tables.tasks.by("slot", (service.id, task.slot)) if is_per_slot else tables.tasks.by("service", service.id)
+    ran = list(filter(counts, tasks))
+    last = max(ran, key=lambda one: (_runs(one), slot_order(one), one.id), default=None)
+    # After a scale-down to one replica, the others may not have been stopped yet.
+    is_current = stored is not None and any(_runs(one) and one.node_id == stored.node_id for one in ran)
+    if last is None or is_current or (node := tables.nodes.get(last.node_id)) is None:
+        return stored
+    return BindHome(id=_id_of(name, path), service=name, path=path, node_id=node.id, hostname=node_name(node))
+
+
+def _runs(task: Task) -> bool:
+    return is_wanted(task) and task.status.state == TaskState.TASK_STATE_RUNNING
+
+
+def _has_started(task: Task) -> bool:
+    """Whether the program may have written. A task with a health check does so before it is RUNNING."""
+    is_started = TaskState.TASK_STATE_STARTING <= task.status.state <= TaskState.TASK_STATE_COMPLETE
+    return is_started or task.HasField("running_since") or bool(task.status.container.pid)
+
+
+def left_homes(task: Task, volumes: Iterable[Binding], tables: ReadTables) -> list[BindHome]:
+    """The task's homes if it cannot run there, otherwise none. `volumes` are the bindings of its volumes."""
+    homes = homes_of(task, tables)
+    node_ids = {home.node_id for home in homes}
+    if len(node_ids) != 1 or any(one.node_ids and node_ids.isdisjoint(one.node_ids) for one in volumes):
+        return homes
+    return [] if _keeps(task, tables.nodes.get(homes[0].node_id)) else homes
+
+
+def _keeps(task: Task, node: Node | None) -> bool:
+    if node is None or node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN or not _suits(task, node):
+        return False
+    return awaits_reboot(node) or not (node.status.state == NodeState.NODE_STATE_DOWN or node.description.shutting_down)
+
+
+def _suits(task: Task, node: Node) -> bool:
+    platforms = [(one.os, one.architecture) for one in task.spec.placement.platforms]
+    return task_fits(task, node) and platform_fits(platforms, node)
+
+
+def candidates(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> list[Node]:
+    """The nodes that could take the task if they had its sources. A volume may bind it to a drained node."""
+    return [
+        node
+        for node in tables.nodes
+        if node.status.state == NodeState.NODE_STATE_READY
+        and (volumes or availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE)
+        and all(node.id in one.node_ids for one in volumes if one.node_ids)
+        and _suits(task, node)
+    ]
+
+
+def bindings(task: Task, volumes: Iterable[Binding], tables: ReadTables) -> Iterator[Binding]:
+    """Yield the allowed nodes for each bind source that has a home."""
+    if not (left := left_homes(task, volumes, tables)):
+        yield from (Binding(home.path, (home.node_id,), (home.hostname,)) for home in homes_of(task, tables))
+    elif not task.node_id and tables.tasks.get(task.id) is not None:
+        # Nodes are asked only for a stored task that needs one. A forecast assumes shared storage.
+        found = task.bind_search.node_ids
+        obstacle = "no other available node has it" if task.HasField("bind_search") else "other nodes are being checked"
+        if found:
+            obstacle = "the other nodes that have it cannot take the task"
+        yield from (Binding(home.path, (home.node_id, *found), (home.hostname,), obstacle=obstacle) for home in left)
+
+
+def without_creation(task: Task, tables: ReadTables) -> Task:
+    """A copy of the task for a node's check, which then requires the sources that have a home."""
+    paths, checked = {home.path for home in homes_of(task, tables)}, copy.deepcopy(task)
+    for mount in checked.spec.container.mounts:
+        if expand(mount.source, task, None) in paths:
+            mount.bind_create_source = False
+    return checked

@@ -1,0 +1,119 @@
+"""The leader's loop that stores the homes of bind mounts, and finds their sources on other nodes.
+
+A task that cannot run on its home gets only a node in Task.bind_search (volumes/bind_homes.py).
+"""
+
+import asyncio
+import copy
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from flota.manager.clock import Clock
+from flota.manager.keyed_controller import KeyedController
+from flota.manager.store import Event, Store, Transaction
+from flota.manager.volumes import bind_homes, homes
+from flota.manager.volumes.moves.groups import is_wanted
+from flota.rpc.errors import FlotaError
+from flota.specs.volumes.writers import data_binds
+from flota.v1 import features
+from flota.v1.objects_pb2 import BindHome, BindSearch, Cluster, Node, Service, Task
+
+# Raises FlotaError if the node lacks a path that the task needs.
+CheckTask = Callable[[Node, Task], Awaitable[None]]
+# Seconds for a node's answer, and between two searches for each batch of nodes.
+_TIMEOUT, _INTERVAL = 5.0, 5.0
+_NODES_AT_ONCE = 32
+# Homes of removed services that are kept, so that a stack that is deployed again finds its data.
+_MAX_UNUSED = 1000
+
+
+class BindTracker(KeyedController[str]):
+    """The keys are task ids. Without `check`, as in a simulation, every node has every path."""
+
+    name = "bind mounts"
+    kinds = ("task", "node", "service", "cluster", "volume_home")
+
+    def __init__(self, store: Store, clock: Clock, check: CheckTask | None) -> None:
+        super().__init__(store, clock)
+        self._check = check
+        # For each task without a node: whether nodes are being asked for its sources.
+        self._pending: dict[str, bool] = {}
+
+    def _all_keys(self) -> list[str]:
+        return [task.id for task in self._store.tasks if data_binds(task.spec.container.mounts)]
+
+    def _keys_of(self, event: Event) -> list[str]:
+        thing, old = event.object, event.old
+        if isinstance(thing, Task):
+            return [thing.id] if data_binds(thing.spec.container.mounts) else []
+        if isinstance(thing, Service):
+            has_binds = data_binds(thing.spec.task.container.mounts)
+            return [task.id for task in self._store.tasks.by("service", thing.id)] if has_binds else []
+        if isinstance(thing, Cluster):
+            return self._all_keys() if isinstance(old, Cluster) and old.feature_level != thing.feature_level else []
+        # A task whose search has begun is polled, so a change of a node need not repeat the calls.
+        return [id for id, asked in self._pending.items() if not asked or not isinstance(thing, Node)]
+
+    async def _reconcile(self, key: str) -> float | None:
+        store, task = self._store, self._store.tasks.get(key)
+        if task is None or task.node_id or not is_wanted(task):
+            self._pending.pop(key, None)
+            if task is not None and _unstored(store.trial(), key):
+                await store.update(partial(_store_homes, task_id=key))
+            return None
+        volumes, self._pending[key] = homes.volume_bindings(task, store), False
+        if not bind_homes.left_homes(task, volumes, store):
+            if task.HasField("bind_search"):
+                await store.update(partial(_record, task_id=key, search=None))
+            return None
+        nodes, checked = bind_homes.candidates(task, volumes, store), bind_homes.without_creation(task, store)
+        self._pending[key], found = bool(nodes), list[str]()
+        for start in range(0, len(nodes), _NODES_AT_ONCE):
+            batch = nodes[start : start + _NODES_AT_ONCE]
+            answers = await asyncio.gather(*(self._has_sources(node, task, checked) for node in batch))
+            found += [node.id for node, has in zip(batch, answers, strict=True) if has]
+        search = BindSearch(node_ids=sorted(found))
+        if not task.HasField("bind_search") or task.bind_search != search:
+            await store.update(partial(_record, task_id=key, search=search))
+        return _INTERVAL * (1 + len(nodes) // _NODES_AT_ONCE)
+
+    async def _has_sources(self, node: Node, task: Task, checked: Task) -> bool:
+        if self._check is None:
+            return True
+        if not features.supports(node, features.MOVE_BACK):
+            # Such a node cannot be asked. It rejects a task whose source is missing, unless it creates the source.
+            return checked == task
+        try:
+            async with asyncio.timeout(_TIMEOUT):
+                await self._check(node, checked)
+        except (FlotaError, TimeoutError):
+            return False
+        return True
+
+
+def _unstored(tx: Transaction, task_id: str) -> list[BindHome]:
+    if (task := tx.tasks.get(task_id)) is None or not features.supports(tx.cluster, features.BIND_HOMES):
+        return []
+    stored = tx.bind_homes
+    return [one for one in bind_homes.homes_of(task, tx) if one.node_id != (stored.get(one.id) or BindHome()).node_id]
+
+
+def _store_homes(tx: Transaction, task_id: str) -> None:
+    table = tx.bind_homes
+    for home in _unstored(tx, task_id):
+        if (stored := table.get(home.id)) is None:
+            tx.create(home)
+        else:
+            home.meta.CopyFrom(stored.meta)
+            tx.update(home)
+    unused = [home for home in table if tx.services.by_name(home.service) is None]
+    for home in sorted(unused, key=lambda one: one.meta.version.index)[:-_MAX_UNUSED]:
+        tx.remove(home)
+
+
+def _record(tx: Transaction, task_id: str, search: BindSearch | None) -> None:
+    if (task := tx.tasks.get(task_id)) is not None and not task.node_id:
+        changed = copy.deepcopy(task)
+        changed.ClearField("bind_search")
+        changed.MergeFrom(Task(bind_search=search))
+        tx.update(changed)

@@ -1,0 +1,123 @@
+"""Finds the changes of services after which a task would not see a volume's data."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+
+from flota.manager.store import ReadTables
+from flota.manager.volumes import lineages
+from flota.rpc.errors import FlotaError
+from flota.specs.constraints import service_fits
+from flota.specs.node_names import node_name
+from flota.specs.ownership import STACK
+from flota.specs.services.replicas import max_replicas
+from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volumes, plain_volumes
+from flota.v1.objects_pb2 import Node
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount
+from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
+
+# The specs that replace stored ones, by service name. None stands for a service that is removed.
+Changes = Mapping[str, ServiceSpec | None]
+# Asks a node, by id, about its volumes. Raises FlotaError.
+Measure = Callable[[str, list[str]], Awaitable[MeasureVolumesResponse]]
+_MEASURE_TIMEOUT = 2.0
+_MAX_NAMED = 3
+
+
+def _local(spec: ServiceSpec, tables: ReadTables) -> list[Mount]:
+    mounts = [] if is_global(spec) else plain_volumes(spec, next((one.spec for one in tables.clusters), None))
+    return [one for one in mounts if not lineages.has_options(one.source, tables)]
+
+
+def _follows_home(mount: Mount, changes: Changes, tables: ReadTables) -> bool:
+    if mount.read_only and tables.volume_homes.by("name", mount.source):
+        return True
+    specs = {**{one.spec.annotations.name: one.spec for one in tables.services.by("volume", mount.source)}, **changes}
+    return any(
+        one.source == mount.source and is_only_writer(spec, one)
+        for spec in filter(None, specs.values())
+        for one in spec.task.container.mounts
+    )
+
+
+def per_node_volumes(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> list[Mount]:
+    """The mounts for which the service's tasks follow no home, and use whatever directory their node has."""
+    alone = {one.source for one in spec.task.container.mounts if is_only_writer(spec, one)}
+    return [one for one in _local(spec, tables) if one.source not in alone and not _follows_home(one, changes, tables)]
+
+
+def nodes_with_files(name: str, tables: ReadTables) -> list[Node]:
+    """The nodes on which the volume is not known to be empty."""
+    holders = lineages.data_holders(name, tables)
+    return [node for node in holders if (volume := lineages.reported(node, name)) is not None and not volume.is_empty]
+
+
+def listed(nodes: list[Node]) -> str:
+    """The names of the first few nodes."""
+    names = sorted(set(map(node_name, nodes)))
+    return ", ".join(names[:_MAX_NAMED]) + (f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else "")
+
+
+async def _just_filled(name: str, tables: ReadTables, measure: Measure) -> list[Node]:
+    """The volume's home, unless it confirms that the volume is empty. Its report is up to a heartbeat old."""
+    for node in filter(None, (tables.nodes.get(home.node_id) for home in tables.volume_homes.by("name", name))):
+        try:
+            async with asyncio.timeout(_MEASURE_TIMEOUT):
+                # The volume's own directory counts as a file.
+                if (await measure(node.id, [name])).volumes[name].files <= 1:
+                    continue
+        except (FlotaError, TimeoutError):
+            pass
+        return [node]
+    return []
+
+
+def _unbound(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> set[str]:
+    return {one.source for one in per_node_volumes(spec, changes, tables) if not one.volume_node_affinity}
+
+
+async def empty_copies(
+    spec: ServiceSpec, before: ServiceSpec | None, changes: Changes, tables: ReadTables, measure: Measure | None
+) -> AsyncIterator[str]:
+    """Describe each volume with data of which the change from `before` to `spec` gives replicas an empty copy."""
+    for name in sorted(_unbound(spec, changes, tables)) if max_replicas(spec) else ():
+        nodes = [node for node in tables.nodes if service_fits(spec, node)]
+        if (
+            before is not None
+            and max_replicas(spec) <= max_replicas(before)
+            and name in _unbound(before, {before.annotations.name: before}, tables)
+        ):
+            nodes = [node for node in nodes if not service_fits(before, node)]
+        holders = nodes_with_files(name, tables)
+        if nodes and not holders and measure is not None:
+            holders = await _just_filled(name, tables, measure)
+        if holders and {node.id for node in nodes} - {node.id for node in holders}:
+            yield (
+                f"volume {name} has data on {listed(holders)}, and replicas on other nodes get an empty one. "
+                f"To keep them with the data, add the constraint node.hostname=={min(map(node_name, holders))}, or "
+                "give a named volume's mount `volume: {x-affinity: node}`; to spread them, use shared storage; "
+                "for a cache, use a named volume with `volume: {x-on-loss: empty}`"
+            )
+
+
+def separate_homes(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> Iterator[str]:
+    """Describe the volumes that the service mounts together, if their homes are on different nodes."""
+    unbound = per_node_volumes(spec, changes, tables)
+    found = [tables.volume_homes.by("name", one.source) for one in _local(spec, tables) if one not in unbound]
+    homes = [home for some in found if len(some) == 1 for home in some]
+    if apart := next((home for home in homes if home.node_id != homes[0].node_id), None):
+        yield (
+            f"volume {homes[0].name} is on {homes[0].hostname} and volume {apart.name} on {apart.hostname}, so its "
+            f"task waits until you run: flota volume move {apart.name} {homes[0].hostname}"
+        )
+
+
+def missing_external(spec: ServiceSpec, tables: ReadTables) -> Iterator[str]:
+    """Describe the external volumes of a stack's service that no node has. A stack labels all its other volumes."""
+    mounts = lasting_volumes(spec.task.container.mounts)
+    for name in sorted({one.source for one in mounts if STACK not in one.volume_labels and "{{" not in one.source}):
+        if not tables.nodes.by("volume", name) and not tables.volume_homes.by("name", name):
+            yield (
+                f"no node has the external volume {name}, so it will be created empty: check its name with "
+                "`flota volume ls`, or remove `external: true`"
+            )

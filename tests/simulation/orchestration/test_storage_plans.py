@@ -1,0 +1,303 @@
+"""Storage that is planned for a stack: bind mounts, volumes that need one node, and replicas that would split one."""
+
+import asyncio
+import copy
+from contextlib import asynccontextmanager
+from unittest.mock import patch
+
+import pytest
+
+from flota.manager import leader_loops
+from flota.manager.controllers.stacks import release
+from flota.manager.recovery.state import prepare_state
+from flota.manager.volumes import bind_tracker
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.networks.shared_mode import LABEL
+from flota.v1.recovery_pb2 import Recovery
+from flota.v1.stack_pb2 import DeployInput, StackEvent
+from flota.v1.store_pb2 import Object, StoreSnapshot
+from flota.v1.types_pb2 import NodeAvailability
+from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
+from tests.simulation.orchestration.followed import followed
+from tests.simulation.orchestration.homes import DRAIN, set_swarm
+from tests.simulation.scenes import on_virtual_time
+from tests.unit.manager.problems.support import found
+
+ACTIVE = NodeAvailability.NODE_AVAILABILITY_ACTIVE
+CREATED = "{type: bind, source: /srv/db, target: /db, bind: {create_host_path: true}}"
+
+
+@asynccontextmanager
+async def swarm(level=6):
+    """Three nodes. Those in `world.with_path` have every bind source."""
+
+    async def check(node, task):
+        if node.id not in world.with_path and not all(one.bind_create_source for one in task.spec.container.mounts):
+            raise FailedPrecondition("there is no such path on this node")
+
+    with patch.object(leader_loops, "BindTracker", lambda *given: bind_tracker.BindTracker(*given[:2], check)):
+        async with followed(nodes=3) as world:
+            world.with_path = set()
+            await set_swarm(world, level=level)
+            yield world
+
+
+def file(volumes="a: {}, b: {}, c: {}", **services):
+    listed = ", ".join(f'{name}: {{image: "app:1", {keys}}}' for name, keys in services.items())
+    return f"{{services: {{{listed}}}, volumes: {{{volumes}}}}}"
+
+
+async def deploy(world, **services):
+    """Deploy by hand, and return the warnings."""
+    await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(file(**services)), prune=True))
+    await asyncio.sleep(150)
+    events = release.newest_run(world.store, "shop").events
+    return "\n".join(one.text for one in events if one.kind == StackEvent.KIND_WARNING)
+
+
+def nodes(world, *names):
+    return [task.node_id for task in world.running() if task.service_annotations.name.removeprefix("shop_") in names]
+
+
+def hostname(world, node_id):
+    return world.store.nodes.get(node_id).description.hostname
+
+
+async def problems(world, code):
+    return [one.text for one in await found(world.store, world.clock.now(), code)]
+
+
+async def report(world, node_id, name="shop_a", **fields):
+    await world.change_node(node_id, lambda node: node.description.volumes.add(name=name, **fields))
+
+
+async def database(world, mount=CREATED):
+    """Deploy a database, and make its node the busiest."""
+    await deploy(world, db=f"volumes: [{mount}]")
+    (home,) = nodes(world, "db")
+    await world.add(f'replicated {{ replicas: 4 }} task {{ placement {{ constraints: "node.id=={home}" }} }}', "load")
+    return home
+
+
+@pytest.mark.parametrize(
+    ("mount", "level", "stays"),
+    [
+        (CREATED, 6, True),
+        ("/srv/db:/db", 5, True),
+        ("'/srv/{{.Task.Slot}}:/db'", 6, True),
+        ("/srv/db:/db:ro", 6, False),
+        ("/etc/localtime:/etc/localtime, /var/run/docker.sock:/d.sock", 6, False),
+    ],
+)
+@on_virtual_time
+async def test_only_a_bind_mount_with_data_keeps_its_task_through_an_update(mount, level, stays):
+    async with swarm(level) as world:
+        home, world.with_path = await database(world, mount), set(world.agents)
+        await deploy(world, db=f"volumes: [{mount}], environment: [V=2]")
+        (now,) = nodes(world, "db")
+        assert (now == home) == stays
+
+
+@pytest.mark.parametrize("between", ["rebalance", "removal", 0, 3])
+@on_virtual_time
+async def test_a_bind_home_outlasts_the_tasks_and_the_leader(between):
+    async with swarm() as world:
+        home = await database(world)
+        if between == "rebalance":
+            await world.change(world.service("shop_db").id, lambda one: one.rebalance_asked.FromSeconds(1))
+        elif between == "removal":
+            await deploy(world, other="")
+        else:
+            await deploy(world, db=f"volumes: [{CREATED}], deploy: {{replicas: {between}}}")
+        await world.change_leader()
+        await deploy(world, db=f"volumes: [{CREATED}]")
+        assert nodes(world, "db") == [home]
+
+
+@pytest.mark.parametrize("cause", ["drain", "loss", "removal", "constraint"])
+@on_virtual_time
+async def test_a_task_leaves_its_bind_home_only_for_a_node_that_has_the_source(cause):
+    async with swarm() as world:
+        home = await database(world)
+        name = hostname(world, home)
+        if cause == "drain":
+            await world.set_availability(home, DRAIN)
+        elif cause == "constraint":
+            await world.edit(f'task {{ placement {{ constraints: "node.id!={home}" }} }}', "shop_db")
+        else:
+            await world.kill(home)
+        if cause == "removal":
+            await world.store.update(lambda tx: tx.remove(tx.nodes.get(home)))
+        await asyncio.sleep(200)
+        assert set(nodes(world, "db")) <= {home}
+        assert await problems(world, "bind-source-missing") == [
+            f"service shop_db waits for bind source /srv/db on {name}: no other available node has it"
+        ]
+        await world.change_leader()
+        world.with_path = {target := max(set(world.agents) - {home})}
+        await asyncio.sleep(30)
+        assert (nodes(world, "db"), await problems(world, "bind-source-missing")) == ([target], [])
+        assert [one.node_id for one in world.store.bind_homes] == [target]
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+@on_virtual_time
+async def test_a_waiting_task_runs_when_its_bind_home_is_back(is_lost):
+    async with swarm() as world:
+        home = await database(world)
+        await (world.kill(home) if is_lost else world.set_availability(home, DRAIN))
+        await asyncio.sleep(200)
+        await (world.revive(home) if is_lost else world.set_availability(home, ACTIVE))
+        await asyncio.sleep(60)
+        assert (nodes(world, "db"), await problems(world, "bind-source-missing")) == ([home], [])
+
+
+@on_virtual_time
+async def test_only_the_newest_homes_of_removed_services_are_kept(monkeypatch):
+    monkeypatch.setattr(bind_tracker, "_MAX_UNUSED", 1)
+    async with swarm() as world:
+        for name in "xyz":
+            await deploy(world, db="volumes: [/srv/db:/db]", **{name: "volumes: [/srv/x:/x]"})
+        assert {one.service for one in world.store.bind_homes} == {"shop_db", "shop_y", "shop_z"}
+
+
+@pytest.mark.parametrize("drill", [True, False])
+def test_a_recovery_keeps_bind_homes_but_a_drill_starts_empty(drill):
+    state = StoreSnapshot(objects=[Object(bind_home={"id": "h", "node_id": "lost"})])
+    prepared = StoreSnapshot.FromString(prepare_state(state.SerializeToString(), Recovery(drill=drill), 0.0))
+    assert bool(prepared.objects) != drill
+
+
+LAST = "volumes: [a:/a, b:/b], depends_on: [x, y]"
+
+
+@pytest.mark.parametrize(
+    "services",
+    [
+        {"x": "volumes: [a:/a]", "y": "volumes: [b:/b]", "z": LAST},
+        {"x": "volumes: [a:/a]", "y": "volumes: [b:/b]", "z": "volumes: [a:/a:ro, b:/b:ro]"},
+        {"x": "volumes: [a:/a:ro]", "y": "volumes: [b:/b:ro]", "z": LAST},
+        {"x": "volumes: [a:/a]", "y": "volumes: [c:/c]", "z": LAST, "zz": "volumes: [b:/b, c:/c], depends_on: [z]"},
+        {"x": f"volumes: [{CREATED}]", "y": f"volumes: [{CREATED}]"},
+        *(
+            {"x": "volumes: [a:/a]", "y": "volumes: [b:/b]", "z": f"{LAST}, deploy: {{placement: {{{rule}}}}}"}
+            for rule in ("constraints: [node.hostname==node1]", "constraints: [node.hostname==node2]")
+        ),
+    ],
+)
+@on_virtual_time
+async def test_storage_that_is_mounted_together_gets_one_node(services):
+    async with swarm() as world:
+        await deploy(world, **services)
+        placed = nodes(world, *services)
+        assert placed == placed[:1] * len(services) != []
+
+
+@on_virtual_time
+async def test_independent_volumes_are_spread_and_a_service_that_joins_them_is_warned_of():
+    async with swarm() as world:
+        assert not await deploy(world, x="volumes: [a:/a]", y="volumes: [b:/b]")
+        said = await deploy(world, x="volumes: [a:/a]", y="volumes: [b:/b]", z=LAST)
+        assert f"flota volume move shop_b {hostname(world, *nodes(world, 'x'))}" in said
+
+
+def web(replicas, options="", more=""):
+    return f"volumes: [{{type: volume, source: a, target: /a, {options}}}], deploy: {{replicas: {replicas}, {more}}}"
+
+
+@pytest.mark.parametrize("end", ["promote", "abort", "revert", "affinity"])
+@on_virtual_time
+async def test_a_commit_that_would_split_a_volume_is_held_before_any_change(end):
+    async with swarm() as world:
+        await world.follow(file(web=web(1)))
+        (home,) = nodes(world, "web")
+        await report(world, home)
+        await world.push(file(web=web(2)))
+        await world.push(file(web=web(2), new=""))
+        await world.change_leader()
+        await asyncio.sleep(2000)
+        assert (world.state, nodes(world, "web", "new")) == (("held", "c1"), [home])
+        assert "volume shop_a has data on" in (await problems(world, "release-held"))[0]
+        if end in ("promote", "abort"):
+            await world.do(getattr(release, end), "shop")
+        else:
+            world.servers.push(file(web=web(1) if end == "revert" else web(2, "volume: {x-affinity: node}")))
+        await asyncio.sleep(200)
+        assert world.state == {"promote": ("synced", "c3"), "abort": ("failed", "c1")}.get(end, ("synced", "c4"))
+        assert bool(await problems(world, "volume-split")) == (end == "promote")
+        assert (set(nodes(world, "web")) == {home}) == (end != "promote")
+        if end == "promote":
+            await world.push(file(web=f"{web(2)}, environment: [V=2]"))
+            assert world.state == ("synced", "c4")
+
+
+@pytest.mark.parametrize("case", ["split", "cache", "readers", "pinned", "writer", "share"])
+@on_virtual_time
+async def test_a_deploy_warns_only_of_replicas_that_get_an_empty_volume(case):
+    async with swarm() as world:
+        await deploy(world, web=web(1))
+        (home,) = nodes(world, "web")
+        await report(world, home, options={"type": "nfs", "device": ":/a"} if case == "share" else {})
+        options = {"cache": "volume: {x-on-loss: empty}", "readers": "read_only: true"}.get(case, "")
+        more = f"placement: {{constraints: [node.id=={home}]}}" if case == "pinned" else ""
+        said = await deploy(world, web=web(3, options, more), **({"cron": web(1)} if case == "writer" else {}))
+        assert ("volume shop_a has data on" in said) == (case == "split")
+        assert bool(await problems(world, "volume-split")) == (case == "split")
+
+
+@pytest.mark.parametrize("files", [0, 1])
+@on_virtual_time
+async def test_a_home_that_has_reported_an_empty_volume_is_asked_again(files):
+    async def measure(node_id, names):
+        return MeasureVolumesResponse(volumes={"shop_a": {"files": 1 + files}})
+
+    async with swarm() as world:
+        world.operations.measure_volumes = measure
+        await deploy(world, web=web(1))
+        await report(world, *nodes(world, "web"), is_empty=True)
+        assert bool(await deploy(world, web=web(2))) == bool(files)
+
+
+@pytest.mark.parametrize("exists", [True, False])
+@on_virtual_time
+async def test_a_missing_external_volume_is_a_warning_of_the_commit(exists):
+    async with swarm() as world:
+        await report(world, min(world.agents), "old" if exists else "other")
+        await world.follow(file("a: {external: true, name: old}, b: {}", db="volumes: [a:/a, b:/b]"))
+        assert world.state == ("synced", "c1")
+        assert ["external volume old" in one for one in world.status.warnings] == [True] * (not exists)
+
+
+@on_virtual_time
+async def test_network_mode_none_has_no_network_and_no_ports():
+    async with swarm() as world:
+        await deploy(world, box="network_mode: none, ports: ['80:80']")
+        (task,) = world.running()
+        assert ([one.network_id for one in task.networks], list(task.endpoint.ports)) == (["none"], [])
+
+
+@pytest.mark.parametrize("before", [None, "", "network_mode: host"])
+@on_virtual_time
+async def test_a_shared_network_mode_is_refused_for_a_service_that_did_not_have_it(before):
+    async with swarm() as world:
+        await deploy(world, vpn="", **({} if before is None else {"app": before}))
+        services = copy.deepcopy(list(world.store.services))
+        with pytest.raises(FailedPrecondition, match="shop_app: network_mode: service:vpn is not supported"):
+            await deploy(world, vpn="environment: [V=2]", app="network_mode: 'service:vpn'")
+        assert list(world.store.services) == services
+
+
+@on_virtual_time
+async def test_a_shared_network_mode_that_an_earlier_release_ignored_is_a_problem():
+    async with swarm() as world:
+        former = world.servers.stack_of(file(vpn="", app=""))
+        former.warnings.append("network_mode (app) is ignored: use networks:")
+        await world.submit("ApplyStack", DeployInput(spec=former))
+        await asyncio.sleep(150)
+        tasks = world.task_ids("app")
+        for version in (1, 2):
+            await deploy(world, vpn=f"environment: [V={version}]", app="network_mode: 'service:vpn'")
+        assert world.task_ids("app") == tasks
+        assert "bypasses vpn" in (await problems(world, "network-mode-ignored"))[0]
+        await deploy(world, vpn="", app="")
+        assert LABEL not in world.service("shop_app").spec.annotations.labels
