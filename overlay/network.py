@@ -279,6 +279,10 @@ class Network:
 
         return await self._threads.inside(None, owned_ports)
 
+    def resolving_itself(self, task: Task, *, is_checked: bool) -> AbstractContextManager[None]:
+        """See Resolver.with_own_name."""
+        return self._attached.dns.resolver.with_own_name(task, is_checked=is_checked)
+
     def resolving_starting_tasks(self, task_id: str) -> AbstractContextManager[None]:
         """During the block, the task also finds the starting tasks of its own service in DNS."""
         return self._attached.dns.resolver.with_starting_tasks(task_id)

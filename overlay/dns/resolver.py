@@ -13,7 +13,7 @@ from random import Random
 from typing import TypeVar
 
 from flota.overlay.dns import wire
-from flota.overlay.dns.names import NameTable, Stacks, names_of_all_tasks
+from flota.overlay.dns.names import NameTable, Stacks, names_of_all_tasks, virtual_addresses
 from flota.overlay.model import Model
 from flota.v1.links import parse_link
 from flota.v1.objects_pb2 import Task
@@ -62,6 +62,20 @@ class Resolver:
         self._revision = -1
         self._records: dict[tuple[int, str, tuple[str, ...], str], list[bytes] | None] = {}
         self._seeing_starting_tasks: set[str] = set()
+        # By task id: the task, and whether it has a health check.
+        self._replicas: dict[str, tuple[Task, bool]] = {}
+
+    @contextmanager
+    def with_own_name(self, task: Task, *, is_checked: bool) -> Iterator[None]:
+        """During the block, the names of its service lead the task to itself, as under Compose, where it needs that.
+
+        An only replica may listen on the name. A health check may connect to it while the task gets no traffic.
+        """
+        self._replicas[task.id] = task, is_checked
+        try:
+            yield
+        finally:
+            self._replicas.pop(task.id, None)
 
     @contextmanager
     def with_starting_tasks(self, task_id: str) -> Iterator[None]:
@@ -111,7 +125,26 @@ class Resolver:
         if len(known) > 1:
             known = known.copy()
             self._shuffle(known)
+        if (replica := self._replicas.get(task_id)) is not None:
+            known = self._with_itself(question, known, *replica)
         return wire.reply(question, wire.NOERROR, known, limit)
+
+    def _with_itself(self, question: wire.Question, known: list[bytes], task: Task, is_checked: bool) -> list[bytes]:
+        """If the answer leads to the task's service, put the task's address first, and drop the virtual address."""
+        for place in task.networks:
+            peers, services = self._model.by_id(place.network_id)
+            own, service = peers.get(task.id), services.get(task.service_id)
+            if service is None or not (service.single_replica or (is_checked and not (own and own.ready))):
+                continue
+            virtual = _records(question.kind, virtual_addresses(service))
+            if virtual or own is None:
+                is_own = any(record in known for record in virtual)
+            else:
+                names = {name for name in names_of_all_tasks(own, service) if not name.startswith("tasks.")}
+                is_own = any(there in names for _, there in self._places(question.name, [place.network_id]))
+            if is_own and (itself := _records(question.kind, (one.partition("/")[0] for one in place.addresses))):
+                return [*itself, *(record for record in known if record not in virtual and record not in itself)]
+        return known
 
     def _starting_tasks(self, name: str, networks: Sequence[str], task_id: str) -> list[str]:
         """The addresses of the starting tasks of the asking task's service, if `name` leads to that service's tasks."""

@@ -16,10 +16,10 @@ from flota.v1.objects_pb2 import RestoreTest, Task
 from flota.worker.logs.entries import Parser
 from flota.worker.restore_tests import data_use
 from flota.worker.restore_tests.isolation import isolate
-from flota.worker.runtime.container import ContainerError
+from flota.worker.runtime.container import ContainerError, NotStarted
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.tasks.dependencies import TaskDependencies
-from flota.worker.tasks.health import Check, WorkerShortage, seconds
+from flota.worker.tasks.health import Check, seconds
 from flota.worker.tasks.network_checks import check_over_network
 from flota.worker.tasks.preparing import decide, prepare
 from flota.worker.tasks.secret_files import SecretFiles
@@ -158,7 +158,7 @@ class Trial:
             done = await check_over_network(check, isolated, self._parts.dialer)
         except TimeoutError:
             return f"did not end within {check.timeout:g} s"
-        except WorkerShortage as error:
+        except NotStarted as error:
             return f"could not run: {error}"
         return f"failed: {done.output}" if done.code else ""
 

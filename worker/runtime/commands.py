@@ -40,7 +40,7 @@ class Commands:
     async def execute(self, container_id: str, argv: Sequence[str], *, limit: float) -> Completed:
         """Run a command to completion. If the container is paused, wait until it is resumed.
 
-        Raises TimeoutError (the command is killed), or ContainerError if the container is not running.
+        Raises TimeoutError (the command is killed), NotStarted, OSError, or ContainerError (the container has ended).
         """
         await self._profile.ensure()
         await self._freezer.thawed(container_id)

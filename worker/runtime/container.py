@@ -19,6 +19,10 @@ class ContainerError(Exception):
     """A container could not be created, started or reached. The message is for users."""
 
 
+class NotStarted(ContainerError):
+    """The node could not start a command in a container, through no fault of the command or the container."""
+
+
 class BadContainer(ContainerError):
     """The spec or the image is invalid for this container, so a retry will not help."""
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from flota.base import file_versions
 from flota.worker.runtime import exec, process_tree, processes
-from flota.worker.runtime.container import BadContainer, BadProgram, ContainerError
+from flota.worker.runtime.container import BadContainer, BadProgram, ContainerError, NotStarted
 from flota.worker.runtime.exec import Command, Files, Size
 from flota.worker.runtime.machine import RuntimeUnavailable, hybrid_cgroups
 from flota.worker.runtime.processes import Completed
@@ -31,6 +31,10 @@ _HYBRID = (
     "crun refuses this machine's control groups: cgroup v1 with a cgroup2 mounted beside it (/sys/fs/cgroup/unified). "
     "Unmount it where the daemon is started (unshare -m, then umount /sys/fs/cgroup/unified), or boot with cgroup v2 "
     "alone"
+)
+# How crun and runc say that a command's program or directory is unusable, or that the container is at its limits.
+_CONTAINERS_FAULT = re.compile(
+    r'executable file|open executable|exec: \\?"|exec format|chdir|temporarily unavailable|oom-killed', re.IGNORECASE
 )
 # Texts of temporary errors. After any other runtime error, a retry does not help.
 _TEMPORARY = (
@@ -147,16 +151,20 @@ class Program:
     async def execute(self, container_id: str, process: dict[str, Any], scratch: Path, limit: float) -> Completed:
         """Run `process` (as in config.json) in a running container. `scratch` is a directory for temporary files.
 
-        Raises TimeoutError after killing the process and its descendants.
+        Raises TimeoutError after killing the process and its descendants, NotStarted, OSError.
         """
         self._executed += 1
         wanted, pid_file = (scratch / f"exec-{self._executed}.{kind}" for kind in ("json", "pid"))
         wanted.write_text(json.dumps(process))
         command = self.arguments("exec", "--process", str(wanted), "--pid-file", str(pid_file), container_id)
         try:
-            return await processes.run_users(
+            done = await processes.run_users(
                 _scored(command, process), limit=limit, end=lambda parent: _kill(parent, pid_file)
             )
+            # The runtime writes the PID file once it has set the process up, so without it the output is the runtime's.
+            if done.code > 0 and not pid_file.exists() and not _CONTAINERS_FAULT.search(done.output):
+                raise NotStarted(f"{self.name} could not start the command: {' '.join(done.output.split())}")
+            return done
         finally:
             wanted.unlink(missing_ok=True)
             pid_file.unlink(missing_ok=True)

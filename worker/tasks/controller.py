@@ -331,11 +331,13 @@ class Controller:
                 self.prepared, steps = await prepare_with_steps(self.task, parts, steps_of(self.task))
                 await run_steps(self.id, steps, parts.containers)
                 self._crash, self._readiness.health, self.found_ended = None, None, False
-                self._pid = (await self._parts.containers.launch(self.id)).pid
+                with self._readiness.resolving_itself(self.prepared):
+                    self._pid = (await self._parts.containers.launch(self.id)).pid
+                    failure = await self._post_start()
             except (*_FAULTS, OSError) as error:
                 _log.warning("cannot restart a task", task=self.id, reason=str(error))
                 continue
-            outcome = await self._post_start() or await self._follow_transitions(RUNNING)
+            outcome = failure or await self._follow_transitions(RUNNING)
         return outcome
 
     async def _follow_transitions(self, stage: State) -> Outcome:
@@ -392,9 +394,11 @@ class Controller:
             case Work.PREPARE:
                 await self._prepare()
             case Work.START:
-                return await self._start()
+                with self._readiness.resolving_itself(self.prepared):
+                    return await self._start()
             case Work.WATCH:
-                return outcome_of(await self._watch())
+                with self._readiness.resolving_itself(self.prepared):
+                    return outcome_of(await self._watch())
         return None
 
     async def _prepare(self) -> None:

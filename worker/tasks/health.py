@@ -13,14 +13,17 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+import structlog
 from google.protobuf.duration_pb2 import Duration
 
 from flota.base.wall_time import wall_time_ns
 from flota.specs.services.health_checks import is_checked, parse_http_target
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, HealthProbe
 from flota.worker import metrics
-from flota.worker.runtime.container import BadContainer, ContainerError
+from flota.worker.runtime.container import BadContainer, ContainerError, NotStarted
 from flota.worker.runtime.processes import Completed
+
+_log = structlog.get_logger("tasks")
 
 _INTERVAL = _TIMEOUT = 30.0
 _START_INTERVAL = 5.0
@@ -34,12 +37,8 @@ _MAX_KEPT_OUTPUT = 4096
 _KEPT = 5
 _NOT_RUN = -1
 
-# Runs one check. Raises TimeoutError, ContainerError, WorkerShortage.
+# Runs one check. Raises TimeoutError, ContainerError; NotStarted or OSError if the node is at fault.
 Execute = Callable[["Check"], Awaitable[Completed]]
-
-
-class WorkerShortage(Exception):
-    """The worker lacks the resources to run a check. This does not count as a failure of the task."""
 
 
 class Unhealthy(Exception):
@@ -200,10 +199,18 @@ class Health:
         return f"exit code {done.code}" + (f": {output}" if output else "")
 
     async def _result(self) -> Completed:
+        """Run the check. One that the node could not start says nothing about the task, and is tried again."""
+        is_logged = False
         while True:
             try:
                 return await self._execute(self._check)
-            except WorkerShortage:
+            except TimeoutError:
+                raise
+            except (NotStarted, OSError) as error:
+                self._keep(wall_time_ns(), _NOT_RUN, f"not counted: {error}")
+                if not is_logged:
+                    _log.warning("cannot start a health check", reason=str(error))
+                is_logged = True
                 await asyncio.sleep(self._check.interval)
 
     def _failed(self, since: int, why: str) -> str:

@@ -14,9 +14,10 @@ from contextlib import closing, suppress
 from flota.base.background import cancel
 from flota.v1.network_options import HOST
 from flota.v1.objects_pb2 import Task
+from flota.worker.runtime.container import NotStarted
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.dependencies import Dialer
-from flota.worker.tasks.health import Check, WorkerShortage
+from flota.worker.tasks.health import Check
 
 _STATUS_LINE = re.compile(rb"HTTP/\d\.\d (\d{3})[ \r\n]")
 _INFORMATIONAL = re.compile(rb"HTTP/\d\.\d 1\d\d .*?\r\n\r\n", re.DOTALL)
@@ -63,7 +64,7 @@ async def _check(check: Check, task: Task, dialer: Dialer) -> Completed:
             status = await _request(connection, check.path, task.health_host or place) if check.path else None
     except OSError as error:
         if error.errno in _OWN_SHORTAGES:
-            raise WorkerShortage(error.strerror) from None
+            raise NotStarted(error.strerror) from None
         return Completed(1, f"{what}: {os.strerror(error.errno) if error.errno else error}")
     if status is None:
         return Completed(0, f"{what}: accepted")

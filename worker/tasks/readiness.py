@@ -1,14 +1,18 @@
 """Decides when a task is ready, by its health check or its listening ports, while it waits for the program to exit."""
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any
 
 from flota.base.background import cancel
+from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
+from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
+from flota.v1.task_states import is_canary, is_replica
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, TaskStatus
 from flota.worker.runtime.container import Exit
 from flota.worker.runtime.processes import Completed
@@ -21,6 +25,8 @@ from flota.worker.tasks.state_machine import (
     STARTING,
     TRANSITIONS,
 )
+
+_SPARED = "it keeps running, as it may be setting up its volume"
 
 
 class ReadinessMonitor:
@@ -37,6 +43,7 @@ class ReadinessMonitor:
         self._id = task().id
         self._containers = parts.containers
         self._dialer = parts.dialer
+        self._listeners = parts.listeners
         self._is_standalone = parts.again
         self._status = status
         self._observe = observe
@@ -64,7 +71,39 @@ class ReadinessMonitor:
     async def until_healthy(self, check: Check) -> Exit | None:
         """Wait for the first successful check; return the exit if the program exits first. Raises Unhealthy."""
         self.health = Health(check, self._execute)
-        return await self._exit_or(self.health.until_healthy(tries_early=not self._is_standalone))
+        return await self._exit_or(self._first_success(self.health))
+
+    async def _first_success(self, health: Health) -> None:
+        now = asyncio.get_running_loop().time
+        spared_until, is_reported = now() + self._spared_for(), False
+        while True:
+            try:
+                return await health.until_healthy(tries_early=not self._is_standalone)
+            except Unhealthy as error:
+                if now() >= spared_until:
+                    raise
+                # Report only once, because each new status counts as progress and postpones the rollout's deadline.
+                if not is_reported:
+                    status, is_reported = self._status(), True
+                    self._observe(status.state, status.message, f"{error}; {_SPARED}", unready=status.unready)
+
+    def _spared_for(self) -> float:
+        """Seconds for which its health check does not fail a task that has never been healthy.
+
+        A database that is killed while it loads its initial data takes that data for complete at its next start.
+        """
+        task = self._task()
+        if self._is_standalone or not any(map(is_written_storage, task.spec.container.mounts)):
+            return 0.0
+        # The leader sets no deadline for a drain or a rebalance: it waits until the task starts or fails.
+        return UPDATE_DEADLINE_SECONDS if task.moves else math.inf
+
+    def resolving_itself(self, prepared: PreparedTask | None) -> AbstractContextManager[None]:
+        """During the block, the name of its service may lead a replica to itself. Commands reach the replicas."""
+        task = self._task()
+        if self._listeners is None or not task.service_id or not (is_replica(task) or is_canary(task)):
+            return nullcontext()
+        return self._listeners.resolving_itself(task, is_checked=check_of(prepared) is not None)
 
     async def until_exit(self, prepared: PreparedTask | None, *, restarted: bool) -> Exit:
         """Wait until the running program exits. Raises Unhealthy, unless the check's action is `unready`.

@@ -1,5 +1,7 @@
 """The desired replica count of a replicated service, from its spec or, with autoscaling, from its status. Pure."""
 
+from flota.specs.services.service_tasks import is_job
+from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -9,6 +11,11 @@ def replicas_of(service: Service) -> int:
     spec = service.spec
     given = spec.replicated.replicas if spec.replicated.HasField("replicas") else 1
     return within_bounds(spec, service.scale.replicas or given) if spec.autoscale.max_replicas else given
+
+
+def tasks_to_run(service: Service, status: ServiceStatus) -> int:
+    """The number of tasks that should run now. A replica that has completed, and is not restarted, is not missing."""
+    return status.desired_tasks if is_job(service) else max(0, status.desired_tasks - status.completed_tasks)
 
 
 def scale_refusal(service: Service) -> str:
@@ -27,6 +34,13 @@ def within_bounds(spec: ServiceSpec, replicas: int) -> int:
 def max_replicas(spec: ServiceSpec) -> int:
     """Return the highest replica count that the spec allows."""
     return spec.autoscale.max_replicas or (spec.replicated.replicas if spec.replicated.HasField("replicas") else 1)
+
+
+def has_one_replica(spec: ServiceSpec) -> bool:
+    """Whether the service or job has at most one slot."""
+    if spec.HasField("replicated_job"):
+        return max(spec.replicated_job.total_completions, spec.replicated_job.max_concurrent) <= 1
+    return not (spec.HasField("global") or spec.HasField("global_job")) and max_replicas(spec) <= 1
 
 
 def cpu_base(spec: ServiceSpec) -> float:

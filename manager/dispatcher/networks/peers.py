@@ -9,6 +9,7 @@ from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.specs.networks.packet_filters import can_filter
 from flota.specs.networks.policy import enforced_allow_from
 from flota.specs.ownership import STACK
+from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import expand
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.network_options import PREDEFINED
@@ -135,6 +136,7 @@ def services_of(service: Service, ingress: str) -> Iterator[NetworkService]:
             measured=network_id == ingress and bool(service.spec.autoscale.target_requests or service.gate.stage),
             canary_percent=service.gate.percent if network_id == ingress else 0,
             answers_probes=answers_probes,
+            single_replica=network_id != ingress and has_one_replica(service.spec),
             stack=service.spec.annotations.labels.get(STACK, ""),
             allow_from=enforced_allow_from(service),
             name_claims=_claims(service, network_id, aliases[network_id]) if network_id in aliases else None,

@@ -1,6 +1,7 @@
 """The inside of a container: user, environment, capabilities, limits and exec. Needs root."""
 
 import dataclasses
+import json
 import os
 import time
 from contextlib import suppress
@@ -12,7 +13,7 @@ import pytest
 from flota.v1.types_pb2 import Mount, ResourceRequirements, Resources, Ulimit
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime import machine
-from flota.worker.runtime.container import BadContainer, ContainerError, PlacedFile
+from flota.worker.runtime.container import BadContainer, ContainerError, NotStarted, PlacedFile
 from flota.worker.runtime.runtime import Runtime
 from tests.cluster.runtime.world import World, eventually, running, said
 
@@ -319,6 +320,21 @@ async def test_exec_uses_the_containers_settings_and_limits_its_output(world: Wo
     assert "/bin/nothing" in done.output
     much = await runtime.execute(container.id, ["/bin/dd", "if=/dev/zero", "bs=1k", "count=1000"], limit=60)
     assert (much.code, len(much.output)) == (0, 64 << 10)
+
+
+async def test_a_failure_of_the_runtime_differs_from_a_failure_of_the_command(world: World, runtime: Runtime) -> None:
+    container = await running(runtime, world.container("sleep", "1000"))
+    write = "echo '#!/bin/nothing' >/tmp/script; echo text >/tmp/text; chmod +x /tmp/script /tmp/text"
+    assert (await runtime.execute(container.id, ["/bin/sh", "-c", write], limit=60)).code == 0
+    for program in ("nothing", "/bin/nothing", "/etc/passwd", "/etc/passwd/x", "/etc", "/tmp/script", "/tmp/text"):
+        assert (await runtime.execute(container.id, [program], limit=60)).code
+    file = world.run / "tasks" / container.id / "config.json"
+    config = json.loads(file.read_text())
+    # The kernel refuses this limit while the runtime sets the process up, as it does an unloaded AppArmor profile.
+    config["process"]["rlimits"] = [{"type": "RLIMIT_NOFILE", "soft": 2048, "hard": 1024}]
+    file.write_text(json.dumps(config))
+    with pytest.raises(NotStarted, match="rlimit"):
+        await runtime.execute(container.id, ["true"], limit=60)
 
 
 async def test_a_command_that_takes_too_long_is_killed(world: World, runtime: Runtime) -> None:

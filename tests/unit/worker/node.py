@@ -120,6 +120,9 @@ class Node:
             raise self.failures["listening_ports"].pop(0)
         return set(self.listening)
 
+    def resolving_itself(self, task: Task, *, is_checked: bool) -> AbstractContextManager[None]:
+        return nullcontext()
+
     def resolving_starting_tasks(self, task_id: str) -> AbstractContextManager[None]:
         return nullcontext()
 

@@ -18,7 +18,7 @@ from flota.overlay.dns.resolver import Resolver
 from flota.overlay.dns.upstream import HostResolver, Upstream, parse_resolv_conf
 from flota.overlay.model import Model
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
-from flota.v1.objects_pb2 import Network
+from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import Annotations, IpamConfig
 from tests.unit.overlay.questions import question
 
@@ -90,6 +90,33 @@ def test_a_task_that_waits_to_listen_finds_the_starting_tasks_of_its_service(vir
         assert hosts("web", "t1") == ([99] if virtual_ip else [1, 2, 3])
         assert (hosts("tasks.db", "t1"), hosts("tasks.web", "t2")) == ([], [3])
     assert hosts("tasks.web", "t1") == [3]
+
+
+@pytest.mark.parametrize(
+    ("has_vip", "single", "is_checked", "ready", "expected"),
+    [
+        (True, True, False, True, [1]),
+        (True, False, True, False, [1]),
+        (True, False, True, True, [99]),
+        (True, False, False, False, [99]),
+        (False, False, True, False, [1, 2]),
+    ],
+)
+def test_its_services_name_leads_an_only_or_unhealthy_replica_to_itself(has_vip, single, is_checked, ready, expected):
+    model, web = a_model(("n1", "db", "10.0.1.7/24")), {"network_id": "n1", "service_id": "web", "service_name": "web"}
+    service = NetworkService(**web, virtual_ip="10.0.1.99/24" * has_vip, single_replica=single)
+    peers = [NetworkPeer(**web, task_id=f"t{n}", addresses=[f"10.0.1.{n}/24"], ready=ready or n == 2) for n in (1, 2)]
+    model.apply([AssignmentChange(service=service), *(AssignmentChange(peer=peer) for peer in peers)], complete=False)
+    resolver, task = Resolver(model, Random(1)), Task(id="t1", service_id="web")
+    task.networks.add(network_id="n1", addresses=["10.0.1.1/24"])
+
+    def hosts(name: str, task_id: str) -> list[int]:
+        answer = DNSRecord.parse(resolver.answer(question(name, "A"), ["n1"], None, task_id=task_id))
+        return [int(str(one.rdata).rpartition(".")[2]) for one in answer.rr]
+
+    with resolver.with_own_name(task, is_checked=is_checked):
+        assert hosts("web", "t1") == hosts("web.app", "t1") == expected
+        assert (hosts("db", "t1"), hosts("web", "t2")) == ([7], [99] if has_vip else [2])
 
 
 labels = st.text(st.sampled_from("abcXYZ019-_"), min_size=1, max_size=63)

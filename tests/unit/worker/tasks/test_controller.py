@@ -15,7 +15,7 @@ from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, Mount, PortConfig, RestartPolicy, TaskState, TaskStatus
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.errors import ImageNotFound
-from flota.worker.runtime.container import BadContainer, ContainerError, Phase
+from flota.worker.runtime.container import BadContainer, ContainerError, NotStarted, Phase
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks import state_machine
 from flota.worker.tasks.deferred_cleanup import LONGEST
@@ -457,6 +457,44 @@ async def test_a_task_is_reported_unhealthy_before_it_is_stopped() -> None:
     one = Life(node, task_with(health(interval=1, start_interval=1, retries=1)))
     await one.until("FAILED")
     assert [(when, state) for when, state, error in one.seen if error] == [(2.0, "RUNNING"), (5.0, "FAILED")]
+
+
+@pytest.mark.parametrize("kind", [Mount.TYPE_VOLUME, Mount.TYPE_BIND])
+@virtual
+async def test_a_writer_is_killed_by_its_check_only_after_it_has_been_healthy(kind) -> None:
+    attempts = iter(range(10**6))
+    node, writer = Node(health=lambda: Completed(1, f"attempt {next(attempts)}")), mounting(kind)
+    writer.spec.container.healthcheck.CopyFrom(health(interval=2))
+    one = Life(node, writer)
+    await asyncio.sleep(1000)
+    assert [(state, "it keeps running" in error) for _, state, error in one.seen if error] == [("STARTING", True)]
+    node.health = lambda: Completed(0, "")
+    assert (await one.until("RUNNING"))[2] == ""
+    node.health = lambda: Completed(1, "")
+    assert (await one.until("FAILED"))[0] < 1010
+
+
+@pytest.mark.parametrize(("read_only", "moves", "fails_at"), [(True, False, 6), (False, True, 600)])
+@virtual
+async def test_a_reader_or_a_moved_writer_that_is_never_healthy_fails(read_only, moves, fails_at) -> None:
+    made = mounting(Mount.TYPE_VOLUME, read_only)
+    made.spec.container.healthcheck.CopyFrom(health(interval=2))
+    made.moves = moves
+    one = Life(Node(health=lambda: Completed(1, "")), made)
+    assert (await one.until("FAILED"))[0] == pytest.approx(fails_at, abs=3)
+
+
+@pytest.mark.parametrize("error", [NotStarted("no profile"), OSError("too many open files")])
+@virtual
+async def test_a_check_that_the_node_cannot_start_does_not_count(error) -> None:
+    node = Node()
+    one = Life(node, task_with(health(interval=1, retries=1)))
+    await one.until("RUNNING")
+    node.failures["execute"] = [error] * 100
+    await asyncio.sleep(50)
+    assert (one.states[-1], one.controller.health.log[-1].output) == ("RUNNING", f"not counted: {error}")
+    node.health = lambda: Completed(1, "")
+    assert (await one.until("FAILED"))[0] > 100
 
 
 @virtual
