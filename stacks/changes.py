@@ -40,6 +40,9 @@ def deploy_changes(
             changes.append(_object_change(step))
     by_name = {step.name: step for step in plan.steps if step.kind == "service"}
     services = [by_name[spec.annotations.name] for spec in stack.services]
+    changes += [
+        _warning(f"service {one.name} is not rolled back: {one.note}") for one in services if one.action == "keep"
+    ]
     changes += _service_changes([step for step in services if not step.untouched], detach)
     revision = StackRevision(stack=plan.stack, source=source, deployed_by=deployed_by, networks=stack.networks)
     revision.services.extend(without_credentials(step.declared for step in services if step.declared is not None))

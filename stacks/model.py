@@ -103,8 +103,10 @@ class StackState:
     all_networks: Mapping[str, Network] = field(default_factory=dict)
     # The number of tasks of each service, by name.
     tasks: Mapping[str, int] = field(default_factory=dict)
-    # The names of the jobs whose last run has failed.
+    # The names of the jobs and one-shot services whose last run has failed.
     failed_jobs: Collection[str] = ()
+    # Whether the deploy can turn an existing service into a job.
+    converts_to_jobs: bool = False
 
     @property
     def used_secrets(self) -> set[str]:

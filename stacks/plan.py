@@ -19,10 +19,11 @@ from google.protobuf.json_format import MessageToDict
 from flota.specs.defaults import with_defaults
 from flota.specs.schedules import asks_for_runs
 from flota.specs.services.replicas import max_replicas
-from flota.specs.services.service_tasks import comparable, is_another
+from flota.specs.services.service_tasks import becomes_job, comparable, has_job_mode, is_another
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
-from flota.stacks.difference import Baseline, Update, by_names
+from flota.stacks.difference import Baseline, Update, by_names, differing_fields
 from flota.stacks.model import Stack, StackState
+from flota.stacks.one_shots import as_job, may_be_converted, run_once
 from flota.stacks.pruning import deployed, entry
 from flota.stacks.translation.existing_objects import adapted, network_differences
 from flota.stacks.translation.to_compose import (
@@ -55,6 +56,7 @@ from flota.v1.types_pb2 import Annotations, Mount
 Action = Literal["create", "change", "remove", "refuse", "keep", "same"]
 # The key prefix for differences that have no Compose key and appear only in the service's spec.
 _SPEC = "spec"
+RUNS_AGAIN = "a rollback would run the job again"
 
 
 @dataclass(frozen=True)
@@ -166,6 +168,7 @@ def plan(
     prune: bool = False,
     keep_secrets: Collection[str] = (),
     keep_objects: bool = False,
+    leaves_jobs: bool = False,
     revisions: Iterable[StoredRevision] = (),
     undoes_additions: bool = False,
     resolve_image: str = "always",
@@ -176,7 +179,7 @@ def plan(
 
     Pruning removes the objects that, according to labels and `revisions`, a deploy has created. With `undoes_additions`
     it also removes manually added services, and with `keep_objects` it removes only services. With `since`, only the
-    difference from that baseline is applied.
+    difference from that baseline is applied. A plan that `leaves_jobs` writes no service that would then run once.
     """
     steps: list[Step] = []
     secrets: dict[str, str] = {}
@@ -196,9 +199,13 @@ def plan(
         chosen = choose_config(config, there.configs)
         configs[config.annotations.name] = chosen.name
         steps.append(_file("config", config, there.configs, chosen, _content(config, there.configs, chosen)))
+    jobs = run_once(stack.services)
     for service in sorted(stack.services, key=lambda spec: spec.annotations.name):
         spec = with_versions(service, secrets, configs)
         name, existing = spec.annotations.name, there.services.get(spec.annotations.name)
+        is_job = name in jobs if existing is None else has_job_mode(existing.spec)
+        if is_job and (name in jobs or (existing is not None and may_be_converted(existing.spec))):
+            spec = as_job(spec)
         declared, fields = spec if existing is None else adapted(spec, existing.spec, resolve_image), None
         if since is None:
             spec = declared
@@ -215,6 +222,15 @@ def plan(
                 continue
             spec, fields = update
         step = _service(spec, there, stack.name, network_names)
+        if leaves_jobs and (name in jobs or (is_job and not asks_for_runs(spec))):
+            left = step if step.action == "same" else Step("service", name, "keep", note=RUNS_AGAIN)
+            steps.append(replace(left, declared=declared))
+            continue
+        if name in jobs and not is_job and there.converts_to_jobs and (step.restarts or name in there.failed_jobs):
+            # The conversion starts a run, so an existing service is converted only when it has to run anyway.
+            fields = None if fields is None else fields | differing_fields(spec, as_job(spec))
+            spec, declared = as_job(spec), as_job(declared)
+            step = _service(spec, there, stack.name, network_names)
         object_id = "" if existing is None else existing.id
         steps.append(replace(step, spec=spec, object_id=object_id, declared=declared, fields=fields))
 
@@ -323,7 +339,7 @@ def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[s
     old, new = with_defaults(by_names(existing.spec, names)), with_defaults(asked)
     # Credentials are never shown.
     old.task.container.registry_auth = new.task.container.registry_auth = ""
-    if (old.WhichOneof("mode") or "") != (new.WhichOneof("mode") or ""):
+    if _mode(old) != _mode(new) and not (there.converts_to_jobs and becomes_job(old, new)):
         change = Change("deploy.mode", _mode(old), _mode(new))
         return Step("service", name, "refuse", (change,), note="the mode of a service cannot change: remove it first")
     if old == new:

@@ -17,6 +17,7 @@ from flota.client.problems import list_problems
 from flota.rpc.errors import FlotaError
 from flota.specs.problems import NO_LEADER_CODE, no_leader
 from flota.specs.rollout.status import is_updating
+from flota.specs.services.replicas import tasks_to_run
 from flota.specs.volumes.backup_status import state
 from flota.v1.control_pb2 import (
     GetClusterRequest,
@@ -101,5 +102,5 @@ def _stacks(services: Iterable[Service], statuses: Mapping[str, ServiceStatus]) 
         stack = stacks.setdefault(name, {"Name": name, "Services": 0, "Running": 0, "Desired": 0})
         stack["Services"] += 1
         stack["Running"] += status.running_tasks
-        stack["Desired"] += status.desired_tasks
+        stack["Desired"] += tasks_to_run(service, status)
     return sorted(stacks.values(), key=lambda one: (one["Running"] >= one["Desired"], natural(one["Name"])))

@@ -17,7 +17,7 @@ from flota.specs.docker_api.values import word
 from flota.specs.rollout import updates
 from flota.specs.rollout.status import evaluate
 from flota.specs.schedules import FAILURES, last_result, state_word
-from flota.specs.services.service_tasks import at_rest, is_asleep, is_job, is_outdated, is_scheduled
+from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reverse_proxy import place_of
@@ -211,6 +211,7 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
     tasks = [task for task in tasks if not is_one_off(task)]
     serving = {task.id for task in tasks if not is_release(task)}
     running = sum(cell.style in ("ok", "new", "old", "unready") for cell in cells if cell.wanted and cell.id in serving)
+    completed = sum(has_done_its_work(service, task) for task in rests.values())
     spec = service.spec
     unreachable = next(
         (f"node {_name(nodes, cell.node)} is unreachable" for cell in cells if cell.style == "silent"), ""
@@ -231,7 +232,9 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
         tone, words = ("ok", "Done") if whole else ("busy", f"{rollout.ready} of {rollout.desired} done")
     elif updates.is_paused(service):
         tone, words = "bad", "Update paused"
-    elif running < rollout.desired:
+    elif completed and completed >= rollout.desired:
+        tone, words = "ok", "Done"
+    elif running + completed < rollout.desired:
         tone = "bad" if problem else "busy"
         words = f"{running} of {rollout.desired} running"
     elif rollout.cause == RolloutCause.ROLLOUT_CAUSE_UNHEALTHY:
@@ -247,7 +250,7 @@ def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node]
         mode=mode_words(service),
         image=short_image(spec.task.container.image),
         ports=ports_text(service.endpoint.ports),
-        done=rollout.ready if job else running,
+        done=rollout.ready if job else running + completed,
         wanted=rollout.desired,
         tone=tone,
         words=words,

@@ -16,6 +16,7 @@ from flota.manager.store import Store
 from flota.manager.store.schema import StoreObject
 from flota.specs.defaults import mode_of
 from flota.specs.ownership import STACK
+from flota.specs.services.replicas import tasks_to_run
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, UpdateStatus
 
@@ -99,7 +100,7 @@ class ServiceMetrics:
         if any(map(is_restarting, filter(None, map(node_of, {task.node_id for task in tasks})))):
             # No event marks the moment at which the node becomes overdue.
             self.note(service)
-        self._desired.labels(*labels[:-1]).set(status.desired_tasks)
+        self._desired.labels(*labels[:-1]).set(tasks_to_run(service, status))
         self._running.labels(*labels[:-1]).set(status.running_tasks)
         self._canary.labels(*labels[:-1]).set(service.gate.percent / 100)
         self._most.labels(*labels[:-1]).set(service.spec.autoscale.max_replicas)

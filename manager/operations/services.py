@@ -38,12 +38,12 @@ from flota.specs.rollout.canaries import comparison
 from flota.specs.rollout.slots import is_failed_job
 from flota.specs.rollout.updates import is_unsuccessful
 from flota.specs.rules.routes import route_key
-from flota.specs.services.service_tasks import is_another, is_job, is_outdated, is_scheduled
+from flota.specs.services.service_tasks import becomes_job, is_another, is_job, is_outdated, is_scheduled
 from flota.v1 import features
 from flota.v1.generated_names import made_up_name
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
-from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.task_states import REPLICAS, is_wanted
 from flota.v1.types_pb2 import Mount, UpdateStatus, Version
 
@@ -57,7 +57,7 @@ def create_service(
 ) -> Service:
     """A new service; one without a name gets a random one. If `id` exists, this is a retry and nothing changes.
 
-    `has_passed`: the spec has run before, so its release command does not run again.
+    `has_passed`: the spec has run before, so its release command does not run again, and it waits for no job.
 
     Raises InvalidArgument, PermissionDenied, NotFound (a reference), AlreadyExists (name, port, route), Unsupported.
     """
@@ -78,6 +78,7 @@ def create_service(
     runs.follow_spec(tx, op, service, None)
     if is_job(service):
         _begin_run(service, op.now())
+    service.restored = has_passed
     if not has_passed:
         gate_status.close(service)
     _note_follower(tx, op, service, None)
@@ -95,6 +96,8 @@ def update_service(
     as_given: bytes = b"",
     *,
     goes_back: bool = False,
+    has_run: bool = False,
+    may_become_job: bool = False,
 ) -> Service:
     """Update a service's spec. Any update runs a failed job again.
 
@@ -102,8 +105,8 @@ def update_service(
 
     `as_given` comes from Docker's API, which shows even an unchanged update. Such an update is recorded, but keeps the
     rollback target. `goes_back` marks the spec of an earlier revision, which skips the gate if it passed the gate
-    before. Raises the errors of `create_service`, OutOfSequence, Unsupported (a changed name or mode),
-    FailedPrecondition.
+    before. If it also `has_run`, it waits for no job. Raises the errors of `create_service`, OutOfSequence, Unsupported
+    (a changed name or mode), FailedPrecondition.
     """
     stored = _stored(tx, op, "UpdateService", reference)
     name = stored.spec.annotations.name
@@ -111,8 +114,10 @@ def update_service(
     check_version(f"service {name}", runs.based_on(stored, version), stored.meta.version)
     if spec.annotations.name != name:
         raise Unsupported(f"service {name} cannot be renamed to {spec.annotations.name!r}: create another one")
-    if mode_of(spec) != mode_of(stored.spec):
-        raise Unsupported(f"the mode of service {name} cannot be changed: it is {mode_of(stored.spec)}")
+    if may_become_job and becomes_job(stored.spec, spec):
+        tx.check_feature(features.SERVICES_TO_JOBS)
+    else:
+        _check_same_mode(spec, stored)
     changed = Service()
     changed.CopyFrom(stored)
     changed.spec.CopyFrom(with_defaults(spec))
@@ -145,12 +150,19 @@ def update_service(
             update_status.leave_gate(changed)
         elif gate_status.is_new_version(stored.spec, changed.spec):
             gate_status.close(changed)
+        if has_run or gate_status.is_new_version(stored.spec, changed.spec):
+            changed.restored = has_run
         record(tx, stored, "created", seconds(stored.meta.created_at))
         record(tx, changed, "updated", op.now())
     if runs_again and changed.job_status == stored.job_status:
         _begin_run(changed, op.now())
     tx.update(changed)
     return changed
+
+
+def _check_same_mode(spec: ServiceSpec, stored: Service) -> None:
+    if mode_of(spec) != (mode := mode_of(stored.spec)):
+        raise Unsupported(f"the mode of service {stored.spec.annotations.name} cannot be changed: it is {mode}")
 
 
 def _storable(tx: Transaction, as_given: bytes) -> bytes:
@@ -271,8 +283,20 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
         changed.ClearField("previous_spec_version")
     changed.spec_version.index = op.next_version()
     runs.follow_spec(tx, op, changed, stored)
-    if is_job(changed) and changed.spec.task != stored.spec.task:
+    if becomes_job(stored.spec, changed.spec):
+        for field in ("update_status", "gate", "previous_spec", "previous_spec_version"):
+            changed.ClearField(field)
         _begin_run(changed, op.now())
+    elif is_job(changed) and _without_login(changed.spec.task) != _without_login(stored.spec.task):
+        _begin_run(changed, op.now())
+
+
+def _without_login(spec: TaskSpec) -> TaskSpec:
+    """A copy without registry credentials, which a pipeline may renew for every deploy."""
+    plain = TaskSpec()
+    plain.CopyFrom(spec)
+    plain.container.registry_auth = ""
+    return plain
 
 
 def _keeps_rollback_target(tx: Transaction, op: Operation, spec: ServiceSpec, stored: Service) -> bool:
@@ -331,6 +355,7 @@ def restore_service(tx: Transaction, op: Operation, id: str, spec: ServiceSpec, 
 
 
 def _go_back(tx: Transaction, op: Operation, changed: Service, stored: Service, revision: int) -> Service:
+    _check_same_mode(changed.spec, stored)
     earlier = changed.spec.SerializeToString(deterministic=True)
     _complete(tx, op, changed.spec, stored.spec)
     if gate_status.has_not_passed(stored, changed.spec):

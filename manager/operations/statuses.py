@@ -9,7 +9,15 @@ from collections.abc import Callable, Collection
 from flota.manager.availability import is_overdue
 from flota.specs.defaults import mode_of
 from flota.specs.services.replicas import replicas_of
-from flota.specs.services.service_tasks import given_up, is_idle, is_job, is_outdated
+from flota.specs.services.service_tasks import (
+    at_rest,
+    given_up,
+    has_done_its_work,
+    is_idle,
+    is_job,
+    is_outdated,
+    may_end,
+)
 from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_replica
@@ -51,6 +59,8 @@ def status_of(
         if wanted:
             places.add(task.node_id)
         has_ended = has_ended or state > TaskState.TASK_STATE_RUNNING
+    if mode == "replicated" and has_ended and not job and may_end(service) and not is_idle(service):
+        completed = sum(has_done_its_work(service, task) for task in at_rest(service, tasks).values())
     match mode:
         case _ if is_idle(service):
             desired = 0

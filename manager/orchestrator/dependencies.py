@@ -26,6 +26,8 @@ def waits_for(service: Service, tables: ReadTables) -> str:
     """Describe the service's first unmet dependency, or return "" if all are met."""
     first = not has_begun(service, tables)
     for dependency in service.spec.depends_on:
+        if service.restored and dependency.condition == Dependency.CONDITION_COMPLETED:
+            continue
         other = tables.services.by_name(dependency.service)
         if other is not None and _is_held_back(other, service, tables):
             continue

@@ -21,6 +21,7 @@ from flota.manager.orchestrator.slots import (
 from flota.manager.orchestrator.tasks import must_leave
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
+from flota.specs.rollout.slots import may_run
 from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
@@ -32,6 +33,8 @@ def decide_replicated(service: Service, world: World) -> Decision:
     """Run up to `max_concurrent` tasks at a time until `total_completions` have completed."""
     decision = Decision()
     slots = _slots(service, world, decision, per_node=False)
+    if _stops_earlier_run(service, decision):
+        return decision
     complete = [slot for slot in slots.values() if _is_complete(slot)]
     open_slots = [slot for slot in slots.values() if slot.live and not _is_complete(slot)]
     going = [slot for slot in open_slots if slot.live[0].desired_state <= TaskState.TASK_STATE_COMPLETE]
@@ -53,6 +56,8 @@ def decide_global(service: Service, world: World) -> Decision:
     """Run the job once on every available node that matches the constraints and platforms."""
     decision = Decision()
     slots = _slots(service, world, decision, per_node=True)
+    if _stops_earlier_run(service, decision):
+        return decision
     for node in world.tables.nodes:
         slot = slots.pop(node.id, None)
         if (slot is not None and _is_complete(slot)) or node.id in world.undecided:
@@ -85,6 +90,12 @@ def _slots(service: Service, world: World, decision: Decision, per_node: bool) -
             needless = [task for task in slot.live if not is_terminal(task)]
             decision.groups += drop(service, needless, TaskState.TASK_STATE_SHUTDOWN, world, "its work is done")
     return slots
+
+
+def _stops_earlier_run(service: Service, decision: Decision) -> bool:
+    """Whether the decision stops a task of an earlier run. New tasks wait for it only once that is committed."""
+    tasks = (one for group in decision.groups for one in group.update if isinstance(one, Task))
+    return any(may_run(task) and task.job_iteration.index != service.job_status.iteration.index for task in tasks)
 
 
 def _is_complete(slot: Slot) -> bool:

@@ -11,6 +11,7 @@ from flota.specs.rules.container import check_files
 from flota.specs.rules.service import check_service
 from flota.specs.schedules import asks_for_runs
 from flota.specs.services.secret_variables import unexpanded_reference
+from flota.specs.services.service_tasks import has_job_mode
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.log_options import normalize_sizes
 from flota.specs.syntax.routes import parse_place
@@ -66,7 +67,7 @@ def _translate(project: Project, name: str) -> Stack:
         specs[spec.annotations.name] = spec
         _scope_constraints(spec, constraint_keys)
         _scope_senders(spec, name, service, services)
-    _check_completions(name, services, specs, spot)
+    _let_awaited_services_end(name, services, specs, spot)
     _add_labelled_routes(services, specs, name, stack.warnings)
     stack.services = _in_order(name, services, specs, spot)
     for key, service in services.items():
@@ -215,23 +216,24 @@ def _dependency_spot(services: Map, service: str, other: str, spot: Spot) -> Spo
     return spot.of(services, service).of(waiting, "depends_on").of(waiting["depends_on"], other)
 
 
-def _check_completions(name: str, services: Map, specs: dict[str, ServiceSpec], spot: Spot) -> None:
-    """Refuse a dependency on the completion of a service that is always restarted: it never completes."""
+def _let_awaited_services_end(name: str, services: Map, specs: dict[str, ServiceSpec], spot: Spot) -> None:
+    """Give a service whose completion is awaited Compose's default of no restarts. Refuse one that never completes."""
     for key, service in services.items():
         for other, entry in service.get("depends_on", {}).items():
-            spec = specs[scoped(name, other)]
-            job = spec.WhichOneof("mode") in ("replicated_job", "global_job")
-            if entry["condition"] == "service_completed_successfully" and asks_for_runs(spec):
-                _dependency_spot(services, key, other, spot).fail(
-                    f"{key} would wait until the first run of {other}: a deploy does not start a scheduled job"
-                )
-            if entry["condition"] != "service_completed_successfully" or job:
+            if entry["condition"] != "service_completed_successfully":
                 continue
-            if spec.task.restart.condition == RestartPolicy.CONDITION_ANY:
-                _dependency_spot(services, key, other, spot).fail(
+            spec, here = specs[scoped(name, other)], _dependency_spot(services, key, other, spot)
+            if asks_for_runs(spec):
+                here.fail(f"{key} would wait until the first run of {other}: a deploy does not start a scheduled job")
+            if has_job_mode(spec) or spec.task.restart.condition != RestartPolicy.CONDITION_ANY:
+                continue
+            policy = services[other].get("deploy", {}).get("restart_policy", {})
+            if "condition" in policy:
+                here.fail(
                     f"{key} would wait for ever: {other} is restarted whenever it ends; give it "
-                    "deploy.mode: replicated-job, or deploy.restart_policy.condition: on-failure or none"
+                    'restart: "no", or deploy.restart_policy.condition: on-failure or none'
                 )
+            spec.task.restart.condition = RestartPolicy.CONDITION_ON_FAILURE if policy else RestartPolicy.CONDITION_NONE
 
 
 def _used(services: Iterable[Map], key: str) -> set[str]:

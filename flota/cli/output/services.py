@@ -78,6 +78,8 @@ def replicas(service: Service, status: ServiceStatus) -> str:
         return f"{text} (asleep)"
     most = service.spec.task.placement.max_replicas
     notes = [f"max {most} per node"] if most else []
+    if status.completed_tasks:
+        notes.append(f"{status.completed_tasks} completed")
     if status.unknown_tasks:
         notes.append(f"{status.unknown_tasks} unknown")
     if status.given_up_tasks:

@@ -108,6 +108,7 @@ async def _plan(
         there,
         prune=options.prune,
         keep_objects=keep_objects,
+        leaves_jobs=keep_objects,
         revisions=there.revisions,
         resolve_image=options.resolve_image,
         same_secret=same_secret,

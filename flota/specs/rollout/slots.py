@@ -36,6 +36,7 @@ from flota.v1.types_pb2 import Dependency, NodeAvailability, NodeState, RestartP
 CRASH_LOOP_FAILURES = 3
 # Failures count towards a crash loop only since the last task that ran for this many seconds.
 _LONG_RUN = 600
+RUN_ONCE = 'if it is meant to run once, set restart: "no" in its Compose file, or --restart-condition none'
 
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
@@ -293,15 +294,19 @@ def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
             if (last := slot.failed) is None:
                 return f"{name} failed {times}"
             where = f" (last on {host_of(last, nodes.get(last.node_id))})" if last.node_id else ""
-            return f"{name} failed {times}{where}: {reason(last)}"
+            why = f"it exited with status 0; {RUN_ONCE}" if last.status.state == _COMPLETE else reason(last)
+            return f"{name} failed {times}{where}: {why}"
     note = task.status.error or task.status.message
     return f"{name}{where} is {state_word(task)}" + (f": {note}" if note else "")
 
 
 def is_failed_job(service: Service, tasks: Collection[Task], nodes: Nodes) -> bool:
     """Whether the service is a job without a schedule whose last run has failed, and has no task left to finish."""
-    if not is_job(service) or is_scheduled(service):
-        return False
+    return is_job(service) and not is_scheduled(service) and has_failed_for_good(service, tasks, nodes)
+
+
+def has_failed_for_good(service: Service, tasks: Collection[Task], nodes: Nodes) -> bool:
+    """Whether a slot has failed and is not restarted, and the service has no task left to finish."""
     is_active = any(task.desired_state <= _COMPLETE and not is_terminal(task) for task in tasks)
     return not is_active and any(slot.phase == Rollout.PHASE_FAILED for slot in survey(service, tasks, nodes).slots)
 

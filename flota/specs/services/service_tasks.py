@@ -8,12 +8,14 @@ from collections.abc import Collection
 from flota.specs.constraints import service_fits
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.specs_pb2 import TaskSpec
+from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import ConfigChange, ConfigReference, RestartPolicy, TaskState
 
 # The `by` value in `Task.decisions` for a task that was shut down by `service stop`.
 STOP = "stop"
+# The job mode that corresponds to each mode of long-running services.
+JOB_MODES = {"replicated": "replicated_job", "global": "global_job"}
 _ENDED_BY_ITSELF = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 
 
@@ -95,7 +97,17 @@ def is_asleep(service: Service) -> bool:
 
 def is_job(service: Service) -> bool:
     """Whether the service's tasks run to completion."""
-    return service.spec.WhichOneof("mode") in ("replicated_job", "global_job") or is_scheduled(service)
+    return has_job_mode(service.spec) or is_scheduled(service)
+
+
+def has_job_mode(spec: ServiceSpec) -> bool:
+    """Whether the mode is replicated-job or global-job."""
+    return spec.WhichOneof("mode") in JOB_MODES.values()
+
+
+def becomes_job(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether a service turns into a job, which is the only change of mode that a stack's release may make."""
+    return has_job_mode(new) and JOB_MODES.get(old.WhichOneof("mode") or "") == new.WhichOneof("mode")
 
 
 def is_scheduled(service: Service) -> bool:

@@ -100,7 +100,7 @@ class Submission:
                 plan, planned.stack, detach=not needs_verdict, source=_text(source), deployed_by=run.started_by
             )
             for change in made:
-                change.goes_back = goes_back
+                change.goes_back, change.has_run = goes_back, planned.has_run
                 if change.HasField("service") and change.name in live:
                     change.planned_version = live[change.name].spec_version.index
             if is_ordered:
@@ -129,7 +129,7 @@ class Submission:
                 return ()
             return differing_fields(live[step.name], step.declared)
 
-        changed = [step for step in steps if step.action != "same"]
+        changed = [step for step in steps if step.action != "same" and not step.untouched]
         fields = await asyncio.to_thread(lambda: {step.name: fields_of(step) for step in changed})
         return partial(git_sync.note_rollback, fields=fields)
 

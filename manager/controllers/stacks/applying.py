@@ -1,6 +1,7 @@
 """Applies one change of a run inside a transaction, and records it in the run's log and release."""
 
 from flota.manager.controllers.stacks import members
+from flota.manager.controllers.stacks.running_jobs import interrupted_by
 from flota.manager.controllers.stacks.writes import remove, write
 from flota.manager.operations import Operation
 from flota.manager.operations.services import move_barrier
@@ -9,7 +10,16 @@ from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.rollout.updates import update_mark
 from flota.stacks import changes
+from flota.v1.objects_pb2 import Task
 from flota.v1.stack_pb2 import StackChange, StackEvent, StackRun
+
+
+class Interrupts(Exception):
+    """The change would stop a running job or release command, so its transaction must not be committed."""
+
+    def __init__(self, change: StackChange, task: Task) -> None:
+        super().__init__(change.name)
+        self.change, self.task = change, task
 
 
 def is_newest(tx: Transaction, run: StackRun) -> bool:
@@ -19,7 +29,7 @@ def is_newest(tx: Transaction, run: StackRun) -> bool:
 
 
 def apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) -> None:
-    """Apply one change and log it in `run`. Raises a FlotaError that names the object."""
+    """Apply one change and log it in `run`. Raises Interrupts, or a FlotaError that names the object."""
     if change.action == StackChange.ACTION_WARN:
         run.events.append(changes.event_of(change))
         return
@@ -48,6 +58,8 @@ def apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) ->
         raise FailedPrecondition(f"{what}: {error}, which was not required when the deploy began") from None
     except FlotaError as error:
         raise type(error)(f"{what}: {error}") from None
+    if before is not None and (running := interrupted_by(tx, before, service)):
+        raise Interrupts(change, running[0])
     changed = service is None or service != before
     run.events.append(changes.event_of(change, changed))
     if service is None and before is not None:

@@ -12,7 +12,7 @@ from flota.manager.operations.services import exclusive_names
 from flota.manager.orchestrator.update import update_status
 from flota.specs.schedules import asks_for_runs
 from flota.specs.services.hooks import has_release_task
-from flota.specs.services.service_tasks import is_scheduled
+from flota.specs.services.service_tasks import has_job_mode, is_scheduled
 from flota.specs.volumes.writers import written_storage
 from flota.stacks.changes import CREATE, REMOVE, dependency_wait
 from flota.stacks.plan import Plan
@@ -157,12 +157,11 @@ class _Order:
         spec = self._writes[name].service
         if name not in self._live:
             return True
-        is_job = spec.HasField("replicated_job") or spec.HasField("global_job")
         # A service that gets a gated service's new image, or depends on a gated service, is not a database.
         new_images = {_image_of(self._writes[one].service) for one in gated} - {_image_of(self._live[name].spec)}
         is_application = _image_of(spec) in new_images or bool(self._dependencies_of([name]) & gated)
         is_database = bool(written_storage(spec)) and not is_application
-        return name not in gated and not asks_for_runs(spec) and (is_job or is_database)
+        return name not in gated and not asks_for_runs(spec) and (has_job_mode(spec) or is_database)
 
     def _dependencies_of(self, names: Iterable[str]) -> set[str]:
         found: set[str] = set()

@@ -21,13 +21,15 @@ from flota.manager.volumes import forecast
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.errors import BadValue
-from flota.specs.rollout.slots import is_failed_job
+from flota.specs.rollout.slots import has_failed_for_good
+from flota.specs.services.service_tasks import is_scheduled
 from flota.stacks.changes import WRITES, with_hint
 from flota.stacks.difference import Baseline
 from flota.stacks.fingerprint import LABEL
 from flota.stacks.model import MAX_OBJECTS, Stack, StackState
+from flota.stacks.one_shots import run_once
 from flota.stacks.plan import Plan, plan
-from flota.stacks.records import stack_of, unpack
+from flota.stacks.records import CONVERGED, stack_of, unpack
 from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
 from flota.v1 import features
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
@@ -51,6 +53,8 @@ class Planned:
     # The warnings about storage, and those of them that hold a commit.
     storage_warnings: Sequence[str] = ()
     empty_copies: Sequence[str] = ()
+    # As in StackChange.
+    has_run: bool = False
 
 
 @dataclass(frozen=True)
@@ -142,10 +146,15 @@ async def make_plan(
     # A followed stack's credentials are in no Compose file, and their content cannot be read back.
     in_use = {secret for secret in state.secrets if store.followed_stacks.count(INDEX, (SECRET_NAME, secret))}
     past = store.stack_revisions.by("stack", name)
+    seen.converts_to_jobs = not rollback and features.supports(store.cluster, features.SERVICES_TO_JOBS)
+    # Undoing drift is no rollback: it returns to the current commit.
+    leaves_jobs = rollback and since is None
+    completed = {one.number for one in past if one.outcome in ("", CONVERGED) and not one.incomplete}
 
     def work() -> Plan:
         seen.tasks = {key: sum(map(is_wanted, filter(is_replica, own))) for key, own in tasks.items()}
-        seen.failed_jobs = {key for key, own in tasks.items() if is_failed_job(state.services[key], own, nodes)}
+        jobs = run_once(stack.services) & {key for key, one in state.services.items() if not is_scheduled(one)}
+        seen.failed_jobs = {key for key in jobs if has_failed_for_good(state.services[key], tasks[key], nodes)}
         prune = given.prune or rollback
         return plan(
             stack,
@@ -153,6 +162,7 @@ async def make_plan(
             prune=prune,
             keep_secrets=in_use,
             keep_objects=rollback,
+            leaves_jobs=leaves_jobs,
             revisions=past,
             undoes_additions=(rollback and kept is not None) or (since is not None and since.undoes_drift),
             resolve_image=resolve_image,
@@ -165,7 +175,8 @@ async def make_plan(
     empty_copies, others = await _storage_warnings(store, op, made, state)
     storage = [*empty_copies, *others]
     stack.warnings[:0] = storage
-    return Planned(stack, state, made, [*warnings, *storage], storage, empty_copies)
+    has_run = leaves_jobs and given.revision in completed
+    return Planned(stack, state, made, [*warnings, *storage], storage, empty_copies, has_run)
 
 
 async def _storage_warnings(store: Store, op: Operation, made: Plan, state: StackState) -> tuple[list[str], list[str]]:

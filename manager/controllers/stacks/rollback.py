@@ -1,23 +1,22 @@
 """Rolls back each service of a release to its last successfully deployed spec, unless that is unsafe."""
 
 from flota.manager.controllers.stacks import members
+from flota.manager.controllers.stacks.running_jobs import interrupted_by, runs_once
 from flota.manager.operations import Operation, services
 from flota.manager.operations.signatures import Unproven
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.store import Transaction
 from flota.rpc.errors import FlotaError
 from flota.specs.rollout import updates
-from flota.specs.schedules import asks_for_runs
-from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.volumes.writers import written_storage
 from flota.stacks.difference import differing_fields, merged
+from flota.stacks.one_shots import run_once
+from flota.stacks.plan import RUNS_AGAIN
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import Release, StackRun
-from flota.v1.task_states import is_release
-from flota.v1.types_pb2 import TaskState, Version
+from flota.v1.types_pb2 import Version
 
 _WROTE_DATA = "its new version has written to a volume"
-_RUNS_AGAIN = "a rollback would run the job again"
 
 
 class _Left(Exception):
@@ -78,8 +77,8 @@ def _restore(tx: Transaction, op: Operation, member: Release.Member, service: Se
     is_unfinished = service.gate.stage or (updates.is_paused(service) and updates.is_unfinished(service))
     if not differing_fields(target, service.spec) and not is_unfinished:
         return ""
-    if is_job(service) and not is_scheduled(service):
-        raise _Left(_RUNS_AGAIN)
+    if runs_once(tx, service):
+        raise _Left(RUNS_AGAIN)
     if gate_status.is_new_version(service.spec, target) and members.has_written_data(tx, service):
         raise _Left(_WROTE_DATA)
     if gate_status.has_not_passed(service, target):
@@ -92,13 +91,10 @@ def _restore(tx: Transaction, op: Operation, member: Release.Member, service: Se
 
 
 def _remove(tx: Transaction, op: Operation, release: Release, service: Service) -> str:
-    tasks = tx.tasks.by("service", service.id)
-    running = (task for task in tasks if task.status.state == TaskState.TASK_STATE_RUNNING)
-    if service.id != release.failed_service_id:
-        if any(is_job(service) or is_release(task) for task in running):
-            raise _Left("its job or release command is still running")
-        if members.has_written_data(tx, service):
-            raise _Left(_WROTE_DATA)
+    if interrupted_by(tx, service, None):
+        raise _Left("its job or release command is still running")
+    if service.id != release.failed_service_id and members.has_written_data(tx, service):
+        raise _Left(_WROTE_DATA)
     services.remove_service(tx, op, service.id)
     return f"Removing service {service.spec.annotations.name}"
 
@@ -107,8 +103,8 @@ def _recreate(tx: Transaction, op: Operation, run: StackRun, member: Release.Mem
     spec = member.removed
     if not member.HasField("removed"):
         raise _Left("it was removed, and its spec is not kept")
-    if (spec.HasField("replicated_job") or spec.HasField("global_job")) and not asks_for_runs(spec):
-        raise _Left(f"it was removed, and {_RUNS_AGAIN}")
+    if member.name in run_once([spec, *(one.spec for one in tx.services.by("stack", run.stack))]):
+        raise _Left(f"it was removed, and {RUNS_AGAIN}")
     for other in run.release.members:
         service = tx.services.get(other.id) if other.left else None
         if service is not None and written_storage(service.spec) & written_storage(spec):

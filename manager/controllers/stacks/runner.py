@@ -17,7 +17,7 @@ import structlog
 from flota.manager.access.owners import caller_of
 from flota.manager.access.permissions import check_stack
 from flota.manager.controllers.stacks import history, lock, release, rollback, waits
-from flota.manager.controllers.stacks.applying import apply, is_newest, try_removal
+from flota.manager.controllers.stacks.applying import Interrupts, apply, is_newest, try_removal
 from flota.manager.controllers.stacks.order import independent_first
 from flota.manager.controllers.stacks.planning import state_of
 from flota.manager.controllers.stacks.verdict import Failure, Observation, Wait
@@ -196,6 +196,10 @@ class Runner:
 
         try:
             await self._commit(seen, step, len(group))
+        except Interrupts as blocked:
+            earlier = group[: group.index(blocked.change)]
+            await (self._write(seen, earlier) if earlier else self._wait_for_job(seen, blocked))
+            return
         except FlotaError as error:
             if len(group) == 1 or not isinstance(error.__context__, TransactionTooLarge):
                 raise
@@ -215,6 +219,15 @@ class Runner:
                 (one, text) for one in services for text in policy_warnings(one.spec, store.services, store.nodes)
             ]
             self._unreported += [f"service {one.spec.annotations.name}: {text}" for one, text in found]
+
+    async def _wait_for_job(self, run: StackRun, blocked: Interrupts) -> None:
+        """Let a running job or release command finish. The run stays at its change, and then tries it again."""
+        id, name = blocked.task.id, blocked.change.name
+        text = f"Waiting until the running task of {name} has ended; to end it now: flota task kill {id}"
+        await self._begin_wait(run, StackEvent(text=text))
+        await self._report(run, Observation(Event.COMMAND))
+        await self._renewing(run, waits.until_task_ends(self._store, id))
+        await self._report(run, Observation(Event.PROGRESS))
 
     async def _begin_wait(self, seen: StackRun, event: StackEvent | None) -> None:
         if seen.waiting:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from flota.manager.controllers.stacks.members import is_reverted
+from flota.manager.controllers.stacks.running_jobs import is_under_way
 from flota.manager.orchestrator.dependencies import stopped_dependency
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.store import ReadTables
@@ -14,12 +15,11 @@ from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.services.stability import Stability, Stuck, failure_of
 from flota.specs.stack_releases import Event
 from flota.specs.steps import Steps
-from flota.v1.objects_pb2 import Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import Release
 from flota.v1.task_states import is_release, is_replica
-from flota.v1.types_pb2 import RolloutCause, TaskState
+from flota.v1.types_pb2 import RolloutCause
 
 # Seconds without progress, beyond an update's own delays, after which a newer commit may supersede a release.
 STUCK_TIMEOUT = 20.0
@@ -99,7 +99,7 @@ class Judge:
         self._is_held = hold is not None
         if hold is None and self._is_stable() and all(map(self._has_passed, self._wait.gates)):
             return None
-        if not self._crash_loops and any(map(_runs_command, self._services.values())):
+        if not self._crash_loops and any(_runs_command(self._tables, one) for one in self._services.values()):
             return Observation(Event.COMMAND)
         if hold is not None:
             return hold
@@ -175,15 +175,10 @@ class Judge:
                 raise Failure(Stuck(f"service {service.spec.annotations.name} waits for {service.waits_for}"), id)
 
 
-def _runs_command(convergence: Convergence) -> bool:
+def _runs_command(tables: ReadTables, convergence: Convergence) -> bool:
     is_one_time_job = is_job(convergence.service) and not is_scheduled(convergence.service)
     own = (task for task in convergence.tasks.values() if is_release(task) or (is_one_time_job and is_replica(task)))
-    return any(map(_is_on_a_node, own))
-
-
-def _is_on_a_node(task: Task) -> bool:
-    is_wanted = task.desired_state in (TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE)
-    return is_wanted and TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING
+    return any(is_under_way(tables, task) for task in own)
 
 
 def _manual_step(convergence: Convergence) -> Observation | None:

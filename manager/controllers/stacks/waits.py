@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 
 from flota.manager.clock import Clock
+from flota.manager.controllers.stacks.running_jobs import is_under_way
 from flota.manager.controllers.stacks.verdict import Failure, Judge, Observation, Wait
 from flota.manager.orchestrator.confirmation_requests import unconfirmed
 from flota.manager.orchestrator.rollout.results import awaits_volume
@@ -122,7 +123,7 @@ async def until_retried(store: Store, run: StackRun) -> None:
             has_failed(service) or service.spec.stopped
         )
 
-    await _until(store, "service", is_retried)
+    await _until(store, is_retried, "service")
 
 
 async def until_redirected(store: Store, run: StackRun) -> None:
@@ -136,15 +137,20 @@ async def until_redirected(store: Store, run: StackRun) -> None:
             is_active(one.release),
         )
 
-    await _until(store, "stack_run", lambda: course(store.stack_runs.get(run.id)) != course(run))
+    await _until(store, lambda: course(store.stack_runs.get(run.id)) != course(run), "stack_run")
 
 
-async def _until(store: Store, kind: str, condition: Callable[[], bool]) -> None:
+async def _until(store: Store, condition: Callable[[], bool], *kinds: str) -> None:
     while True:
-        with suppress(WatchClosed), store.watch(kind) as changes:
+        with suppress(WatchClosed), store.watch(*kinds) as changes:
             while not condition():
                 await changes.next()
             return
+
+
+async def until_task_ends(store: Store, id: str) -> None:
+    """Return when the task has ended or is told to stop, or when its node is down."""
+    await _until(store, lambda: (task := store.tasks.get(id)) is None or not is_under_way(store, task), "task", "node")
 
 
 async def until_tasks_gone(store: Store, service_ids: Sequence[str], stopped_is_enough: bool) -> None:

@@ -9,6 +9,7 @@ from flota.manager.operations.git_sync import declared_form
 from flota.manager.operations.signatures import Proofs, Wanted
 from flota.manager.store import Transaction
 from flota.rpc.errors import InvalidArgument, NotFound
+from flota.specs.services.service_tasks import becomes_job
 from flota.specs.services.task_images import images_of
 from flota.stacks.changes import CREATE, REMOVE, UPDATE
 from flota.stacks.difference import differing_fields, merged
@@ -28,7 +29,7 @@ def write(tx: Transaction, op: Operation, change: StackChange) -> Service | None
         case "service" if updates:
             return _update_service(tx, op, change)
         case "service":
-            return services.create_service(tx, op, change.service)
+            return services.create_service(tx, op, change.service, has_passed=change.has_run)
         case "network" if change.action == CREATE:
             networks.create_network(tx, op, change.network)
         case "secret" if updates:
@@ -70,13 +71,19 @@ def _update_service(tx: Transaction, op: Operation, change: StackChange) -> Serv
         spec = _with_later_changes(tx, change, stored)
     # Undoing a `service update --force` that came after the plan would restart the tasks once more.
     spec.task.force_update = stored.spec.task.force_update
-    return services.update_service(tx, op, stored.id, spec, goes_back=change.goes_back)
+    return services.update_service(
+        tx, op, stored.id, spec, goes_back=change.goes_back, has_run=change.has_run, may_become_job=True
+    )
 
 
 def _with_later_changes(tx: Transaction, change: StackChange, stored: Service) -> ServiceSpec:
     """The spec of `change`, with the fields that users have changed since the plan was made."""
     planned = spec_at(tx, stored, change.planned_version)
-    if planned is None or stored.spec_version.index <= change.planned_version:
+    if (
+        planned is None
+        or stored.spec_version.index <= change.planned_version
+        or becomes_job(stored.spec, change.service)
+    ):
         return copy.deepcopy(change.service)
     live = declared_form(tx, stored.spec)
     spec = merged(change.service, live, differing_fields(declared_form(tx, planned), live))

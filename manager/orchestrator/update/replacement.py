@@ -5,9 +5,11 @@ from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import UPDATE, short
 from flota.manager.orchestrator.restart import stopped_at, succeed
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, fresh
+from flota.manager.orchestrator.start_time import ran_since
 from flota.manager.orchestrator.tasks import is_gone, is_unschedulable, serves, wanted
 from flota.manager.orchestrator.update import standby
 from flota.manager.orchestrator.update.plan import Plan
+from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
@@ -98,6 +100,12 @@ def _is_still_expected_to_run(service: Service, old: Task, world: World) -> bool
 
     Otherwise one run that hung would fail all later versions of a program that runs once.
     """
-    if serves(old) or not (is_terminal(old) or old.restarts.attempts):
+
+    def keeps_running(task: Task) -> bool:
+        # A program that keeps exiting with status 0 may just be in one of its short runs.
+        repeats = task.restarts.after_success and task.restarts.short_runs
+        return serves(task) and not (repeats and world.now - ran_since(task) < STABLE_AFTER)
+
+    if keeps_running(old) or not (is_terminal(old) or old.restarts.attempts):
         return True
-    return any(map(serves, world.tables.tasks.by("service", service.id)))
+    return any(map(keeps_running, world.tables.tasks.by("service", service.id)))

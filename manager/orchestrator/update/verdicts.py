@@ -22,7 +22,7 @@ from flota.manager.orchestrator.update.update_status import is_paused, is_under_
 from flota.manager.volumes.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
-from flota.specs.rollout.slots import is_ready
+from flota.specs.rollout.slots import RUN_ONCE, is_ready
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end
 from flota.specs.syntax.units import NANO, format_duration
@@ -276,7 +276,7 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
             text = f"{name} exited with status 0 within the monitor time"
             service = world.tables.services.get(task.service_id)
             if service is None or not may_end(service):
-                return text
+                return f"{text}; {RUN_ONCE}"
             flag = "--rollback-monitor" if is_rolling_back(service) else "--update-monitor"
             return f"{text}, in place of a task that kept running; if it is meant to run once, set {flag} 0"
         restarted = task.status.container.local_restarts and not is_terminal(task)

@@ -17,7 +17,6 @@ from flota.specs.node_names import node_name
 from flota.specs.rollout.slots import is_ready
 from flota.specs.services.service_tasks import (
     at_rest,
-    has_done_its_work,
     is_idle,
     is_job,
     is_outdated,
@@ -85,8 +84,8 @@ def replicas(view: View, service: Service) -> Findings:
         if not wanted and service.spec.endpoint.ports and not at_rest(service, tasks):
             text = f"service {name} publishes a port, but runs on no node"
             yield REPLICAS.problem(service, text, f"flota service explain --nodes {name}", severity=CRITICAL)
-    elif ready < wanted:
-        wanted -= sum(has_done_its_work(service, task) for task in at_rest(service, tasks).values())
+    else:
+        wanted -= status.completed_tasks
     if ready >= wanted:
         return
     if ready + _between_runs(view, service, tasks) >= wanted:

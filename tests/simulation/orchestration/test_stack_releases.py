@@ -8,9 +8,12 @@ from contextlib import asynccontextmanager
 import pytest
 
 from flota.manager.controllers.stacks import members, release
-from flota.manager.operations import services, sleep
+from flota.manager.operations import git_sync, services, sleep
+from flota.manager.operations.statuses import status_of
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.services.replicas import tasks_to_run
 from flota.specs.stack_releases import shown, state_name, summary
+from flota.stacks import plan
 from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput
 from flota.v1.task_states import is_release, is_replica
 from flota.v1.types_pb2 import TaskState
@@ -586,3 +589,141 @@ async def test_a_new_service_gets_the_digest_whose_release_command_has_run():
         world.servers.push_image("2")
         await world.push(file(web=web, worker=app(1)))
         assert (world.state, world.container("worker").image) == (("synced", "c2"), f"app:1@{digest('1')}")
+
+
+AFTER_MIGRATION = {"migrate": {"condition": "service_completed_successfully"}}
+MIGRATIONS = {
+    "one-shot": {},
+    "no restart": {"restart": "no", "deploy": ROLLS_BACK},
+    "job": {"deploy": job(1)["deploy"]},
+    "release command": None,
+}
+each_migration = pytest.mark.parametrize("kind", MIGRATIONS)
+
+
+class Migrating(Shop):
+    """Records the versions of the migrations that have run to their end. They fail while the database is `locked`."""
+
+    def __post_init__(self):
+        super().__post_init__()
+        self.ended, self.locked = [], False
+
+    def _migrates(self, task):
+        return is_release(task) or task.service_annotations.name == "shop_migrate"
+
+    def lifetime(self, task_id):
+        if self._migrates(task := self.store.tasks.get(task_id)):
+            return task.running_since.seconds + self.command_lasts - self.clock.now()
+        return super().lifetime(task_id)
+
+    def end_of(self, task_id):
+        if not self._migrates(task := self.store.tasks.get(task_id)):
+            return super().end_of(task_id)
+        self.ended.append(version_of(task.spec))
+        return TaskState.TASK_STATE_FAILED if self.locked else TaskState.TASK_STATE_COMPLETE
+
+    @property
+    def web(self):
+        return [version_of(task.spec) for task in self.running() if task.service_annotations.name == "shop_web"]
+
+
+def migrated(kind, version):
+    if MIGRATIONS[kind] is None:
+        return file(web=app(version, {"release_command": "migrate"}))
+    return file(migrate=app(version, **MIGRATIONS[kind]), web=app(version, depends_on=AFTER_MIGRATION))
+
+
+@each_migration
+@on_virtual_time
+async def test_a_migration_runs_once_per_change_and_sync_retries_a_failed_one(kind):
+    async with followed(1, Migrating) as world:
+        await world.follow(migrated(kind, 1))
+        world.locked = True
+        await world.push(migrated(kind, 2))
+        assert (world.state[0], world.web) == ("failed", ["1"])
+        world.locked = False
+        for _ in range(2):
+            await world.do(git_sync.sync, "shop")
+            await asyncio.sleep(200)
+            assert (world.state[0], world.web, world.ended) == ("synced", ["2"], ["1", "2", "2"])
+        assert not world.status.drift
+
+
+@each_migration
+@pytest.mark.parametrize("prunes", [False, True])
+@on_virtual_time
+async def test_a_newer_release_lets_a_running_migration_finish(kind, prunes):
+    async with followed(1, Migrating) as world:
+        await world.deploy(migrated(kind, 1))
+        world.command_lasts = 100
+        await world.deploy(migrated(kind, 2), wait=10, detach=True)
+        await world.deploy(file(other=app(3)) if prunes else migrated(kind, 3), wait=30, prune=True)
+        assert world.outcome == "command"
+        await world.change_leader()
+        await asyncio.sleep(300)
+        assert (world.outcome, world.ended) == ("completed", ["1", "2"] if prunes else ["1", "2", "3"])
+        assert set(world.specs().values()) == {"3"}
+
+
+@each_migration
+@pytest.mark.parametrize("last", ["good", "web fails", "migration fails", "pruned"])
+@on_virtual_time
+async def test_no_rollback_runs_a_migration_again(kind, last):
+    async with followed(1, Migrating) as world:
+        for version in (1, 2):
+            await world.deploy(migrated(kind, version))
+        world.locked, world.broken = last == "migration fails", {"3"} if last == "web fails" else set()
+        text = file(other=app(3)) if last == "pruned" else migrated(kind, 3)
+        await world.deploy(text, prune=True, on_failure=ON_FAILURE_ROLLBACK)
+        await world.submit("RollbackStack", DeployInput(revision=1))
+        await asyncio.sleep(200)
+        assert (world.outcome, world.web) == ("completed", ["1"])
+        assert world.ended == (["1", "2"] if last == "pruned" else ["1", "2", "3"])
+        world.locked = True
+        await world.deploy(migrated(kind, 4), detach=True)
+        assert (world.web, world.ended[-1]) == (["1"], "4")
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+@on_virtual_time
+async def test_a_one_shot_service_of_an_earlier_release_becomes_a_job_with_its_next_run(monkeypatch, has_failed):
+    async with followed(1, Migrating) as world:
+        with monkeypatch.context() as earlier:
+            earlier.setattr(plan, "as_job", lambda spec: spec)
+            world.locked = has_failed
+            await world.follow(migrated("no restart", 1))
+        world.locked = False
+        await world.do(git_sync.sync, "shop")
+        await asyncio.sleep(200)
+        service = world.service("shop_migrate")
+        status = status_of(service, world.tasks(service.id), world.store.nodes.get, world.clock.now())
+        assert (world.web, status.completed_tasks, tasks_to_run(service, status)) == (["1"], 1, 0)
+        await world.push(migrated("no restart", 2))
+        assert world.service("shop_migrate").spec.HasField("replicated_job")
+        assert (world.web, list(world.status.drift)) == (["2"], [])
+        await world.submit("RollbackStack", DeployInput(revision=world.status.revision - 1))
+        await asyncio.sleep(200)
+        assert (world.web, world.ended) == (["1"], ["1"] * (1 + has_failed) + ["2"])
+
+
+@on_virtual_time
+async def test_a_one_shot_service_does_not_run_again_for_new_credentials_or_without_its_dependents():
+    async with followed(1, Migrating) as world:
+        await world.deploy(migrated("no restart", 1))
+        await world.edit('task { container { registry_auth: "e30=" } }', "shop_migrate")
+        await world.deploy(file(migrate=app(1, restart="no"), web=app(2)))
+        assert (world.outcome, world.web, world.ended) == ("completed", ["2"], ["1"])
+
+
+@pytest.mark.parametrize("remedy", [file(migrate=app(1, restart="no")), migrated("one-shot", 1)], ids=["no", "awaited"])
+@on_virtual_time
+async def test_a_service_that_keeps_exiting_with_0_is_told_a_remedy_that_works(remedy):
+    async with followed(1, Migrating) as world:
+        world.command_lasts = 2
+        await world.deploy(file(migrate=app(1)), wait=30)
+        assert 'restart: "no"' in release.newest_run(world.store, "shop").failure
+        await until(world.running)
+        await world.deploy(remedy, wait=60)
+        runs = len(world.ended)
+        await asyncio.sleep(100)
+        assert (world.outcome, len(world.ended)) == ("completed", runs)

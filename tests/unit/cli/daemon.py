@@ -406,12 +406,10 @@ class Workers:
         return 0.001 if ends else None
 
     def end_of(self, task_id: str) -> "TaskState.ValueType":
-        """Return the task's final state: COMPLETE for jobs, otherwise FAILED."""
+        """Return the task's final state."""
         task = self.store.tasks.get(task_id)
-        job = task is not None and (
-            task.desired_state == TaskState.TASK_STATE_COMPLETE or task.spec.container.image.startswith("once")
-        )
-        return TaskState.TASK_STATE_COMPLETE if job else TaskState.TASK_STATE_FAILED
+        fails = task is None or task.spec.container.image.startswith("crash")
+        return TaskState.TASK_STATE_FAILED if fails else TaskState.TASK_STATE_COMPLETE
 
     async def run(self, node_ids: list[str]) -> None:
         """Run the leader's loops and one agent per node until cancelled."""

@@ -293,7 +293,8 @@ def test_invalid_service_keys_are_refused_with_their_location(written: str, said
         ("services:\n  a: {image: x, depends_on: [b]}\n  b: {image: x, depends_on: [c]}\n"
          "  c: {image: x, depends_on: [a]}",
          "c.yml:4: services.c.depends_on.a: services depend on each other: s_a → s_b → s_c → s_a"),
-        ("services: {a: {image: x, depends_on: {b: {condition: service_completed_successfully}}}, b: {image: x}}",
+        ("services: {a: {image: x, depends_on: {b: {condition: service_completed_successfully}}},"
+         " b: {image: x, restart: always}}",
          "c.yml:1: services.a.depends_on.b: a would wait for ever: b is restarted whenever it ends"),
         ("services: {a: {image: x, depends_on: {b: {condition: started}}}, b: {image: x}}",
          "c.yml:1: services.a.depends_on.b.condition: the text 'started' is not allowed; one of service_started,"),
