@@ -354,3 +354,18 @@ async def test_a_network_share_has_one_writer_when_its_service_is_recreated(worl
     await asyncio.sleep(30)
     assert machines(world, new) == [second]
     check_data(world)
+
+
+@story(3)
+async def test_the_writer_of_a_shared_bind_mount_fails_over_from_an_unreachable_node(world: Weather) -> None:
+    spec = world.spec("db", 1)
+    spec.task.container.mounts.add(source="/mnt/share", target="/data")
+    db = await world.create(spec)
+    await asyncio.sleep(15)
+    (home,) = machines(world, db)
+    await away(300, home)
+    await asyncio.sleep(30)
+    assert any(program.machine is not home for program in world.promises.programs)
+    (survivor,) = machines(world, db)
+    await update(world, db)
+    assert machines(world, db) == [survivor]
