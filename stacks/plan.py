@@ -223,8 +223,8 @@ def plan(
             spec, fields = update
         step = _service(spec, there, stack.name, network_names)
         if leaves_jobs and (name in jobs or (is_job and not asks_for_runs(spec))):
-            left = step if step.action == "same" else Step("service", name, "keep", note=RUNS_AGAIN)
-            steps.append(replace(left, declared=declared))
+            kept = step if step.action == "same" else Step("service", name, "keep", note=RUNS_AGAIN)
+            steps.append(replace(kept, declared=declared))
             continue
         if name in jobs and not is_job and there.converts_to_jobs and (step.restarts or name in there.failed_jobs):
             # The conversion starts a run, so an existing service is converted only when it has to run anyway.
