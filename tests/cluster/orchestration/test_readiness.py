@@ -45,10 +45,12 @@ def test_a_replacement_is_starting_until_it_listens(swarm, tmp_path, flags, awai
 def test_a_task_listens_on_its_services_name_and_checks_itself_by_it(swarm):
     flota = swarm.lab.nodes["m1"].flota
     flota("network", "create", "--driver", "overlay", "own")
-    for name, replicas, place in (("single", "1", "single:80"), ("pair", "2", "80")):
+    # busybox's httpd accepts only numeric addresses.
+    resolved = "$(nslookup -type=a single. | sed -n '3,$s/^Address: *//p'):80"
+    for name, replicas, place in (("single", "1", resolved), ("pair", "2", "80")):
         flags = ("--name", name, "--replicas", replicas, "--network", "own", "--init", "--restart-condition", "none")
         check = ("--health-cmd", f"wget -qO- http://{name}/hostname")
-        flota("service", "create", "-d", *flags, *check, "busybox:latest", "httpd", "-f", "-p", place, "-h", "/etc")
+        flota("service", "create", "-d", *flags, *check, "busybox:latest", "sh", "-c", f"httpd -f -p {place} -h /etc")
 
     def states():
         return [task.status.state for name in ("single", "pair") for task in swarm.tasks(name)]

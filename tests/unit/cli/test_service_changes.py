@@ -160,7 +160,7 @@ def test_a_run_once_service_converges_when_its_task_completes(working: Daemon, f
     assert (done.status, done.err, done.lines[-1]) == (0, "", "verify: Service migrate converged")
     done = flota("service", "update", "--timeout", "5s", "--env-add", "A=1", "migrate")
     assert (done.status, done.err, done.lines[-1]) == (0, "", "verify: Service migrate converged")
-    assert flota("service", "ls", "--format", "{{.Replicas}}").out == "0/1\n"
+    assert flota("service", "ls", "--format", "{{.Replicas}}").out == "0/1 (1 completed)\n"
 
 
 def test_exhausted_restart_attempts_are_shown_by_ls_ps_and_explain(working: Daemon, flota: Flota) -> None:
