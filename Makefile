@@ -14,7 +14,7 @@ SEEDS ?= 2000
 # Without cached bytecode, every process of a test run compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help python runtime setup packaging demo quick check test test-slow ci durations lint types bench soak storm storm-bugs fmt proto docs site deb repository deb-test vm-test machine-test man screenshots clean
+.PHONY: help python runtime setup packaging demo quick check test test-slow ci durations lint types bench soak storm storm-bugs fmt proto docs site deb repository deb-test vm-test stock-test machine-test man screenshots clean
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -93,7 +93,11 @@ deb-test: packaging deb ## the package on fresh machines of Debian 12 and 13: in
 vm-test: setup ## the package on machines with a systemd of their own: a swarm, planned reboots, upgrades (STORY=swarm: one alone)
 	@vagrant/vm-test $(if $(STORY),--story $(STORY)) --transcript build/vm-test.txt
 
-machine-test: setup ## beside Docker, ufw and nftables; what needs a kernel of its own (QEMU, slow without KVM); STORY=neighbours: one alone
+stock-test: runtime ## the package on two emulated machines as Debian's installer leaves them; run it while no labs run
+	@tools/setup/environment.sh --runtime
+	@vagrant/machine-test selections stock --transcript build/stock-test.txt
+
+machine-test: setup ## `stock-test` and its longer stories; beside Docker, ufw and nftables; what needs a kernel of its own (QEMU, slow without KVM); STORY=neighbours: one alone
 	@nice -n 5 vagrant/machine-test $(STORY) --transcript build/machine-test.txt
 
 fmt: python ## format and fix what ruff can fix

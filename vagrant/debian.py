@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -26,8 +26,8 @@ LAPTOP = ("systemd", "systemd-sysv", "dbus", "python3", "openssh-client", "git",
 MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 16, -1)), "2014")
 # Number of cached packages, for the latest versions of the sources.
 KEPT = 6
-# The releases from which machines are upgraded. The first was installed with pip, the second as a Debian package.
-FIRST, SECOND = "a050446", "8374647"
+# The releases from which machines are upgraded. The first was installed with pip, the others as Debian packages.
+FIRST, SECOND, LATEST = "a050446", "8374647", "04227a8"
 # The version to which machines are upgraded.
 NEXT = "0.4.0+next"
 
@@ -61,7 +61,7 @@ def run(*argv: str, env: dict[str, str] | None = None) -> str:
     return done.stdout
 
 
-def wait(what: str, check: Callable[[], bool], limit: float) -> float:
+def wait(what: str, check: Callable[[], bool], limit: float, pause: float = 0.2) -> float:
     """Wait until `check` is true, for at most `limit` seconds; returns the seconds it took. Raises Wrong."""
     start = time.monotonic()
     why = ""
@@ -71,7 +71,7 @@ def wait(what: str, check: Callable[[], bool], limit: float) -> float:
                 return time.monotonic() - start
         except (Wrong, OSError) as error:
             why = f"\n{error}"
-        time.sleep(0.2)
+        time.sleep(pause)
     raise Wrong(f"{what}: not within {limit:.0f} s{why}")
 
 
@@ -79,6 +79,21 @@ def packages(file: str) -> list[str]:
     """Read a package list with one name per line."""
     lines = (ROOT / file).read_text().splitlines()
     return [line for line in lines if line and not line.startswith("#")]
+
+
+def dependencies() -> list[str]:
+    """Return the Debian packages that flota's package depends on."""
+    return ["python3", "git", "haproxy", *packages("flota/cli/machine/debian-packages.txt")]
+
+
+def pool_hooks(wanted: Iterable[str]) -> list[str]:
+    """Return mmdebstrap's options for a folder /pool, from which apt can install these packages without a network."""
+    hooks = (
+        'chroot "$1" apt-get clean',
+        f'chroot "$1" apt-get install -qqy --download-only --reinstall --no-install-recommends {" ".join(wanted)}',
+        'mkdir "$1/pool" && cd "$1/pool" && mv ../var/cache/apt/archives/*.deb . && dpkg-scanpackages . >Packages',
+    )
+    return [f"--customize-hook={hook}" for hook in hooks]
 
 
 def need(programs: dict[str, str]) -> None:
@@ -95,15 +110,17 @@ def debian_tree(name: str, more: Iterable[str] = (), suite: str = "bookworm") ->
     return minimal_tree(name, [*BASE, *packages("flota/cli/machine/debian-packages.txt"), *more], suite)
 
 
-def minimal_tree(name: str, included: Iterable[str], suite: str = "bookworm", options: Iterable[str] = ()) -> Path:
+def minimal_tree(name: str, included: Iterable[str], suite: str = "bookworm", options: Sequence[str] = ()) -> Path:
     """Return a cached Debian root file system with only these packages. `options` are passed to mmdebstrap."""
     wanted = sorted(set(included))
     files, stamp = CACHE / name, CACHE / f"{name}.packages"
-    if not files.exists() or not stamp.exists() or stamp.read_text().split() != wanted:
+    recipe = " ".join([*wanted, *options])
+    if not files.exists() or not stamp.exists() or stamp.read_text() != recipe:
+        stamp.unlink(missing_ok=True)
         shutil.rmtree(files, ignore_errors=True)
         include = f"--include={','.join(wanted)}"
         run("mmdebstrap", "--quiet", "--variant=minbase", *options, include, suite, str(files))
-        stamp.write_text(" ".join(wanted))
+        stamp.write_text(recipe)
     return files
 
 
@@ -214,15 +231,15 @@ def released() -> tuple[Path, Path]:
     return folder / "source", folder / "wheels"
 
 
-def released_package() -> Path:
-    """Return the second release's package, built by that release's own script and cached."""
-    folder = CACHE / f"released-{SECOND}"
+def released_package(commit: str = SECOND) -> Path:
+    """Return a release's package, built by that release's own script and cached."""
+    folder = CACHE / f"released-{commit}"
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as source:
-            run("sh", "-c", f"git -C '{ROOT}' archive {SECOND} | tar -C '{source}' -xf -")
+            run("sh", "-c", f"git -C '{ROOT}' archive {commit} | tar -C '{source}' -xf -")
             Path(source, ".cache").mkdir()
             Path(source, ".cache/uv").symlink_to(ROOT / ".cache/uv")
-            run(f"{source}/deb/build")
+            run(f"{source}/deb/build" if commit == SECOND else f"{source}/tools/deb/build")
             Path(source, "build").rename(folder)
     [made] = folder.glob("*.deb")
     return made

@@ -13,9 +13,8 @@ from pathlib import Path
 
 from debian import debian_tree, need, run, unpacked_tree
 from initrd import make_initial
-from machines import BRIDGE, Client, disk
+from machines import IN_NETWORK, Client, disk, tap
 
-TAP = "flotavm-arm"
 # Without udev, systemd-networkd configures no device.
 NETWORK = """[Service]
 Type=oneshot
@@ -52,18 +51,13 @@ def emulated(name: str, address: str, key: str, where: Path) -> Iterator[Path]:
         "-smp", "1", "-m", "2048", "-nodefaults", "-display", "none", "-no-reboot", "-serial", f"file:{console}",
         "-kernel", str(kernel), "-initrd", str(initial), "-append", COMMAND_LINE, "-device", "virtio-rng-pci",
         "-drive", f"file={image},if=virtio,format=raw,cache=unsafe",
-        "-netdev", f"tap,id=lan,ifname={TAP},script=no,downscript=no", "-device", "virtio-net-pci,netdev=lan,romfile=",
+        "-device", "virtio-net-pci,netdev=lan,romfile=", "-netdev",
     ]  # fmt: skip
-    run("ip", "tuntap", "add", TAP, "mode", "tap")
-    try:
-        run("ip", "link", "set", TAP, "master", BRIDGE, "up")
-        with subprocess.Popen(command, stdin=subprocess.DEVNULL) as process:
-            try:
-                yield console
-            finally:
-                process.kill()
-    finally:
-        run("ip", "link", "del", TAP)
+    with tap(name) as network, subprocess.Popen([*IN_NETWORK, *command, network], stdin=subprocess.DEVNULL) as process:
+        try:
+            yield console
+        finally:
+            process.kill()
 
 
 def _kernel() -> Path:

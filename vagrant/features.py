@@ -4,13 +4,12 @@ Labs cannot cover this: they run flota from the checkout, with all of the host's
 units and kernel parameters.
 """
 
-import hashlib
 import shlex
 from dataclasses import dataclass
 from pathlib import Path
 
 from adding import PRIVATE, expect, laptop_with_key, with_user
-from debian import Wrong, minimal_tree, packages, run, wait
+from debian import Wrong, dependencies, minimal_tree, pool_hooks, run, wait
 from machines import IMAGE, Machine, Machines, Typing, has_sys_resource, reboot, runs
 
 # The packages of a freshly provisioned server. The scenario itself needs procps and iproute2. For runc, see
@@ -79,13 +78,7 @@ class Swarm:
 
 def bare_tree(suite: str) -> Path:
     """Return a root file system without the package's dependencies, which are available from the apt source /pool."""
-    wanted = " ".join(["python3", "git", "haproxy", *packages("flota/cli/machine/debian-packages.txt")])
-    hooks = (
-        f'chroot "$1" apt-get install -qqy --download-only --no-install-recommends {wanted}',
-        'mkdir "$1/pool" && cd "$1/pool" && cp ../var/cache/apt/archives/*.deb . && dpkg-scanpackages . >Packages',
-    )
-    name = f"bare-{suite}-{hashlib.sha256(wanted.encode()).hexdigest()[:8]}"
-    return minimal_tree(name, BARE, suite, [f"--customize-hook={hook}" for hook in hooks])
+    return minimal_tree(f"bare-{suite}", [*BARE, "busybox-static"], suite, pool_hooks(dependencies()))
 
 
 def set_up(typed: Typing, machines: Machines) -> Swarm:

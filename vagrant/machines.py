@@ -19,7 +19,9 @@ from typing import Self
 
 from debian import CACHE, ROOT, Transcript, Wrong, need, run, wait
 
-BRIDGE = "flotavm0"
+# The machines' bridge is in a network namespace, out of reach of this machine's firewall.
+NAMESPACE, BRIDGE = "flotavm-client", "flotavm0"
+IN_NETWORK = ("nsenter", f"--net=/run/netns/{NAMESPACE}")
 SUBNET = "10.213.90"
 # Timeouts in seconds for a machine's shutdown, the critical part of a planned reboot; and for its boot, on a busy
 # machine.
@@ -40,12 +42,14 @@ NODES = "flota node ls --format '{{.Hostname}} {{.Status}} {{.Availability}} {{.
 REQUESTS = """
 import itertools, select, sys, time, urllib.request
 answers, failures, longest = 0, [], 0.0
-for url in itertools.cycle(sys.argv[1:]):
-    if select.select([sys.stdin], [], [], 0.02)[0]:
+slowness, headers = float(sys.argv[1]), {"Host": sys.argv[2]} if sys.argv[2] else {}
+for url in itertools.cycle(sys.argv[3:]):
+    if select.select([sys.stdin], [], [], 0.02 * slowness)[0]:
         break
     start = time.monotonic()
     try:
-        answers += urllib.request.urlopen(url, timeout=5).status == 200
+        request = urllib.request.Request(url, None, headers)
+        answers += urllib.request.urlopen(request, timeout=5 * slowness).status == 200
     except OSError as error:
         failures.append(f"{time.strftime('%X')} {url}: {error}")
     longest = max(longest, time.monotonic() - start)
@@ -85,7 +89,7 @@ class Machine:
         self.name, self.address, self.tree = name, address, tree
         self.leader = 0
         self._command = [
-            "systemd-nspawn", "--quiet", "--boot", f"--directory={tree}",
+            *IN_NETWORK, "systemd-nspawn", "--quiet", "--boot", f"--directory={tree}",
             f"--machine=flotavm-{name}", f"--hostname={name}",
             "--register=no", "--keep-unit", "--console=pipe", f"--network-bridge={BRIDGE}", "--capability=all",
             "--system-call-filter=@keyring bpf mount", *(f"--bind-ro={here}:{there}" for here, there in binds.items()),
@@ -199,22 +203,21 @@ class Client:
     It serves the package repository, and answers tasks on port 80.
     """
 
-    namespace, address = "flotavm-client", f"{SUBNET}.1"
+    namespace, address = NAMESPACE, f"{SUBNET}.1"
     _enter = ("ip", "netns", "exec", namespace)
 
     @contextmanager
     def present(self, repository: Path) -> Iterator[Self]:
-        """Run the client for the duration of the block."""
+        """Run the network and the client for the duration of the block."""
         run("ip", "netns", "add", self.namespace)
         try:
             for line in (
-                f"link add flotavm1 master {BRIDGE} type veth peer eth0 netns {self.namespace}",
-                "link set flotavm1 up",
-                f"-n {self.namespace} addr add {self.address}/24 dev eth0",
-                f"-n {self.namespace} link set eth0 up",
-                f"-n {self.namespace} link set lo up",
+                # Without a MAC address of its own, a bridge changes it when machines come and go.
+                f"link add {BRIDGE} address 02:00:00:00:90:01 up type bridge",
+                f"addr add {self.address}/24 dev {BRIDGE}",
+                "link set lo up",
             ):
-                run("ip", *line.split())
+                run(*IN_NETWORK, "ip", *line.split())
             with ExitStack() as servers:
                 for command in (
                     ["busybox", "httpd", "-f", "-p", "80", "-h", "/bin"],
@@ -240,16 +243,19 @@ class Client:
         return not subprocess.run([*self._enter, "python3", "-c", ask], capture_output=True).returncode
 
     @contextmanager
-    def asking(self, transcript: Transcript, urls: Sequence[str]) -> Iterator[None]:
-        """Send requests one after the other during the block. Raises Wrong if one fails."""
-        command = [*self._enter, "python3", "-c", REQUESTS, *urls]
+    def asking(self, transcript: Transcript, urls: Sequence[str], host: str = "", slowness: int = 1) -> Iterator[None]:
+        """Send requests one after the other during the block. Raises Wrong if one fails.
+
+        `host` is their Host header. `slowness` multiplies the pause between them, and their timeout.
+        """
+        command = [*self._enter, "python3", "-c", REQUESTS, str(slowness), host, *urls]
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         ) as process:
             try:
                 yield
             finally:
-                said = process.communicate(timeout=30)[0]
+                said = process.communicate(timeout=30 * slowness)[0]
                 transcript.say("  requests meanwhile: " + said.strip().replace("\n", "\n  "))
         if " 0 failures" not in said or said.startswith("0 "):
             raise Wrong("requests failed")
@@ -265,11 +271,10 @@ class Machines:
         self.client = Client()
 
     def __enter__(self) -> Self:
-        need({"systemd-container": "/usr/bin/systemd-nspawn", "mmdebstrap": "/usr/bin/mmdebstrap"})
+        need({"mmdebstrap": "/usr/bin/mmdebstrap"})
         with ExitStack() as stack:
             stack.enter_context(_alone())
             self.where = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=CACHE)))
-            stack.enter_context(_bridge())
             if self._packages:
                 self.publish(*self._packages)
             stack.enter_context(self.client.present(self.where / "repository"))
@@ -287,6 +292,7 @@ class Machines:
 
     def boot(self, name: str, base: Path, binds: dict[Path, str] | None = None) -> Machine:
         """Boot a machine on an overlay over the root file system `base`, with `binds` mounted in it."""
+        need({"systemd-container": "/usr/bin/systemd-nspawn"})
         self._count += 1
         address = f"{SUBNET}.{10 + self._count}"
         tree = self._stack.enter_context(disk(name, address, base, self.where))
@@ -305,31 +311,41 @@ def _alone() -> Iterator[None]:
         except BlockingIOError:
             print("· waiting until another run's machines are off", flush=True)
             fcntl.flock(lock, fcntl.LOCK_EX)
-        if Path("/sys/class/net", BRIDGE).exists():
-            run("ip", "link", "del", BRIDGE)
         if Path("/run/netns", Client.namespace).exists():
             run("ip", "netns", "del", Client.namespace)
         yield
 
 
 @contextmanager
-def _bridge() -> Iterator[None]:
-    run("ip", "link", "add", BRIDGE, "type", "bridge")
+def tap(name: str) -> Iterator[str]:
+    """Add a port to the bridge. Yields the value of -netdev, with the id "lan", for a QEMU that runs IN_NETWORK."""
+    run(*IN_NETWORK, "ip", "tuntap", "add", name, "mode", "tap")
     try:
-        run("ip", "link", "set", BRIDGE, "up")
-        yield
+        run(*IN_NETWORK, "ip", "link", "set", name, "master", BRIDGE, "up")
+        yield f"tap,id=lan,ifname={name},script=no,downscript=no"
     finally:
-        run("ip", "link", "del", BRIDGE)
+        run(*IN_NETWORK, "ip", "link", "del", name)
+
+
+@contextmanager
+def overlay(base: Path, where: Path) -> Iterator[Path]:
+    """Mount a writable copy of `base` below `where`."""
+    upper, work, merged = (where / part for part in ("upper", "work", "merged"))
+    for folder in (upper, work, merged):
+        folder.mkdir(parents=True)
+    run("mount", "-t", "overlay", "overlay", "-o", f"lowerdir={base},upperdir={upper},workdir={work}", str(merged))
+    try:
+        yield merged
+    finally:
+        run("umount", "--recursive", str(merged))
 
 
 @contextmanager
 def disk(name: str, address: str, base: Path, where: Path) -> Iterator[Path]:
     """Mount a machine's root as an overlay over `base`, and create its separate state directories."""
-    upper, work, merged = (where / name / part for part in ("upper", "work", "merged"))
-    for folder in (upper, work, merged, *(where / name / state for state in STATES)):
-        folder.mkdir(parents=True)
-    run("mount", "-t", "overlay", "overlay", "-o", f"lowerdir={base},upperdir={upper},workdir={work}", str(merged))
-    try:
+    for state in STATES:
+        (where / name / state).mkdir(parents=True)
+    with overlay(base, where / name) as merged:
         (merged / "etc/hostname").write_text(f"{name}\n")
         # Add the hostname as Debian's installer does. Otherwise sudo would wait for DNS each time.
         with (merged / "etc/hosts").open("a") as hosts:
@@ -344,8 +360,6 @@ def disk(name: str, address: str, base: Path, where: Path) -> Iterator[Path]:
             # Use runc. crun raises a resource limit for cgroup v2 device rules, which root may not do here.
             (merged / "usr/bin/crun").unlink(missing_ok=True)
         yield merged
-    finally:
-        run("umount", "--recursive", str(merged))
 
 
 class Typing:

@@ -1,0 +1,128 @@
+"""The scenarios on machines as Debian's installer leaves them (stock_machines.py). Each raises Wrong."""
+
+import re
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import stock_checks as checks
+from adding import bare_laptop, expect, readme_commands
+from debian import LATEST, ROOT, Transcript, Wrong, need, package, released_package, run
+from machines import NODES, Machines, Typing
+from stock_checks import Swarm, fetch, until
+from stock_machines import StockMachine, booted, make_disks, stock_tree
+
+# A plausible hardening of the unit, after which the daemon cannot load an AppArmor profile. Labs have neither.
+BUG = {"etc/systemd/system/flota.service.d/bug.conf": "[Service]\nCapabilityBoundingSet=~CAP_MAC_ADMIN\n"}
+WRITE_IMAGE = "import sys, pathlib, flota.lab.busybox as b; b.write_archive(pathlib.Path(sys.argv[1]))"
+
+
+def stock(transcript: Transcript) -> None:
+    """The scenario of `make stock-test`."""
+    with swarm_of_two(transcript, "trixie") as swarm:
+        perform(swarm, checks.ALL)
+
+
+def seeded_bug(transcript: Transcript) -> None:
+    """Show that `stock` can fail."""
+    with swarm_of_two(transcript, "trixie", files=BUG) as swarm:
+        try:
+            perform(swarm, checks.ALL)
+        except Wrong as wrong:
+            expect(str(wrong), "AppArmor profile", "unconfined")
+            transcript.say(f"  caught: {wrong}")
+        else:
+            raise Wrong("the seeded bug was not caught")
+
+
+def debian_12(transcript: Transcript) -> None:
+    """The checks of `stock` on Debian 12, and apt at work."""
+    with swarm_of_two(transcript, "bookworm") as swarm:
+        perform(swarm, [*checks.ALL, checks.package_update])
+
+
+def upgrade(transcript: Transcript) -> None:
+    """Machines that ran the latest release keep their tasks, and get this release's protections."""
+    with swarm_of_two(transcript, "trixie", partial(released_package, LATEST)) as swarm:
+        perform(swarm, [checks.upgrade, checks.confinement, checks.limits, checks.route_changes, checks.node_memory])
+
+
+def readme(transcript: Transcript) -> None:
+    """A user types the README's commands on a laptop. The machines install the package themselves."""
+    tree, _ = prepare("trixie", lambda: None)
+    with Machines([]) as machines:
+        laptop, key = bare_laptop(machines)
+        ann = partial(Typing(transcript), laptop, user="ann")
+        make_disks(tree, None, {"root/.ssh/authorized_keys2": key}, machines.where)
+        with booted(("m1", "m2", "m3"), tree, machines.where) as nodes:
+            install, add, create = readme_commands(*(f"root@{node.address}" for node in nodes))
+            ann(install)
+            expect(ann(add), "the network between all 3 nodes works")
+            transcript.say("# No registry is in reach, so each machine gets a web server with the name nginx.")
+            run("tar", "-chf", f"{machines.where}/nginx.tar", "-C", "/", "bin/busybox")
+            command = 'CMD ["/bin/busybox", "httpd", "-f", "-h", "/etc"]'
+            for node in nodes:
+                node.flota(f"image import --change '{command}' {machines.where}/nginx.tar nginx")
+            ann(create)
+            for node in nodes:
+                until(f"{node.name} answers", partial(fetch, f"http://{node.address}:8080/hostname"))
+            if len(re.findall("Ready Active (Leader|Reachable)", ann(NODES))) != len(nodes):
+                raise Wrong("the commands were to make three managers")
+
+
+def prepare(suite: str, build: Callable[[], Path | None]) -> tuple[Path, Path | None]:
+    """Return a machine's files and the package that `build` makes, and install QEMU meanwhile."""
+    need({"mmdebstrap": "/usr/bin/mmdebstrap", "dpkg-dev": "/usr/bin/dpkg-scanpackages", "e2fsprogs": "/sbin/mke2fs"})
+    with ThreadPoolExecutor() as threads:
+        tree = threads.submit(stock_tree, suite)
+        need({"qemu-system-x86": "/usr/bin/qemu-system-x86_64", "curl": "/usr/bin/curl"})
+        file = build()
+        return tree.result(), file
+
+
+@contextmanager
+def swarm_of_two(
+    transcript: Transcript, suite: str, build: Callable[[], Path] = package, files: dict[str, str] | None = None
+) -> Iterator[Swarm]:
+    """Run a manager and a worker, with the service `web` on both, during the block."""
+    with Machines([]) as machines:
+        with step(transcript, f"The package installs on the disk of a machine with {suite}."):
+            tree, file = prepare(suite, build)
+            make_disks(tree, file, files or {}, machines.where)
+        start = time.monotonic()
+        with booted(("m1", "w1"), tree, machines.where) as (manager, worker):
+            transcript.say(f"# Two machines boot {manager.sh('uname -sr')}.\n  ({time.monotonic() - start:.0f} s)")
+            with step(transcript, "Their daemons start, and form a swarm."):
+                form(manager, worker, machines.where / "busybox.tar")
+            swarm = Swarm(transcript, machines.client, manager, worker)
+            perform(swarm, [checks.deployment])
+            yield swarm
+
+
+def form(manager: StockMachine, worker: StockMachine, image: Path) -> None:
+    run(f"{ROOT}/.venv/bin/python", "-c", WRITE_IMAGE, str(image))
+    for node in (manager, worker):
+        until(f"the daemon of {node.name} starts", partial(node.sh, "systemctl is-active flota"))
+        until(f"the daemon of {node.name} answers", partial(node.flota, "info"))
+    # An emulated node on a busy host misses the default heartbeats.
+    manager.flota("swarm init --dispatcher-heartbeat 30s")
+    worker.flota(f"swarm join --token {manager.flota('swarm join-token --quiet worker')} {manager.address}")
+    for node in (manager, worker):
+        until(f"{node.name} loads the image", partial(node.flota, f"image load --input {image}"))
+
+
+def perform(swarm: Swarm, steps: Sequence[Callable[[Swarm], None]]) -> None:
+    for check in steps:
+        with step(swarm.transcript, check.__doc__):
+            check(swarm)
+
+
+@contextmanager
+def step(transcript: Transcript, title: str) -> Iterator[None]:
+    transcript.say(f"# {title}")
+    start = time.monotonic()
+    yield
+    transcript.say(f"  ({time.monotonic() - start:.0f} s)")
