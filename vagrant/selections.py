@@ -47,15 +47,17 @@ class Solver:
         settings = (
             f"Dir::Etc::sourcelist={folder}/sources.list", "Dir::Etc::sourceparts=-", f"Dir::State={folder}",
             f"Dir::State::status={self._status}", f"Dir::Cache={folder}", "Dir::Cache::srcpkgcache=sources.bin",
-            "Acquire::GzipIndexes=false", "Acquire::Languages=none", "APT::Install-Recommends=true",
+            "Dir::Cache::pkgcache=all.bin", "Acquire::GzipIndexes=false",
+            "Acquire::Languages=none", "APT::Install-Recommends=true",
         )  # fmt: skip
         self._options = [f"--option={setting}" for setting in settings]
         run("apt-get", *self._options, "update", "--error-on=any")
 
     def added_by(self, *arguments: str) -> list[str]:
         """Return the packages that `apt-get install` would add. Raises Wrong if it would fail or remove one."""
-        plan = run("apt-get", *self._options, "install", "--simulate", "--no-remove", *arguments)
-        return re.findall(r"^Inst (\S+)", plan, re.MULTILINE)
+        # --simulate would also order the installation, which takes ten times as long.
+        plan = run("apt-get", *self._options, "install", "--print-uris", "--yes", "--no-remove", *arguments)
+        return re.findall(r"^'\S+' ([^_]+)_", plan, re.MULTILINE)
 
     def assume(self, selection: str) -> None:
         """Make a selection, with what it recommends, the only installed packages."""
