@@ -18,7 +18,7 @@ from debian import ROOT, Wrong, dependencies, minimal_tree, pool_hooks, run, wai
 from machines import IN_NETWORK, SUBNET, Client, overlay, tap
 
 # The timeout in seconds for any operation on an emulated machine, also on a busy host.
-LIMIT = 420
+LIMIT = 600
 # A machine's number ends its address. It is also the PCI slot of its network card, so one disk suits all machines.
 NUMBERS = {"m1": 21, "m2": 22, "m3": 23, "w1": 24}
 # What the installer adds to the packages of standard priority.
@@ -46,12 +46,25 @@ FILES = {
     "etc/network/interfaces.d/lan": "".join(INTERFACE.format(one, SUBNET, Client.address) for one in NUMBERS.values()),
     "etc/apt/sources.list": "deb [trusted=yes] file:/pool ./\n",
     "etc/systemd/system.conf.d/slow.conf": "[Manager]\nDefaultTimeoutStartSec=900\nDefaultDeviceTimeoutSec=900\n",
+    # With PAM, a login would start a second systemd.
+    "etc/ssh/sshd_config.d/plain.conf": "UsePAM no\n",
+    # Otherwise the first boot rebuilds caches that are up to date.
+    "etc/.updated": "",
+    "var/.updated": "",
 }
-# These would take the processor, or apt's lock, at a random time.
-MASKED = ("apt-daily.timer", "apt-daily-upgrade.timer", "man-db.timer", "cron.service", "e2scrub_reap.service")
-# Without address randomization, QEMU reuses its translation of a program at the program's next start.
+# These only cost time. Debian's timers are disabled too: they would take the processor or apt's lock at random.
+MASKED = (
+    "cron.service", "e2scrub_reap.service", "getty.target", "systemd-timesyncd.service", "systemd-binfmt.service",
+    "wtmpdb-update-boot.service", "systemd-tmpfiles-clean.timer", "sys-kernel-tracing.mount",
+    *(f"modprobe@{module}.service" for module in ("configfs", "drm", "efi_pstore", "fuse")),
+)  # fmt: skip
 COMMAND_LINE = (
-    "console=ttyS0 root=/dev/vda ro quiet mitigations=off no_timer_check norandmaps nokaslr cryptomgr.notests"
+    "console=ttyS0 root=/dev/vda ro quiet fsck.mode=skip systemd.ssh_auto=no "
+    # The host may suspend the emulation for seconds.
+    "no_timer_check tsc=reliable nowatchdog "
+    # Without address randomization, QEMU reuses its translation of a program at the program's next start.
+    "norandmaps nokaslr mitigations=off init_on_alloc=0 cryptomgr.notests "
+    "initcall_blacklist=tracer_init_tracefs,trace_eval_init,ftrace_check_for_weak_functions"
 )
 
 
@@ -76,6 +89,11 @@ def make_disks(tree: Path, package: Path | None, files: dict[str, str], where: P
             (root / name).write_text(text)
         for unit in MASKED:
             (root / "etc/systemd/system" / unit).symlink_to("/dev/null")
+        shutil.rmtree(root / "etc/systemd/system/timers.target.wants")
+        # Debian 13 has a hundred profiles for programs that are not installed, and would compile them while it boots.
+        for profile in (root / "etc/apparmor.d").iterdir():
+            if profile.is_file() and profile.name != "lsb_release":
+                profile.unlink()
         if package:
             _install(package, root)
         run("mke2fs", "-q", "-t", "ext4", "-E", "lazy_itable_init=0", "-d", str(root), f"{where}/root.raw", "4G")
@@ -126,7 +144,8 @@ class StockMachine:
                 "-device", f"virtio-net-pci,netdev=lan,romfile=,addr={number:x},mac=02:00:00:00:90:{number}",
                 "-object", f"filter-dump,id=dump,netdev=lan,file={self.packets}",
             ]  # fmt: skip
-            with subprocess.Popen(command, stdin=subprocess.DEVNULL) as process:
+            # Linux shares a busy host's processors among sessions.
+            with subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True) as process:
                 try:
                     yield
                 finally:
