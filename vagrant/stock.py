@@ -103,13 +103,19 @@ def swarm_of_two(
 
 
 def form(manager: StockMachine, worker: StockMachine, image: Path) -> None:
+    """Form a swarm. On a busy host, an emulated node can miss default heartbeats, and the deadline of `swarm init`."""
+
+    def enter(node: StockMachine, line: str) -> bool:
+        state = node.flota("info --format {{.Swarm.LocalNodeState}}")
+        return bool(node.flota(line)) if state == "inactive" else state == "active"
+
     run(f"{ROOT}/.venv/bin/python", "-c", WRITE_IMAGE, str(image))
     for node in (manager, worker):
-        until(f"the daemon of {node.name} starts", partial(node.sh, "systemctl is-active flota"))
-        until(f"the daemon of {node.name} answers", partial(node.flota, "info"))
-    # An emulated node on a busy host misses the default heartbeats.
-    manager.flota("swarm init --dispatcher-heartbeat 30s")
-    worker.flota(f"swarm join --token {manager.flota('swarm join-token --quiet worker')} {manager.address}")
+        # Blocks until the boot is complete, which is cheaper than polling.
+        node.sh("systemctl is-system-running --wait || true; systemctl is-active flota")
+    until("swarm init", partial(enter, manager, "swarm init --dispatcher-heartbeat 30s"))
+    token = manager.flota("swarm join-token --quiet worker")
+    until("swarm join", partial(enter, worker, f"swarm join --token {token} {manager.address}"))
     for node in (manager, worker):
         until(f"{node.name} loads the image", partial(node.flota, f"image load --input {image}"))
 

@@ -56,6 +56,7 @@ FILES = {
 MASKED = (
     "cron.service", "e2scrub_reap.service", "getty.target", "systemd-timesyncd.service", "systemd-binfmt.service",
     "wtmpdb-update-boot.service", "systemd-tmpfiles-clean.timer", "sys-kernel-tracing.mount",
+    "sys-kernel-debug.mount", "dev-hugepages.mount", "systemd-udev-load-credentials.service",
     *(f"modprobe@{module}.service" for module in ("configfs", "drm", "efi_pstore", "fuse")),
 )  # fmt: skip
 COMMAND_LINE = (
@@ -64,6 +65,7 @@ COMMAND_LINE = (
     "no_timer_check tsc=reliable nowatchdog "
     # Without address randomization, QEMU reuses its translation of a program at the program's next start.
     "norandmaps nokaslr mitigations=off init_on_alloc=0 cryptomgr.notests "
+    "lsm=yama,apparmor modprobe.blacklist=ata_piix,ata_generic,floppy,pcspkr,i2c_piix4,psmouse,serio_raw,evdev "
     "initcall_blacklist=tracer_init_tracefs,trace_eval_init,ftrace_check_for_weak_functions"
 )
 
