@@ -107,7 +107,9 @@ def form(manager: StockMachine, worker: StockMachine, image: Path) -> None:
 
     def enter(node: StockMachine, line: str) -> bool:
         state = node.flota("info --format {{.Swarm.LocalNodeState}}")
-        return bool(node.flota(line)) if state == "inactive" else state == "active"
+        if state == "inactive":
+            node.flota(line)
+        return state == "active"
 
     run(f"{ROOT}/.venv/bin/python", "-c", WRITE_IMAGE, str(image))
     for node in (manager, worker):

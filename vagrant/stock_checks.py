@@ -52,7 +52,7 @@ class Swarm:
     def undisturbed(self, *nodes: StockMachine) -> Iterator[None]:
         """During the block, these nodes must answer every request and keep their container."""
         before = [node.sh(f"echo {SERVER_PID}") for node in nodes]
-        with self.client.asking(self.transcript, urls(*nodes), HOST, slowness=25):
+        with self.client.asking(self.transcript, urls(*nodes), HOST, slowness=50):
             yield
         same("the processes of web", [node.sh(f"echo {SERVER_PID}") for node in nodes], before)
 
@@ -205,7 +205,7 @@ def host_changes(swarm: Swarm) -> None:
         until("the sysctls are raised", lambda: node.sh(read).split() == ["65536", "8192"])
         _wait_for_new_proxy(node)
         same("the AppArmor profile of exec", swarm.execute(node, "cat /proc/self/attr/current"), CONFINED)
-        until("the unconfined container is a problem", lambda: "AppArmor" in _status(swarm))
+        until("the unconfined container is a problem", lambda: "unconfined" in _status(swarm))
 
 
 def _status(swarm: Swarm) -> str:

@@ -72,9 +72,10 @@ COMMAND_LINE = (
 
 def stock_tree(suite: str) -> Path:
     """Return the cached files of a machine without flota."""
+    # Release 0.3.0 depends on busybox-static.
     options = (
         "--variant=standard", "--dpkgopt=force-unsafe-io", *(f"--dpkgopt=path-exclude={files}" for files in UNUSED),
-        f"--essential-hook={TARGETED}", *pool_hooks([*dependencies(), *REPLACEABLE]),
+        f"--essential-hook={TARGETED}", *pool_hooks([*dependencies(), *REPLACEABLE, "busybox-static"]),
     )  # fmt: skip
     return minimal_tree(f"stock-{suite}", PACKAGES, suite, options)
 
@@ -108,7 +109,7 @@ def _install(package: Path, root: Path) -> None:
     script = """
         mount -t proc proc /proc; mount -t tmpfs shm /dev/shm
         printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d
-        apt-get update -qq; apt-get install -qy --no-install-recommends --no-remove /flota.deb
+        apt-get update -qq; apt-get install -qy --no-install-recommends /flota.deb
         rm /flota.deb /usr/sbin/policy-rc.d
     """
     environment = ("env", "-i", "PATH=/usr/sbin:/usr/bin", "DEBIAN_FRONTEND=noninteractive")
@@ -184,7 +185,13 @@ class StockMachine:
         """Run this checkout's command line against the machine's daemon, and return its output. Raises Wrong."""
         environment = (f"PATH={os.defpath}", f"HOME={self._where}", f"FLOTA_HOST=unix://{self._socket}")
         command = ("timeout", str(limit), f"{ROOT}/.venv/bin/flota", *shlex.split(line))
-        return run(*IN_NETWORK, "env", "-i", *environment, *command).strip()
+        done = subprocess.run(
+            [*IN_NETWORK, "env", "-i", *environment, *command], input="", capture_output=True, text=True
+        )
+        if done.returncode:
+            raise Wrong(f"{self.name}: flota {line}: exit status {done.returncode}\n{done.stdout}{done.stderr}")
+        # Standard error may have hints about the swarm's problems.
+        return done.stdout.strip()
 
     def journal(self) -> str:
         """The last lines of the console and of the daemon's log, for debugging."""
