@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -158,6 +159,8 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
                 message = output.redacted(error.message.encode(errors="replace"))
                 if any(error.message.startswith(f"cannot read {path}: No such") for path in additions):
                     message += " (give its variables with `stack follow --env-secret`)"
+                elif "env_file" in error.key and re.match("cannot read .*: No such", error.message):
+                    message += " (commit it, encrypted with SOPS, or name .env here and use --env-secret)"
                 raise ComposeError(message, error.file, error.line, error.key) from None
             # Viewers and notifications get the message, which may quote a value.
             hidden = "the decrypted text is invalid here; `flota stack config` on a decrypted copy says why"

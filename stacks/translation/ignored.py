@@ -14,7 +14,7 @@ from flota.stacks.translation.gpus import is_gpu, overridden_gpus
 from flota.stacks.translation.scheduling import SPREAD_OVER_NODES
 from flota.v1.network_options import NONE
 
-_NAMES = "containers are named by the swarm; other services find them by the service's name"
+_NAMES = "the swarm names containers; if other services connect to this name, add it to networks.NAME.aliases"
 _MACHINE = "it applies only to standalone containers"
 _KERNEL = "tasks have no such setting"
 

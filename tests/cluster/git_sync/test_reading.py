@@ -93,6 +93,7 @@ def read(tmp_path: Path, monkeypatch):
         ({"compose.yml": WEB % "volumes: ['./a:/a']", "a/b": POINTER, "a/c": ""}, "a/b is in Git LFS"),
         ({"compose.yml": WEB % "" + "configs: {a: {file: a}}", "a": POINTER}, "a is in Git LFS"),
         ({"compose.yml": WEB % "env_file: .env"}, "--env-secret"),
+        ({"compose.yml": WEB % "env_file: .env.dev"}, "commit it, encrypted with SOPS"),
         ({"compose.yml": WEB % "secrets: [a]" + "secrets: {a: {environment: PATH}}"}, "PATH is not set"),
         ({"compose.yml": "\n" + WEB % "user: $WHO"}, "compose.yml:2: the variable WHO is not set"),
         ({"compose.yml": WEB % "env_file: a.env", "a.env": "\n\nA=$B"}, "a.env:3: the variable B is not set"),

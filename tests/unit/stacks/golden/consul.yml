@@ -62,6 +62,6 @@ volumes:
     labels:
       keep: "yes"
     name: consul-{{.Task.Slot}}
-# Warning: container_name (server) is ignored: containers are named by the swarm; other services find them by the service's name
+# Warning: container_name (server) is ignored: the swarm names containers; if other services connect to this name, add it to networks.NAME.aliases
 # Warning: deploy.placement.preferences: spread: node.id (server) is ignored: tasks are dealt evenly over nodes anyway
 # Warning: network_mode: host (agent) is ignored: use networks: (for the node's own an external one whose name is host)

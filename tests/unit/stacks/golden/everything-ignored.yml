@@ -76,7 +76,7 @@ x-anything:
 # Warning: build (one) is ignored: image: is run as it is; flota stack deploy --build builds it
 # Warning: cgroup (one) is ignored: tasks have no such setting
 # Warning: cgroup_parent (one) is ignored: tasks have no such setting
-# Warning: container_name (one) is ignored: containers are named by the swarm; other services find them by the service's name
+# Warning: container_name (one) is ignored: the swarm names containers; if other services connect to this name, add it to networks.NAME.aliases
 # Warning: cpu_count (one) is ignored: only Windows has it; use deploy.resources.limits.cpus
 # Warning: cpu_percent (one) is ignored: only Windows has it; use deploy.resources.limits.cpus
 # Warning: cpu_period (one) is ignored: use deploy.resources.limits.cpus
