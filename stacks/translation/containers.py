@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from flota.specs.rules.templates import escaped, is_foreign_template
 from flota.specs.services.hooks import HOOKS
 from flota.specs.syntax.devices import parse_device
 from flota.specs.syntax.mounts import parse_short_tmpfs
@@ -32,7 +33,7 @@ class Containers:
         container = ContainerSpec(
             image=service["image"],
             labels=labels(self._stack, service.get("labels")),
-            env=[f"{key}={value}" for key, value in service.get("environment", {}).items()],
+            env=[self._variable(name, key, value) for key, value in service.get("environment", {}).items()],
             hosts=[_host_line(text) for text in service.get("extra_hosts", ())],
         )
         container.capability_add.extend(dict.fromkeys(map(_capability, service.get("cap_add", ()))))
@@ -46,6 +47,13 @@ class Containers:
             getattr(container, kind).extend(map(_hook, service.get(kind, ())))
         return container
 
+    def _variable(self, service: str, key: str, value: str) -> str:
+        # Compose has no templates, so its files pass the templates of their programs unescaped.
+        if is_foreign_template(value):
+            self._warnings.append(f"service {service}: {key} is not a template of flota, so it is passed as written")
+            value = escaped(value)
+        return f"{key}={value}"
+
     def _set_mounts(self, container: ContainerSpec, name: str, service: Map, spot: Spot) -> None:
         volumes = service.get("volumes", [])
         for index, entry in enumerate(volumes):
@@ -53,6 +61,12 @@ class Containers:
             mount = mount_of(entry)
             if mount.type == Mount.TYPE_VOLUME and mount.source in self._tree.get("volumes", {}):
                 self._set_volume(mount, here)
+            elif mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only or "pre_start" in service):
+                # Compose keeps such a volume. With pre_start, it is the usual way to pass files to each task.
+                self._warnings.append(
+                    f"service {name}: each task gets a new anonymous volume at {mount.target}, so an update "
+                    "does not keep its data (give the volume a name)"
+                )
             container.mounts.append(mount)
         for text in service.get("tmpfs", ()):
             mount, ignored = parse_short_tmpfs(text)

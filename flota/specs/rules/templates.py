@@ -1,5 +1,6 @@
 """Checks templates in a spec: their syntax, fields and functions. Workers expand them, and know the values."""
 
+import re
 from collections.abc import Mapping
 
 from flota.specs.errors import Path, SpecError
@@ -13,6 +14,7 @@ FIELDS: Mapping[str, Mapping[str, object]] = {
 
 # Additional functions that workers provide in secrets, in configs, and in variables that use a secret.
 SECRET_FUNCTIONS = ("secret", "config", "env", "urlencode")
+_OWN_WORDS = re.compile(rf"\.({'|'.join(FIELDS)})\b|\{{\{{-?\s*({'|'.join(SECRET_FUNCTIONS)})\b", re.IGNORECASE)
 
 
 def check_template(path: str | Path, field: str, text: str, *, reads_secrets: bool = False) -> None:
@@ -33,3 +35,17 @@ def check_template(path: str | Path, field: str, text: str, *, reads_secrets: bo
         template.check_functions(SECRET_FUNCTIONS if reads_secrets else ())
     except TemplateError as error:
         raise SpecError.of(path, field, text, f"it is not a valid template: {error}") from None
+
+
+def is_foreign_template(text: str) -> bool:
+    """Whether the text is an invalid template that, unlike a mistyped one, names no object or function of flota."""
+    try:
+        check_template("", "", text, reads_secrets=True)
+    except SpecError:
+        return not _OWN_WORDS.search(text, text.index("{{"))
+    return False
+
+
+def escaped(text: str) -> str:
+    """Return a template that expands to the text."""
+    return text.replace("{{", '{{"{{"}}')

@@ -1,0 +1,25 @@
+"""Lines that mean something else to Compose than to Swarm."""
+
+import pytest
+
+from flota.templates import Template
+from tests.unit.stacks.helpers import refusal, stack
+
+WEB = "services: {web: {image: x, %s}}\nvolumes: {data: }"
+
+
+@pytest.mark.parametrize("value", ["a.node/{{ .Device }}/{{ .Kind }}", "(uid={{username}})", "a{{{b", "{{{{- x }}"])
+def test_a_programs_own_template_reaches_it_as_written(value: str) -> None:
+    made = stack(WEB % f"environment: {{A: '{value}'}}")
+    assert Template(made.services[0].task.container.env[0], literal=True).render({}) == f"A={value}"
+    assert made.warnings == ["service web: A is not a template of flota, so it is passed as written"]
+
+
+@pytest.mark.parametrize("value", ["{{.Task.Slo}}", "{{.task.slot}}", "{{.Node.ID", "{{secret db}}"])
+def test_a_mistyped_template_is_refused(value: str) -> None:
+    assert "not a valid template" in refusal(WEB % f"environment: {{A: '{value}'}}")
+
+
+def test_only_an_anonymous_volume_warns_that_its_data_is_not_kept() -> None:
+    (warning,) = stack(WEB % "volumes: [/sessions, 'data:/data']").warnings
+    assert "anonymous volume at /sessions" in warning

@@ -1,0 +1,16 @@
+"""The errors of bind mounts."""
+
+from pathlib import Path
+
+import pytest
+
+from flota.v1.types_pb2 import Mount
+from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.mount_config import bind
+
+
+@pytest.mark.parametrize(("name", "remedy"), [("data", "create it.*--ship-files"), ("docker.sock", "--docker-socket")])
+def test_a_missing_source_names_its_remedy(tmp_path: Path, name: str, remedy: str) -> None:
+    with pytest.raises(BadContainer, match=remedy):
+        bind(Mount(source=str(tmp_path / name), target="/a"))
+    assert not any(tmp_path.iterdir())
