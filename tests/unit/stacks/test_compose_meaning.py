@@ -15,7 +15,7 @@ def test_a_programs_own_template_reaches_it_as_written(value: str) -> None:
     assert made.warnings == ["service web: A is not a template of flota, so it is passed as written"]
 
 
-@pytest.mark.parametrize("value", ["{{.Task.Slo}}", "{{.task.slot}}", "{{.Node.ID", "{{secret db}}"])
+@pytest.mark.parametrize("value", ["{{.Task.Slo}}", "{{.task.slot}}", "{{.Node.ID", "{{secret db}}", '{{secert "a"}}'])
 def test_a_mistyped_template_is_refused(value: str) -> None:
     assert "not a valid template" in refusal(WEB % f"environment: {{A: '{value}'}}")
 
