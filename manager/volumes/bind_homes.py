@@ -13,9 +13,11 @@ from flota.manager.scheduler.demand import Binding
 from flota.manager.store import ReadTables
 from flota.specs.constraints import task_fits
 from flota.specs.node_names import node_name
+from flota.specs.ownership import STACK
+from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import expand
 from flota.specs.sort_keys import slot_order
-from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes
+from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes, placing_binds
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
 from flota.v1.platforms import platform_fits
 from flota.v1.task_states import is_release, is_replica, is_wanted
@@ -23,12 +25,28 @@ from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 
 
 def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
-    """The homes of the bind sources that only the task's slot writes to. They may not be stored yet."""
-    mounts = data_binds(task.spec.container.mounts)
+    """The homes of the bind sources that only the task's slot writes to, or would create. Some may not be stored."""
+    mounts = placing_binds(task.spec.container.mounts)
     if not mounts or (service := tables.services.get(task.service_id)) is None:
         return []
     paths = dict.fromkeys(expand(one.source, task, None) for one in mounts if is_only_writer(service.spec, one))
-    return [home for path in paths if (home := _home(path, task, service, tables)) is not None]
+    homes = {path: _home(path, task, service, tables) for path in paths}
+    for mount in mounts if has_one_replica(service.spec) else ():
+        if mount.bind_create_source and homes.get(path := expand(mount.source, task, None)) is None:
+            homes[path] = _home_in_stack(path, task, service, tables)
+    return [home for home in homes.values() if home is not None]
+
+
+def _home_in_stack(path: str, task: Task, service: Service, tables: ReadTables) -> BindHome | None:
+    """Where another service of the stack wrote to the path, such as this one under an earlier name.
+
+    An empty directory on a second node would pass for shared storage, and attract the writer in a drain.
+    """
+    if not (stack := service.spec.annotations.labels.get(STACK)):
+        return None
+    homes = (one for one in tables.bind_homes if one.path == path and one.service.startswith(f"{stack}_"))
+    allowed = (one for one in homes if (node := tables.nodes.get(one.node_id)) is None or _suits(task, node))
+    return max(allowed, key=lambda one: one.meta.version.index, default=None)
 
 
 def stored_home(service_name: str, path: str, tables: ReadTables) -> BindHome | None:

@@ -14,7 +14,7 @@ from flota.manager.store import Event, Store, Transaction
 from flota.manager.volumes import bind_homes, homes
 from flota.manager.volumes.moves.groups import is_wanted
 from flota.rpc.errors import FlotaError
-from flota.specs.volumes.writers import data_binds
+from flota.specs.volumes.writers import placing_binds
 from flota.v1 import features
 from flota.v1.objects_pb2 import BindHome, BindSearch, Cluster, Node, Service, Task
 
@@ -40,14 +40,14 @@ class BindTracker(KeyedController[str]):
         self._pending: dict[str, bool] = {}
 
     def _all_keys(self) -> list[str]:
-        return [task.id for task in self._store.tasks if data_binds(task.spec.container.mounts)]
+        return [task.id for task in self._store.tasks if placing_binds(task.spec.container.mounts)]
 
     def _keys_of(self, event: Event) -> list[str]:
         thing, old = event.object, event.old
         if isinstance(thing, Task):
-            return [thing.id] if data_binds(thing.spec.container.mounts) else []
+            return [thing.id] if placing_binds(thing.spec.container.mounts) else []
         if isinstance(thing, Service):
-            has_binds = data_binds(thing.spec.task.container.mounts)
+            has_binds = placing_binds(thing.spec.task.container.mounts)
             return [task.id for task in self._store.tasks.by("service", thing.id)] if has_binds else []
         if isinstance(thing, Cluster):
             return self._all_keys() if isinstance(old, Cluster) and old.feature_level != thing.feature_level else []

@@ -13,8 +13,8 @@ from flota.manager.volumes.planned_targets import pending_specs
 from flota.specs.constraints import service_fits, task_fits
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
-from flota.specs.services.replicas import max_replicas
-from flota.specs.volumes.writers import data_binds, is_global, is_only_writer, plain_volumes
+from flota.specs.services.replicas import has_one_replica, max_replicas
+from flota.specs.volumes.writers import is_global, is_only_writer, placing_binds, plain_volumes
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import is_terminal
@@ -67,11 +67,11 @@ def _storage(spec: ServiceSpec, tables: ReadTables) -> list[Mount]:
     """The mounts whose storage would be created empty on another node."""
     if is_global(spec):
         return []
-    binds = (one for one in data_binds(spec.task.container.mounts) if one.bind_create_source and "{{" not in one.source)
+    binds = placing_binds(spec.task.container.mounts) if has_one_replica(spec) else []
     volumes = plain_volumes(spec, next((cluster.spec for cluster in tables.clusters), None))
     return [
         *(one for one in volumes if not lineages.has_options(one.source, tables)),
-        *(one for one in binds if is_only_writer(spec, one)),
+        *(one for one in binds if one.bind_create_source and "{{" not in one.source),
     ]
 
 

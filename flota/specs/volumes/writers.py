@@ -43,14 +43,24 @@ def plain_volumes(spec: ServiceSpec, swarm: ClusterSpec | None) -> list[Mount]:
 
 def data_binds(spec_mounts: Iterable[Mount]) -> list[Mount]:
     """The bind mounts in which a task can leave data for its replacement."""
+    return [mount for mount in placing_binds(spec_mounts) if not mount.read_only]
+
+
+def placing_binds(spec_mounts: Iterable[Mount]) -> list[Mount]:
+    """The bind mounts that may limit a task's nodes: it writes data to them, or would create their source."""
     return [
         mount
         for mount in spec_mounts
         if mount.type == Mount.TYPE_BIND
-        and is_written_storage(mount)
+        and (mount.bind_create_source or not mount.read_only)
+        and _is_storage_path(mount.source)
         and mount.source not in _NODE_SETTINGS
         and _is_lasting(mount.source)
     ]
+
+
+def _is_storage_path(source: str) -> bool:
+    return not source.endswith(".sock") and not f"{source}/".startswith(_NOT_STORAGE)
 
 
 def _is_lasting(source: str) -> bool:
@@ -73,7 +83,7 @@ def is_written_storage(mount: Mount) -> bool:
     if mount.read_only:
         return False
     if mount.type == Mount.TYPE_BIND:
-        return not mount.source.endswith(".sock") and not f"{mount.source}/".startswith(_NOT_STORAGE)
+        return _is_storage_path(mount.source)
     return mount.type == Mount.TYPE_VOLUME and bool(mount.source) and mount.volume_driver.options.get("type") != "tmpfs"
 
 

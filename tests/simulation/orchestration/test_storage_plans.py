@@ -153,6 +153,39 @@ async def test_a_waiting_task_runs_when_its_bind_home_is_back(is_lost):
 
 
 @on_virtual_time
+async def test_a_renamed_service_finds_its_created_directory():
+    async with swarm() as world:
+        home = await database(world)
+        await deploy(world, postgres=f"volumes: [{CREATED}]")
+        assert nodes(world, "postgres") == [home]
+
+
+@pytest.mark.parametrize("is_later", [True, False])
+@on_virtual_time
+async def test_a_reader_does_not_create_the_directory_of_a_writer_on_another_node(is_later):
+    async with swarm() as world:
+        if is_later:
+            await database(world)
+        await deploy(world, backup=f"volumes: [{CREATED[:-1]}, read_only: true}}]", db=f"volumes: [{CREATED}]")
+        (home,) = nodes(world, "db")
+        assert nodes(world, "backup") == [home]
+        await world.set_availability(home, DRAIN)
+        await asyncio.sleep(200)
+        assert set(nodes(world, "backup", "db")) <= {home}
+        world.with_path = {target := max(set(world.agents) - {home})}
+        await asyncio.sleep(60)
+        assert nodes(world, "backup", "db") == [target, target]
+
+
+@on_virtual_time
+async def test_a_service_that_is_constrained_to_other_nodes_creates_its_own_directory():
+    async with swarm() as world:
+        home, db = await database(world), f"volumes: [{CREATED}]"
+        await deploy(world, db=db, second=f"{db}, deploy: {{placement: {{constraints: [node.id!={home}]}}}}")
+        assert len(set(nodes(world, "db", "second"))) == 2
+
+
+@on_virtual_time
 async def test_only_the_newest_homes_of_removed_services_are_kept(monkeypatch):
     monkeypatch.setattr(bind_tracker, "_MAX_UNUSED", 1)
     async with swarm() as world:
