@@ -12,6 +12,8 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_labels import DATA_FOLDER
 
+_DOTS = r"^(\.\.?/)+"
+
 
 class LeftData(NamedTuple):
     """A change of a mount. Without a remedy it is allowed: the user has prepared it, or there is no data."""
@@ -33,7 +35,7 @@ def left_data(
         (name, old)
         for name, spec in live.items()
         for old in spec.task.container.mounts
-        if old.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and old.source
+        if (old.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and old.source) or _is_shipped(stack, old)
         if _storage(old) not in map(_storage, after.get(name, ()))
     ]
     for owner, old in gone:
@@ -53,24 +55,52 @@ def _storage(mount: Mount) -> tuple[int, str, str]:
     return mount.type, mount.source, mount.volume_subpath
 
 
+def _is_shipped(stack: str, mount: Mount) -> bool:
+    return mount.type == Mount.TYPE_IMAGE and mount.source.startswith(f"{files_repository(stack)}:")
+
+
+def _folder(mount: Mount) -> str:
+    """The data folder as the project names it; empty for any other mount."""
+    top = mount.volume_labels.get(DATA_FOLDER, "")
+    return f"{top}/{mount.volume_subpath}" if top and mount.volume_subpath else top
+
+
 def _replaces(new: Mount, old: Mount) -> bool:
-    folder = re.sub(r"^(\.\.?/)+", "/", new.volume_labels.get(DATA_FOLDER, ""))
-    is_same_folder = bool(folder) and old.source.endswith(normpath(f"{folder}/{new.volume_subpath}"))
+    folder = _folder(new)
+    is_same_folder = bool(folder) and (folder == _folder(old) or old.source.endswith(re.sub(_DOTS, "/", folder)))
     return (is_same_folder or normpath(new.target) == normpath(old.target)) and _storage(new) != _storage(old)
 
 
+def _how_to_keep(stack: str, old: Mount) -> str:
+    if not _folder(old):
+        return f"write it in the file as {'an absolute path' if old.type == Mount.TYPE_BIND else 'a named volume'}"
+    subpath = f" with subpath {old.volume_subpath}" if old.volume_subpath else ""
+    return f"declare {old.source.removeprefix(f'{stack}_')} under volumes: and mount it{subpath} as a named volume"
+
+
 def _judge(stack: str, service: str, old: Mount, new: Mount, volumes: Collection[str]) -> LeftData | None:
-    is_bind = old.type == Mount.TYPE_BIND
-    change = f"{old.target} changes from {old.source if is_bind else f'the volume {old.source}'} to"
-    keep = f"to keep the former, write it in the file as {'an absolute path' if is_bind else 'a named volume'}"
+    if _is_shipped(stack, old):
+        if not _folder(new) or new.source in volumes:
+            return None
+        return LeftData(
+            f"{old.target} changes from the project's files to the empty volume {new.source}",
+            f"{_folder(new)} has no files, so check the path; for a data folder: flota volume create {new.source}",
+        )
+    change = f"{old.target} changes from {old.source if old.type == Mount.TYPE_BIND else f'the volume {old.source}'} to"
+    keep = f"to keep the former, {_how_to_keep(stack, old)}"
     drop = f"to give up its data: flota service rm {service}"
-    if DATA_FOLDER in new.volume_labels and new.source != old.source:
+    if _folder(old) and _folder(old) == _folder(new):
+        # The user has not changed this mount, so a volume that exists is no sign of consent. Its data may be older.
+        return LeftData(f"{change} the volume {new.source}, because of the file's other mounts", f"{keep}; {drop}")
+    if (_folder(new) or _folder(old)) and new.type == Mount.TYPE_VOLUME and new.source not in ("", old.source):
         if new.source in volumes:
             return LeftData(f"{change} the existing volume {new.source}")
+        if new.volume_driver.options or "{{" in new.source:
+            # The user cannot prepare such a volume by its name.
+            return LeftData(f"{change} the volume {new.source}")
         return LeftData(f"{change} the empty volume {new.source}", f"{how_to_fill(new.source)}; {keep}")
-    is_shipped = new.type == Mount.TYPE_IMAGE and new.source.startswith(f"{files_repository(stack)}:")
-    if is_shipped and new.image_writable and not old.read_only:
+    if _is_shipped(stack, new) and new.image_writable and not old.read_only:
         return LeftData(f"{change} a copy of the project's files", f"add :ro if it only reads; {keep}; {drop}")
-    if DATA_FOLDER in old.volume_labels and new.type == Mount.TYPE_BIND:
+    if _folder(old) and new.type == Mount.TYPE_BIND:
         return LeftData(f"{change} {new.source} of its node", f"deploy a relative path with --ship-files; {drop}")
     return None

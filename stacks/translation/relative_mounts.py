@@ -83,12 +83,30 @@ def translate_with_files(
                 f"service {bind.service}: each task gets its own copy of {bind.shown}, so writes to "
                 f"{bind.entry['target']} end with the task (add :ro, or keep data in a named volume)"
             )
+    warnings += _unseen_writes(binds, data)
     stack = translate(replace(project, tree=tree), name, building=building, preview=preview)
     # These come first, because a revision keeps a limited number of warnings.
     stack.warnings[:0] = warnings
     stack.shipments = list({one.image: one for one in shipments.values()}.values())
     stack.local_data = {scoped(name, key): data[path].shown for path, key in keys.items() if path in filled}
     return stack
+
+
+def _unseen_writes(binds: list[_Bind], data: dict[Path, _Bind]) -> Iterator[str]:
+    """Warn of each service that reads a copy where, on one machine, it would see what another service writes."""
+    shared = {(one.service, one.path) for one in binds if one.path in data}
+    writers = [one for one in binds if one.writes and not one.path.is_file()]
+    for bind in (one for one in binds if one.path not in data):
+        # A writable copy has a warning already, which covers the other copies.
+        others = (one for one in writers if one.service != bind.service and (one.path in data or not bind.writes))
+        for other in others:
+            if other.path.is_relative_to(bind.path) and (bind.service, other.path) not in shared:
+                remedy = "mount that folder too" if other.path in data else "use a named volume in both"
+                yield (
+                    f"service {bind.service}: {bind.entry['target']} is a copy, and lacks what {other.service} "
+                    f"writes to {other.shown} (to share it, {remedy})"
+                )
+                break
 
 
 def _binds(tree: Map, folder: str, origin: Origin) -> Iterator[_Bind]:

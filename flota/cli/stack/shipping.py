@@ -56,11 +56,15 @@ class LocalFolder:
 
 
 def _tracked(folder: Path) -> list[str]:
-    """The files that git tracks in a folder; none without git or a repository."""
+    """The files that git tracks in a folder; none without git or a repository. Raises ValueError."""
     try:
         listed = blocking_programs.run(["git", "-C", str(folder), "ls-files", "-z"], timeout=_TIMEOUT)
     except FileNotFoundError:
         return []
+    if listed.code and "safe.directory" in listed.errors:
+        raise ValueError(
+            f"git tells files from data, but refuses another user's repository: {listed.last_error.strip()}"
+        )
     return listed.output.split("\0")[:-1]
 
 

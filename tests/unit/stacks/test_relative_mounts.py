@@ -121,7 +121,7 @@ def test_a_data_folder_stays_its_volume() -> None:
     old = stack_with("./data/db:/a")
     assert remedies(old, old) == remedies(old, stack_with("data-db:/a", "volumes: {data-db: {}}")) == []
     assert "--ship-files" in remedies(old, stack_with("./data/db:/a", shipping=False))[0]
-    assert "volume create shop_data;" in remedies(old, stack_with("./data/db:/a, ./data:/all"))[0]
+    assert "volume create shop_dtaa-db;" in remedies(old, stack_with("./dtaa/db:/a"))[0]
     write("data/db/seed")
     assert "as a named volume" in remedies(old, stack_with("./data/db:/a"))[0]
 
@@ -131,3 +131,48 @@ def test_a_written_bind_mount_becomes_only_a_read_only_copy() -> None:
     old = stack_with("./a:/a", shipping=False)
     assert "add :ro" in remedies(old, stack_with("./a:/a"))[0]
     assert remedies(old, stack_with("./a:/a:ro")) == []
+
+
+def test_a_data_folder_does_not_switch_to_an_older_volume_when_a_mount_above_it_comes_or_goes() -> None:
+    alone, nested = stack_with("./data/db:/a"), stack_with("./data/db:/a, ./data:/all:ro")
+    both = ("shop_data", "shop_data-db")
+    assert "declare data-db under volumes:" in remedies(alone, nested, both)[0]
+    assert "declare data under volumes: and mount it with subpath db" in remedies(nested, alone, both)[0]
+    named = stack_with("{type: volume, source: data, target: /a, volume: {subpath: db}}", "volumes: {data: {}}")
+    assert remedies(nested, named, both) == []
+
+
+def test_a_data_folder_becomes_only_a_named_volume_that_exists() -> None:
+    old, new = stack_with("./data/db:/a"), stack_with("db:/a", "volumes: {db: {}}")
+    assert "declare data-db under volumes:" in "".join(remedies(old, new))
+    assert remedies(old, new, ("shop_db",)) == [""]
+
+
+@pytest.mark.parametrize("mode", ["ro", "rw"])
+def test_a_mistyped_path_does_not_replace_files_with_an_empty_volume(mode: str) -> None:
+    write("conf/site")
+    old, new = stack_with(f"./conf:/a:{mode}"), stack_with(f"./cnof:/a:{mode}")
+    assert "./cnof has no files" in "".join(remedies(old, new))
+    assert not any(remedies(old, new, ("shop_cnof",)))
+    write("conf/more")
+    assert remedies(old, stack_with(f"./conf:/a:{mode}")) == []
+
+
+@pytest.mark.parametrize(("more", "warns"), [("", True), (", ./data/db:/all/db:ro", False)])
+@pytest.mark.parametrize("files", [["data/conf"], ["data/conf", "data/db/seed"]])
+def test_a_copy_that_lacks_what_another_service_writes_is_warned_of(files: list[str], more: str, warns: bool) -> None:
+    write(*files)
+    stack = stack_with("./data/db:/a", f"  backup: {{image: busybox, volumes: [./data:/all:ro{more}]}}")
+    said = "service backup: /all is a copy, and lacks what db writes to ./data/db"
+    assert any(one.startswith(said) for one in stack.warnings) == (warns or "data/db/seed" in files)
+
+
+@pytest.mark.needs("git")
+def test_data_is_not_shipped_when_git_refuses_the_repository(monkeypatch: pytest.MonkeyPatch) -> None:
+    write("data/table", "conf/site")
+    subprocess.run(["sh", "-ec", "git init -q; git add conf"], check=True)
+    monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
+    monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
+    with pytest.raises(CommandFailed, match=r"cannot mount ./data: .*safe.directory"):
+        stack_with("./data:/data")
