@@ -213,6 +213,8 @@ def not_deployed(names: Sequence[str]) -> str:
 
 
 def with_hint(kind: str, name: str, reason: str) -> str:
-    """The reason for a refusal, with advice when the name of a network, secret or config is taken."""
+    """The reason for a refusal, with advice when a name is taken or a job would become a service."""
+    if reason.startswith(f"the mode of service {name} cannot be changed") and reason.endswith("_job"):
+        return f'{reason} (a one-shot service that nothing awaits needs restart: "no"; otherwise remove it first)'
     taken = kind != "service" and reason.startswith(f"{kind} name {name!r} is taken by ")
     return f"{reason} (external: true in the file uses it)" if taken else reason

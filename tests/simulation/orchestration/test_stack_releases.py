@@ -10,7 +10,7 @@ import pytest
 from flota.manager.controllers.stacks import members, release
 from flota.manager.operations import git_sync, services, sleep
 from flota.manager.operations.statuses import status_of
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.services.replicas import tasks_to_run
 from flota.specs.stack_releases import shown, state_name, summary
 from flota.stacks import plan
@@ -711,6 +711,8 @@ async def test_a_one_shot_service_does_not_run_again_for_new_credentials_or_with
     async with followed(1, Migrating) as world:
         await world.deploy(migrated("no restart", 1))
         await world.edit('task { container { registry_auth: "e30=" } }', "shop_migrate")
+        with pytest.raises(FlotaError, match='nothing awaits needs restart: "no"'):
+            await world.deploy(file(migrate=app(1), web=app(2)))
         await world.deploy(file(migrate=app(1, restart="no"), web=app(2)))
         assert (world.outcome, world.web, world.ended) == ("completed", ["2"], ["1"])
 
