@@ -14,6 +14,7 @@ from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volum
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
+from flota.v1.volume_labels import DATA_FOLDER
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 # The specs that replace stored ones, by service name. None stands for a service that is removed.
@@ -109,6 +110,21 @@ def separate_homes(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> I
         yield (
             f"volume {homes[0].name} is on {homes[0].hostname} and volume {apart.name} on {apart.hostname}, so its "
             f"task waits until you run: flota volume move {apart.name} {homes[0].hostname}"
+        )
+
+
+def separate_folders(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> Iterator[str]:
+    """Describe the new data folders that replicas share on one machine, but would not share here."""
+    mounts = [one for one in per_node_volumes(spec, changes, tables) if DATA_FOLDER in one.volume_labels]
+    new = {
+        one.volume_labels[DATA_FOLDER]
+        for one in mounts
+        if not one.read_only and not nodes_with_files(one.source, tables)
+    }
+    if new and sum(service_fits(spec, node) for node in tables.nodes) > 1:
+        yield (
+            f"replicas on different nodes do not share {', '.join(sorted(new))}: constrain the service to one node, "
+            "or use shared storage"
         )
 
 

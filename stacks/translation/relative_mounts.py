@@ -25,7 +25,10 @@ from flota.stacks.translation.stack import translate
 from flota.v1.volume_labels import DATA_FOLDER
 
 # A volume in place of such a file would give the program a directory.
-_FILE_NAME = re.compile(r".*\.(cfg|cnf|conf|crt|env|ini|json|key|pem|php|py|sh|sql|sqlite3?|toml|txt|xml|ya?ml)")
+_FILE_NAME = re.compile(
+    r"(Caddy|Core)file|[^.].*\.(db|log)"
+    r"|.*\.(cfg|cnf|conf|crt|env|htpasswd|ini|json|key|pem|php|properties|py|sh|sql|sqlite3?|toml|txt|xml|ya?ml)"
+)
 _MAX_KEY = 100
 
 
@@ -62,10 +65,10 @@ def translate_with_files(
         shown, place = data[path].shown, data[path].spot.place
         volumes = tree.setdefault("volumes", Map(place))
         volumes.put(key, map_of(place, labels=map_of(place, **{DATA_FOLDER: shown})), place)
-        warnings.append(
-            f"{shown} has no files of the project, so it is the volume {scoped(name, key)}: "
-            "data from a folder of that name is not copied into it"
-        )
+        effect = "data from a folder of that name is not copied into it"
+        if not any(one.writes and one.path.is_relative_to(path) for one in binds):
+            effect = "no service writes to it, so check the path, commit its files, or fill the volume"
+        warnings.append(f"{shown} has no files of the project, so it is the volume {scoped(name, key)}: {effect}")
     shipments: dict[Path, Shipment] = {}
     for bind in binds:
         if bind.path in data:

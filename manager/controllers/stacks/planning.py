@@ -171,9 +171,9 @@ async def make_plan(
         )
 
     made = await asyncio.to_thread(work)
-    warnings += await check_data_kept(store, made, state, is_rollback=rollback)
+    switched = await check_data_kept(store, made, state, is_rollback=rollback)
     empty_copies, others = await _storage_warnings(store, op, made, state)
-    storage = [*empty_copies, *others]
+    storage = [*empty_copies, *switched, *others]
     stack.warnings[:0] = storage
     has_run = leaves_jobs and given.revision in completed
     return Planned(stack, state, made, [*warnings, *storage], storage, empty_copies, has_run)
@@ -192,7 +192,11 @@ async def _storage_warnings(store: Store, op: Operation, made: Plan, state: Stac
         copies = forecast.empty_copies(spec, before.get(name), changes, store, op.measure_volumes)
         empty_copies += [f"service {name}: {one}" async for one in copies]
         if name in changes:
-            found = (*forecast.separate_homes(spec, changes, store), *forecast.missing_external(spec, store))
+            found = (
+                *forecast.separate_homes(spec, changes, store),
+                *forecast.separate_folders(spec, changes, store),
+                *forecast.missing_external(spec, store),
+            )
             others += [f"service {name}: {one}" for one in found]
         await asyncio.sleep(0)
     return empty_copies, others

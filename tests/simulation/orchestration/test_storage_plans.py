@@ -334,3 +334,25 @@ async def test_a_shared_network_mode_that_an_earlier_release_ignored_is_a_proble
         assert "bypasses vpn" in (await problems(world, "network-mode-ignored"))[0]
         await deploy(world, vpn="", app="")
         assert LABEL not in world.service("shop_app").spec.annotations.labels
+
+
+FOLDER = "a: {labels: {flota.stack.folder: ./a}}"
+
+
+@pytest.mark.parametrize(
+    ("service", "warns"),
+    [(web(2), True), (web(1), False), (web(2, more="placement: {constraints: [node.hostname==node1]}"), False)],
+)
+@on_virtual_time
+async def test_a_new_data_folder_that_replicas_would_not_share_is_warned_of(service, warns):
+    async with swarm() as world:
+        assert ("do not share ./a" in await deploy(world, volumes=FOLDER, web=service)) == warns
+
+
+@on_virtual_time
+async def test_a_commit_that_switches_a_mount_to_an_existing_volume_says_so():
+    async with swarm() as world:
+        await world.follow(file(web="volumes: [/srv/a:/a]"))
+        await report(world, *nodes(world, "web"))
+        await world.push(file(FOLDER, web=web(1)))
+        assert "service shop_web: /a changes from /srv/a to the existing volume shop_a" in world.status.warnings

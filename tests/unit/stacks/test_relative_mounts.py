@@ -54,10 +54,18 @@ def test_the_content_of_a_path_decides_its_mount(files: list[str], volume: str, 
     assert mounts(volume.replace("HERE", os.getcwd()))[0].type == kind
 
 
-@pytest.mark.parametrize("volume", ["./app.conf:/a", "{source: ./a, target: /a, bind: {create_host_path: false}}"])
+@pytest.mark.parametrize(
+    "volume",
+    ["./app.conf:/a", "./app.db:/a", "./Caddyfile:/a", "{source: ./a, target: /a, bind: {create_host_path: false}}"],
+)
 def test_a_missing_file_is_refused_with_its_line(volume: str) -> None:
     with pytest.raises(CommandFailed, match=r"compose.yml:2: .*volumes\[0\].*no such file"):
         stack_with(volume)
+
+
+def test_a_data_folder_without_a_writer_is_warned_of() -> None:
+    assert "no service writes to it" in stack_with("./certs:/a:ro").warnings[0]
+    assert "no service writes to it" not in stack_with("./.db:/a:ro, ./.db/b:/b").warnings[0]
 
 
 def test_only_writable_files_warn_and_need_a_new_node() -> None:
