@@ -63,6 +63,14 @@ def _indented(status: FollowStatus) -> list[str]:
 async def until_polled(session: Session, asked: FollowedStack, say: Callable[[str], None]) -> None:
     """Wait for the requested poll and any deploy that it starts. Raises NotConverged, Missing, Unavailable."""
     said = awaited = ""
+    warned: set[str] = set()
+
+    def warn_of(status: FollowStatus) -> None:
+        for warning in status.warnings:
+            if warning not in warned:
+                warned.add(warning)
+                session.warn(warning)
+
     while True:
         try:
             stack = (await until_answered(session, lambda: followed(session))).get(asked.name)
@@ -82,6 +90,8 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
         if status.run.id and status.run.id != said:
             said = status.run.id
             say(f"Deploying commit {short(status.run.commit)}" if status.run.commit else "Rolling back")
+        if status.run.commit:
+            warn_of(status)
         if state == "held" and status.answered >= asked.status.asked:
             raise NotConverged(f"stack {asked.name} is held: {problem}\nRun: flota stack promote|abort {asked.name}")
         if status.suspended and not status.run.id:
@@ -89,8 +99,7 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
         if status.answered >= max(status.asked, asked.status.asked) and not status.run.id:
             if state in ("error", "failed"):
                 raise NotConverged("\n".join([f"stack {asked.name}: {problem}", *_indented(status)]))
-            for warning in status.warnings:
-                session.warn(warning)
+            warn_of(status)
             exception = f", but {problem}" if problem else ""
             return say(f"Stack {asked.name} runs commit {short(status.commit)}{exception}")
         await asyncio.sleep(_POLL_INTERVAL)
