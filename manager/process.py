@@ -174,6 +174,7 @@ class Manager:
         self._restore_tests = RestoreTests(self._backups, self._dispatcher.registry_auth)
         self._transfers = CalledTransferNodes(self._node_calls, self._dispatcher.registry_auth)
         self._operations.measure_volumes = self._transfers.measure
+        self._operations.check_task = self._transfers.check_task
         self._moves = Moves(self.store, clock, self._transfers, rng)
         state, run = Path(config.raft_directory).parent, Path(config.socket).parent
         self._builders = Builders(self.store, self._node_calls, self._dispatcher.image_holders, config.node_id)

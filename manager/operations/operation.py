@@ -18,6 +18,7 @@ from flota.manager.operations.rules import check_image
 from flota.manager.operations.signatures import Proofs, Unproven, Wanted, prove
 from flota.manager.store import Conflict, NameTaken, Store, Transaction, TransactionTooLarge
 from flota.manager.store.transaction import Write
+from flota.manager.volumes.bind_sources import CheckTask
 from flota.manager.volumes.forecast import Measure
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, FlotaError, InvalidArgument, OutOfSequence, TurnedAway, Unsupported
@@ -47,6 +48,7 @@ class Operations:
     # Whether Raft writes to its reserved space; see full_disk.py.
     is_disk_full: Callable[[], bool] = lambda: False
     measure_volumes: Measure | None = None
+    check_task: CheckTask | None = None
     claims: Claims = field(default_factory=Claims)
     # See `Operation.serialize`. Only the leader writes, so a lock in memory is enough.
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -73,6 +75,7 @@ class Operation:
         self._shared, self._store, self._caller = shared, shared.store, caller
         self.claim, self.claims, self.rng = claim, shared.claims, shared.rng
         self.manager_addresses, self.measure_volumes = shared.manager_addresses, shared.measure_volumes
+        self.check_task = shared.check_task
         self.proofs: Proofs = {}
         # Images whose optional proof failed.
         self.unproven: set[Wanted] = set()

@@ -5,21 +5,19 @@ A task that cannot run on its home gets only a node in Task.bind_search (volumes
 
 import asyncio
 import copy
-from collections.abc import Awaitable, Callable
 from functools import partial
 
 from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store, Transaction
 from flota.manager.volumes import bind_homes, homes
+from flota.manager.volumes.bind_sources import CheckTask
 from flota.manager.volumes.moves.groups import is_wanted
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.writers import placing_binds
 from flota.v1 import features
 from flota.v1.objects_pb2 import BindHome, BindSearch, Cluster, Node, Service, Task
 
-# Raises FlotaError if the node lacks a path that the task needs.
-CheckTask = Callable[[Node, Task], Awaitable[None]]
 # Seconds for a node's answer, and between two searches for each batch of nodes.
 _TIMEOUT, _INTERVAL = 5.0, 5.0
 _NODES_AT_ONCE = 32

@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
+from flota.specs.volumes.missing_source import remedy
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime import mounts
 from flota.worker.runtime.bundle import HostMount
@@ -48,13 +49,8 @@ def bind(mount: Mount) -> HostMount:
         except OSError as error:
             raise BadContainer(f"invalid mount source {mount.source!r} (bind): {error.strerror}") from None
     if not source.exists():
-        remedy = (
-            "create it or use a named volume; for a relative path in a Compose file: flota stack deploy --ship-files"
-        )
-        if source.name == "docker.sock":
-            remedy = f"flota serves Docker's API there with: flota daemon --docker-socket {source}"
         raise BadContainer(
-            f"invalid mount source {mount.source!r} (bind): there is no such path on this node ({remedy})"
+            f"invalid mount source {mount.source!r} (bind): there is no such path on this node ({remedy(mount.source)})"
         )
     propagation = _PROPAGATIONS[mount.bind_propagation]
     if propagation.endswith("shared") and not mounts.shared(source.resolve()):

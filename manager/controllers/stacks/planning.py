@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
-from flota.manager.access.permissions import may_read_secret
+from flota.manager.access.permissions import is_admin, may_read_secret
 from flota.manager.controllers.stacks import network_modes
 from flota.manager.controllers.stacks.data_guard import check_data_kept
 from flota.manager.controllers.stacks.history import revisions
@@ -17,7 +17,7 @@ from flota.manager.operations import Operation
 from flota.manager.operations.rules import check_network, check_service
 from flota.manager.store import Reader, Store, Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
-from flota.manager.volumes import forecast
+from flota.manager.volumes import bind_sources, forecast
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.errors import BadValue
@@ -199,6 +199,9 @@ async def _storage_warnings(store: Store, op: Operation, made: Plan, state: Stac
             )
             others += [f"service {name}: {one}" for one in found]
         await asyncio.sleep(0)
+    # Other users may not add a bind mount, and must not learn which paths a node has.
+    if op.check_task is not None and is_admin(op.caller_in(store.trial())):
+        others += await bind_sources.missing(changes, before, store, op.check_task)
     return empty_copies, others
 
 

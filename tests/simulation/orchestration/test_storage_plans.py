@@ -8,7 +8,9 @@ from unittest.mock import patch
 import pytest
 
 from flota.manager import leader_loops
+from flota.manager.access.owners import caller_of
 from flota.manager.controllers.stacks import release
+from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.recovery.state import prepare_state
 from flota.manager.volumes import bind_tracker
 from flota.rpc.errors import FailedPrecondition
@@ -17,9 +19,11 @@ from flota.v1.recovery_pb2 import Recovery
 from flota.v1.stack_pb2 import DeployInput, StackEvent
 from flota.v1.store_pb2 import Object, StoreSnapshot
 from flota.v1.types_pb2 import NodeAvailability
+from flota.v1.users_pb2 import Owner, User, UserRole
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 from tests.simulation.orchestration.followed import followed
 from tests.simulation.orchestration.homes import DRAIN, set_swarm
+from tests.simulation.orchestration.scheduled import change_cluster
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.problems.support import found
 
@@ -37,7 +41,7 @@ async def swarm(level=6):
 
     with patch.object(leader_loops, "BindTracker", lambda *given: bind_tracker.BindTracker(*given[:2], check)):
         async with followed(nodes=3) as world:
-            world.with_path = set()
+            world.with_path, world.check_task = set(), check
             await set_swarm(world, level=level)
             yield world
 
@@ -299,6 +303,32 @@ async def test_a_missing_external_volume_is_a_warning_of_the_commit(exists):
         await world.follow(file("a: {external: true, name: old}, b: {}", db="volumes: [a:/a, b:/b]"))
         assert world.state == ("synced", "c1")
         assert ["external volume old" in one for one in world.status.warnings] == [True] * (not exists)
+
+
+@on_virtual_time
+async def test_a_deploy_warns_of_the_nodes_that_lack_a_new_bind_source():
+    async with swarm() as world:
+        world.operations.check_task = world.check_task
+        without, *world.with_path = sorted(world.agents)
+        mount = "volumes: [/srv/db:/db]"
+        pinned = f"{mount}, deploy: {{placement: {{constraints: ['node.id!={without}']}}}}"
+        [warning] = (await deploy(world, db=mount, pinned=pinned, created=f"volumes: [{CREATED}]")).splitlines()
+        assert (
+            f"shop_db: its tasks cannot start on {hostname(world, without)}, where the bind source /srv/db " in warning
+        )
+        assert not await deploy(world, db=f"{mount}, environment: [A=1]")
+
+
+@on_virtual_time
+async def test_only_an_admins_plan_asks_nodes_for_a_path():
+    async with swarm() as world:
+        world.operations.check_task = world.check_task
+        given = DeployInput(spec=world.servers.stack_of(file(db="volumes: [/srv/db:/db]")))
+        ben = User(name="ben", role=UserRole.USER_ROLE_OPERATOR, serial="1")
+        await change_cluster(world, lambda cluster: cluster.users["ben"].CopyFrom(ben))
+        for user, count in (("", 1), ("ben", 0)):
+            with world.operations.begin(caller_of(Owner(user=user, serial="1"))) as op:
+                assert len((await make_plan(world.store, op, "shop", given)).warnings) == count
 
 
 @on_virtual_time
