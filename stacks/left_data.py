@@ -100,7 +100,9 @@ def _judge(stack: str, service: str, old: Mount, new: Mount, volumes: Collection
             return LeftData(f"{change} the volume {new.source}")
         return LeftData(f"{change} the empty volume {new.source}", f"{how_to_fill(new.source)}; {keep}")
     if _is_shipped(stack, new) and new.image_writable and not old.read_only:
-        return LeftData(f"{change} a copy of the project's files", f"add :ro if it only reads; {keep}; {drop}")
+        if folder := _folder(old):
+            keep = f"to keep the volume, remove the project's files from {folder}, or {_how_to_keep(stack, old)}"
+        return LeftData(f"{change} a copy of the project's files", f"{keep}; add :ro if it only reads; {drop}")
     if _folder(old) and new.type == Mount.TYPE_BIND:
         return LeftData(f"{change} {new.source} of its node", f"deploy a relative path with --ship-files; {drop}")
     return None

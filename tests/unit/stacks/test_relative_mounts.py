@@ -131,7 +131,7 @@ def test_a_data_folder_stays_its_volume() -> None:
     assert "--ship-files" in remedies(old, stack_with("./data/db:/a", shipping=False))[0]
     assert "volume create shop_dtaa-db;" in remedies(old, stack_with("./dtaa/db:/a"))[0]
     write("data/db/seed")
-    assert "as a named volume" in remedies(old, stack_with("./data/db:/a"))[0]
+    assert "files from ./data/db, or declare data-db under volumes:" in remedies(old, stack_with("./data/db:/a"))[0]
 
 
 def test_a_written_bind_mount_becomes_only_a_read_only_copy() -> None:
