@@ -512,7 +512,9 @@ class Controller:
             )
             if state == STARTING and self.prepared is not None and self.prepared.healthcheck.start_period.seconds:
                 status.container.health_start_period.CopyFrom(self.prepared.healthcheck.start_period)
-            status.container.hidden_volumes.extend(self.prepared.hidden_volumes if self.prepared is not None else ())
+            if self.prepared is not None:
+                status.container.hidden_volumes.extend(self.prepared.hidden_volumes)
+                status.container.unmounted_volumes.extend(self.prepared.unmounted_volumes)
             status.container.listening_ports[:] = self._readiness.listening.ports
             self._restarts.describe(status)
             self._keep_start_times(known, status)

@@ -19,7 +19,7 @@ from flota.worker.tasks.health import Check, merged
 from flota.worker.tasks.hooks import STEP_LOG_SIZE, STEP_SUFFIX, step_task
 from flota.worker.tasks.log_driver import log_of
 from flota.worker.tasks.template import expanded, render_payload, with_secrets
-from flota.worker.volumes.hidden_mounts import hidden_volumes
+from flota.worker.volumes.hidden_mounts import hidden_volumes, unmounted_volumes
 
 
 async def prepare(task: Task, parts: TaskDependencies, volume_data: Mapping[int, Path] | None = None) -> PreparedTask:
@@ -66,6 +66,7 @@ async def prepare_with_steps(
     prepared = decide(task, image.id, image.config)
     prepared.image_warning = "; ".join(filter(None, warnings))
     prepared.hidden_volumes.extend(hidden_volumes(container.mounts, image.config.volumes))
+    prepared.unmounted_volumes.extend(unmounted_volumes(container.mounts, image.config.volumes))
     if task.HasField("one_off") and not container.command:
         prepared.image_entrypoint.extend(image.config.entrypoint)
     prepared.mounted_image_ids.extend(one.id for one in (*mounted.values(), *of_steps.values()))

@@ -1,4 +1,4 @@
-"""Finds the mounts of a task that the image's own VOLUME partly hides. Pure."""
+"""Finds the VOLUMEs of a task's image that hide a part of a mount, or that have no mount. Pure."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import PurePosixPath
@@ -16,6 +16,17 @@ def hidden_volumes(mounts: Sequence[Mount], image_volumes: Iterable[str]) -> Ite
             continue
         if mount.type in (Mount.TYPE_VOLUME, Mount.TYPE_BIND) and mount.source and not mount.read_only:
             yield HiddenVolume(target=mount.target, image_path=str(path))
+
+
+def unmounted_volumes(mounts: Sequence[Mount], image_volumes: Iterable[str]) -> list[str]:
+    """Return the image's VOLUMEs that have no mount, except those that `hidden_volumes` yields.
+
+    A volume below the path counts as its mount, because the user has then chosen which part to keep.
+    """
+    covered = {_path(mount.target) for mount in mounts}
+    covered.update(*(_path(mount.target).parents for mount in mounts if mount.type == Mount.TYPE_VOLUME))
+    paths = {str(path) for path in map(_path, image_volumes) if path not in covered}
+    return sorted(paths - {one.image_path for one in hidden_volumes(mounts, paths)})
 
 
 def _path(text: str) -> PurePosixPath:

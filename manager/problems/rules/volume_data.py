@@ -7,8 +7,10 @@ from flota.manager.volumes import bind_homes, forecast, homes, lineages
 from flota.manager.volumes.lost_volumes import Cause
 from flota.manager.volumes.moves.groups import is_wanted
 from flota.specs.node_names import node_name
+from flota.specs.services.replicas import has_one_replica
+from flota.specs.services.service_tasks import is_job
 from flota.v1.objects_pb2 import Node, Service
-from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+from flota.v1.types_pb2 import ContainerStatus, NodeAvailability, NodeState, TaskState
 
 LOST = Code(
     "volume-lost",
@@ -50,6 +52,15 @@ HIDDEN = Code(
     "mount. What the task writes there is not backed up or copied, and a replacement task starts without it.",
     remedy="Save those files while the task runs, and then mount a volume at the image's path. If those "
     "files are disposable, acknowledge the problem.",
+)
+ANONYMOUS = Code(
+    "volume-anonymous",
+    "copies",
+    ADVICE,
+    meaning="The image of a service with one replica declares a `VOLUME` that the service does not mount. Docker "
+    "Compose keeps such data. Here each new task starts without it, as after an update, a crash or a drain.",
+    remedy="Save the files while the task runs, and then mount a named volume at that path. If they are disposable, "
+    "acknowledge the problem.",
 )
 SPLIT = Code(
     "volume-split",
@@ -153,14 +164,28 @@ def hidden_volumes(view: View, service: Service) -> Findings:
     if not service.spec.task.container.mounts:
         return
     name = service.spec.annotations.name
-    tasks = view.store.tasks.by("service", service.id)
-    running = (task for task in tasks if task.status.state == TaskState.TASK_STATE_RUNNING and is_wanted(task))
-    hidden = {one.image_path: one.target for task in running for one in task.status.container.hidden_volumes}
+    hidden = {one.image_path: one.target for status in _running(view, service) for one in status.hidden_volumes}
     for path, target in sorted(hidden.items()):
         text = (
             f"the image of service {name} has a VOLUME at {path}: what is written there bypasses the mount at {target}"
         )
-        fix = (
-            f"save those files; then: flota service update --mount-add source=VOLUME,target={shlex.quote(path)} {name}"
-        )
-        yield HIDDEN.problem(service, text, fix, part=path)
+        yield HIDDEN.problem(service, text, _how_to_mount(name, path), part=path)
+
+
+@each_service
+def anonymous_volumes(view: View, service: Service) -> Findings:
+    if is_job(service) or not has_one_replica(service.spec):
+        return
+    name = service.spec.annotations.name
+    for path in sorted({path for status in _running(view, service) for path in status.unmounted_volumes}):
+        text = f"the image of service {name} has a VOLUME at {path}: an update, a crash or a drain loses its files"
+        yield ANONYMOUS.problem(service, text, _how_to_mount(name, path), part=path)
+
+
+def _running(view: View, service: Service) -> list[ContainerStatus]:
+    tasks = filter(is_wanted, view.store.tasks.by("service", service.id))
+    return [task.status.container for task in tasks if task.status.state == TaskState.TASK_STATE_RUNNING]
+
+
+def _how_to_mount(name: str, path: str) -> str:
+    return f"save those files; then: flota service update --mount-add source=VOLUME,target={shlex.quote(path)} {name}"

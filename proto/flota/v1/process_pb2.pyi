@@ -410,6 +410,7 @@ class PreparedTask(_message.Message):
     IMAGE_WARNING_FIELD_NUMBER: _builtins.int
     HIDDEN_VOLUMES_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
+    UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
     image_id: _builtins.str
     """sha256:… of the image's configuration."""
     stop_signal: _builtins.str
@@ -434,6 +435,8 @@ class PreparedTask(_message.Message):
     def image_entrypoint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """See ContainerStatus."""
 
+    @_builtins.property
+    def unmounted_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -445,10 +448,11 @@ class PreparedTask(_message.Message):
         image_warning: _builtins.str = ...,
         hidden_volumes: _abc.Iterable[_types_pb2.HiddenVolume] | None = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
+        unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "image_warning", b"image_warning", "mounted_image_ids", b"mounted_image_ids", "ports", b"ports", "stop_signal", b"stop_signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "image_warning", b"image_warning", "mounted_image_ids", b"mounted_image_ids", "ports", b"ports", "stop_signal", b"stop_signal", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2068,6 +2068,7 @@ class ContainerStatus(_message.Message):
     HIDDEN_VOLUMES_FIELD_NUMBER: _builtins.int
     LISTENING_PORTS_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
+    UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
@@ -2109,6 +2110,10 @@ class ContainerStatus(_message.Message):
     def image_entrypoint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For a one-off task: the image's entrypoint, unless the spec replaces it. Workers before 0.4.0 report none."""
 
+    @_builtins.property
+    def unmounted_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The paths of the image's VOLUMEs that no mount keeps, except hidden_volumes. Workers before 0.4.0 report none."""
+
     def __init__(
         self,
         *,
@@ -2127,10 +2132,11 @@ class ContainerStatus(_message.Message):
         hidden_volumes: _abc.Iterable[Global___HiddenVolume] | None = ...,
         listening_ports: _abc.Iterable[_builtins.int] | None = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
+        unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listening_ports", b"listening_ports", "local_restarts", b"local_restarts", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "started_at", b"started_at", "unhealthy", b"unhealthy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listening_ports", b"listening_ports", "local_restarts", b"local_restarts", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

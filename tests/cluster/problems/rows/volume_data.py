@@ -61,6 +61,16 @@ def mount_above_the_images_volume(scene):
     scene.run_fix((yield), VOLUME="uncovered")
 
 
+@row("volume-anonymous", "services", "forgetful", "has a VOLUME at /data: an update, a crash or a drain loses")
+def no_mount_for_the_images_volume(scene):
+    (context := scene.folder / "forgetful").mkdir()
+    (context / "Dockerfile").write_text("FROM busybox\nVOLUME /data\n")
+    scene.flota("image", "build", "--network", "none", "-t", "forgetful", str(context))
+    flags = ("--name", "forgetful", *ON_M1, "--stop-grace-period", "0s")
+    scene.flota("service", "create", "-d", *flags, "forgetful", "sleep", "1d")
+    scene.run_fix((yield), VOLUME="remembered")
+
+
 @row("volume-split", "services", "gallery", "on w1 do not see the data of volume gallery on m1")
 def second_replica_on_another_node(scene):
     scene.service("gallery", *ON_M1, "--mount", "source=gallery,target=/data", script="touch /data/a; exec sleep 1d")

@@ -31,7 +31,7 @@ NOT_INDEXED = {
     """,
     "a value, not a reference": """
         ContainerSpec.user Hook.user HttpRoute.users SignOnConfig.client_secret NodeDescription.network_devices
-        ContainerStatus.image_entrypoint
+        ContainerStatus.image_entrypoint ContainerStatus.unmounted_volumes
     """,
 }
 EXEMPT = {f"flota.v1.{name}" for names in NOT_INDEXED.values() for name in names.split()}

@@ -12,7 +12,7 @@ from flota.v1.types_pb2 import Driver
 from flota.worker.runtime.container import BadContainer
 from flota.worker.volumes import storage_markers, store
 from flota.worker.volumes.calls import all_described
-from flota.worker.volumes.hidden_mounts import hidden_volumes
+from flota.worker.volumes.hidden_mounts import hidden_volumes, unmounted_volumes
 from flota.worker.volumes.store import Volumes
 
 MOUNT = parse_mount("source=data,target=/data,volume-nocopy")
@@ -140,3 +140,18 @@ async def test_a_removal_is_reported_after_a_restart(volumes, tmp_path):
 def test_a_volume_of_the_image_hides_the_mount_above_it(mounts, hidden):
     found = hidden_volumes([parse_mount(text) for text in mounts], ["/var/lib/db/data"])
     assert [one.target.rstrip("/") for one in found] == [path.rstrip("/") for path in hidden]
+
+
+@pytest.mark.parametrize(
+    ("mount", "unmounted"),
+    [
+        ("source=db,target=/other", ["/srv/db"]),
+        ("type=image,source=files,target=/srv", ["/srv/db"]),
+        ("type=bind,source=/db.conf,target=/srv/db/db.conf", ["/srv/db"]),
+        ("type=tmpfs,target=/srv/db", []),
+        ("source=db,target=/srv/db/data", []),
+        ("source=db,target=/srv", []),
+    ],
+)
+def test_a_volume_of_the_image_without_a_mount_is_reported(mount, unmounted):
+    assert unmounted_volumes([parse_mount(mount)], ["/srv/db/"]) == unmounted
