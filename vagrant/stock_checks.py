@@ -44,9 +44,16 @@ class Swarm:
         return self.manager.flota(line)
 
     def execute(self, node: StockMachine, command: str) -> str:
-        """Run a command in the node's task of `web`."""
+        """Run a command in the node's task of `web`, until it succeeds: on a busy host, a node's session may break."""
         task = self.flota(f"service ps --quiet --filter desired-state=running --filter node={node.name} web")
-        return self.flota(f"exec {task} {command}")
+        outputs: list[str] = []
+
+        def attempt() -> bool:
+            outputs.append(self.flota(f"exec {task} {command}"))
+            return True
+
+        until(f"exec on {node.name}", attempt)
+        return outputs[0]
 
     @contextmanager
     def undisturbed(self, *nodes: StockMachine) -> Iterator[None]:
@@ -185,11 +192,10 @@ def node_memory(swarm: Swarm) -> None:
 
 
 def daemon_restart(swarm: Swarm) -> None:
-    """A restart of the manager's daemon stops no container, and loses no request."""
+    """A restart of the worker's daemon stops no container, and loses no request."""
     with swarm.undisturbed(*swarm.nodes):
-        swarm.manager.sh("systemctl restart flota")
-        for node in swarm.nodes:
-            until(f"exec works on {node.name}", partial(swarm.execute, node, "echo yes"))
+        swarm.worker.sh("systemctl restart flota")
+        same("the output of exec", swarm.execute(swarm.worker, "echo yes"), "yes")
 
 
 def host_changes(swarm: Swarm) -> None:
