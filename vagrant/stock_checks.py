@@ -238,7 +238,7 @@ def reboot(swarm: Swarm) -> None:
     confinement(swarm)
     encryption(swarm)
     for node in swarm.nodes:
-        same(f"the failed units of {node.name}", node.sh("systemctl --failed --plain --no-legend 'flota*'"), "")
+        same(f"the failed units of {node.name}", node.sh("systemctl list-units --failed --no-legend 'flota*'"), "")
 
 
 def package_update(swarm: Swarm) -> None:
