@@ -284,7 +284,12 @@ def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
         case RolloutCause.ROLLOUT_CAUSE_NO_NODE:
             return f"{name} has no node: {task.status.error}"
         case RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE:
-            return f"{name} waits for node {host_of(task, slot.node)}, which is unreachable"
+            text = f"{name} waits for node {host_of(task, slot.node)}, which is unreachable"
+            if is_job(service) and not is_scheduled(service) and is_presumed_lost(task):
+                # Nothing replaces the task, and only the user can tell whether a second run is safe.
+                again = f"flota service update --force {service.spec.annotations.name}"
+                text += f" (if the task no longer runs there, run the job again: {again})"
+            return text
         case RolloutCause.ROLLOUT_CAUSE_UNHEALTHY:
             return f"{name}{where} fails its health check"
         case RolloutCause.ROLLOUT_CAUSE_TASK_FAILED if task.spec_version != service.spec_version or not slot.failures:

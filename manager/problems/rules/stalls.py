@@ -22,12 +22,13 @@ from flota.manager.problems.model import (
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.rollout.updates import is_rolling_back
+from flota.specs.services.service_tasks import is_job
 from flota.specs.stack_releases import is_active
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.stack_pb2 import Release
 from flota.v1.task_states import is_terminal, is_wanted
-from flota.v1.types_pb2 import NodeAvailability, NodeState
+from flota.v1.types_pb2 import NodeAvailability, NodeState, RolloutCause
 from flota.v1.volume_moves import is_moving
 
 STALL_TIMEOUT = 120.0
@@ -93,12 +94,15 @@ async def stalled_deploys(view: View) -> AsyncFindings:
         is_held = run.release.state == Release.STATE_HELD
         if run.finished or is_held or view.now - (last := seconds(run.meta.updated_at)) <= STALL_TIMEOUT:
             continue
-        waits = 0.0
+        waits, why = 0.0, ""
         async for service in each(view.store.services.by("stack", run.stack)):
             since, pause = _stalled_since(view, service)
             last, waits = max(last, since), max(waits, pause)
+            rollout = rollout_of(view.store, service, view.now)
+            if rollout.cause == RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE and (is_job(service) or not why):
+                why = f": {rollout.message}"
         if view.now - last > STALL_TIMEOUT + waits:
-            text = f"the deploy of stack {run.stack} has made no progress since {utc(last)}"
+            text = f"the deploy of stack {run.stack} has made no progress since {utc(last)}{why}"
             subject = Subject("stack", run.stack, stack=run.stack)
             yield DEPLOY_STALLED.problem(subject, text, f"flota stack ps {run.stack}")
 

@@ -187,6 +187,16 @@ async def test_an_update_or_deploy_stalls_only_beyond_its_configured_waits(swarm
     assert len(await swarm.said("update-stalled", "deploy-stalled", after=after)) == 2 * count
 
 
+async def test_a_deploy_whose_job_has_lost_its_node_names_the_remedy(swarm):
+    [task] = await swarm.add('annotations { labels { key: "com.docker.stack.namespace" value: "shop" } }', running=1)
+    await swarm.change(swarm.service("web"), "spec { replicated_job { total_completions: 1 } }")
+    await swarm.change(task, "desired_state: TASK_STATE_SHUTDOWN set_aside {}")
+    await swarm.change(swarm.node("m1"), "status { state: NODE_STATE_DOWN }")
+    await swarm.put(StackRun(id="r1", stack="shop"))
+    [line] = await swarm.said("deploy-stalled", after=130)
+    assert re.search("waits for node m1, .* flota service update --force web", line)
+
+
 @pytest.mark.parametrize(
     ("spec", "replicas", "count"),
     [("", 0, 1), ("", 1, 0), ("stopped: true", 0, 0)],
