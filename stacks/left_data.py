@@ -35,7 +35,9 @@ def left_data(
         (name, old)
         for name, spec in live.items()
         for old in spec.task.container.mounts
-        if (old.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and old.source) or _is_shipped(stack, old)
+        if (old.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and old.source)
+        # Files hold no data that a renamed service could lose.
+        or (name in after and _is_shipped(stack, old))
         if _storage(old) not in map(_storage, after.get(name, ()))
     ]
     for owner, old in gone:

@@ -139,7 +139,10 @@ def _data_folders(binds: list[_Bind], origin: Origin) -> tuple[dict[Path, _Bind]
         with _blaming(bind.spot, bind.shown):
             is_required = bind.entry.get("bind", {}).get("create_host_path") is False
             if not path.exists() and (is_required or _FILE_NAME.fullmatch(path.name)):
-                raise ValueError("the project has no such file: add it, or use secrets:, configs: or a named volume")
+                raise ValueError(
+                    "the project has no such file: add it, or use secrets:, configs: or a named volume "
+                    "(for a data folder, add a .gitkeep to it)"
+                )
             if path.is_dir() and not data.keys().isdisjoint((path, *path.parents)):
                 data.setdefault(path, bind)
             elif is_written and path.is_dir() and origin.holds_data(path):

@@ -184,3 +184,15 @@ def test_data_is_not_shipped_when_git_refuses_the_repository(monkeypatch: pytest
     monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
     with pytest.raises(CommandFailed, match=r"cannot mount ./data: .*safe.directory"):
         stack_with("./data:/data")
+
+
+def test_the_files_of_a_dropped_service_do_not_refuse_the_data_folder_of_a_new_one() -> None:
+    write("proxy/site")
+    assert remedies(stack_with("./proxy:/config:ro"), stack_with("./wiki:/config", service="wiki")) == []
+
+
+def test_a_placeholder_makes_a_data_folder_of_a_path_that_is_named_like_a_file() -> None:
+    with pytest.raises(CommandFailed, match=r"add a \.gitkeep"):
+        stack_with("./graph.db:/a")
+    write("graph.db/.gitkeep")
+    assert mounts("./graph.db:/a")[0].source == "shop_graph-db"
