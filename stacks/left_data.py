@@ -50,7 +50,12 @@ def left_data(
 
 def how_to_fill(volume: str) -> str:
     """The remedy for a volume that would start empty."""
-    return f"copy the data into that volume first, or start without it: flota volume create {volume}"
+    return f"copy the data into that volume first, or start without it: {_how_to_create(volume)}"
+
+
+def _how_to_create(volume: str) -> str:
+    # A task waits for the node that has its volume, even if its constraints exclude that node.
+    return f"flota volume create {volume} (with --node if the service has constraints)"
 
 
 def _storage(mount: Mount) -> tuple[int, str, str]:
@@ -86,7 +91,7 @@ def _judge(stack: str, service: str, old: Mount, new: Mount, volumes: Collection
             return None
         return LeftData(
             f"{old.target} changes from the project's files to the empty volume {new.source}",
-            f"{_folder(new)} has no files, so check the path; for a data folder: flota volume create {new.source}",
+            f"{_folder(new)} has no files, so check the path; for a data folder: {_how_to_create(new.source)}",
         )
     change = f"{old.target} changes from {old.source if old.type == Mount.TYPE_BIND else f'the volume {old.source}'} to"
     keep = f"to keep the former, {_how_to_keep(stack, old)}"

@@ -129,7 +129,7 @@ def test_a_data_folder_stays_its_volume() -> None:
     old = stack_with("./data/db:/a")
     assert remedies(old, old) == remedies(old, stack_with("data-db:/a", "volumes: {data-db: {}}")) == []
     assert "--ship-files" in remedies(old, stack_with("./data/db:/a", shipping=False))[0]
-    assert "volume create shop_dtaa-db;" in remedies(old, stack_with("./dtaa/db:/a"))[0]
+    assert "volume create shop_dtaa-db (with --node" in remedies(old, stack_with("./dtaa/db:/a"))[0]
     write("data/db/seed")
     assert "files from ./data/db, or declare data-db under volumes:" in remedies(old, stack_with("./data/db:/a"))[0]
 
