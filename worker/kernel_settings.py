@@ -9,9 +9,10 @@ import structlog
 from flota.base.memory_budgets import total_memory
 
 _log = structlog.get_logger("host")
-# As in sysctl.d(5), the first file hides the second.
-_FILES = ("etc/sysctl.d/60-flota.conf", "usr/lib/sysctl.d/60-flota.conf")
-_SETTING = re.compile(r"^[ \t]*(\w[\w.]*)[ \t]*=[ \t]*([0-9]{1,18})[ \t]*$", re.MULTILINE)
+_OWN_FILE = "60-flota.conf"
+# As in sysctl.d(5), a file hides those of the same name in the directories before it.
+_DIRECTORIES = ("usr/lib/sysctl.d", "usr/local/lib/sysctl.d", "run/sysctl.d", "etc/sysctl.d")
+_SETTING = re.compile(r"^[ \t]*-?(\w[\w./]*)[ \t]*=[ \t]*([0-9]{1,18})[ \t]*$", re.MULTILINE)
 # An entry takes about 320 bytes, so a full table takes 2 % of the memory.
 _MEMORY_PER_CONNECTION, _MIN_CONNECTIONS, _MAX_CONNECTIONS = 16 << 10, 1 << 16, 1 << 20
 
@@ -21,8 +22,10 @@ def raise_sysctls(root: Path = Path("/")) -> str:
     connections = min(max(total_memory() // _MEMORY_PER_CONNECTION, _MIN_CONNECTIONS), _MAX_CONNECTIONS)
     # sysctl.d cannot set these: they depend on the memory, and exist only once the module is loaded.
     wanted = {f"net.netfilter.nf_conntrack_{name}": connections for name in ("buckets", "max")}
-    text = next(((root / name).read_text(errors="replace") for name in _FILES if (root / name).exists()), "")
-    wanted |= {name: int(value) for name, value in _SETTING.findall(text)}
+    files = {file.name: file for directory in _DIRECTORIES for file in (root / directory).glob("*.conf")}
+    # The administrator's files change the values, in the order in which they apply at boot.
+    for name, file in sorted(files.items()):
+        wanted |= {key: value for key, value in _settings(file).items() if name == _OWN_FILE or key in wanted}
     failures = []
     for name, least in wanted.items():
         file = root / "proc/sys" / name.replace(".", "/")
@@ -33,6 +36,12 @@ def raise_sysctls(root: Path = Path("/")) -> str:
         except (OSError, ValueError) as error:
             failures.append(f"cannot raise {name} to {least}: {error}")
     return "; ".join(failures)
+
+
+def _settings(file: Path) -> dict[str, int]:
+    """The numeric settings in a file. A dangling link, such as 99-sysctl.conf after an upgrade of Debian, has none."""
+    text = file.read_text(errors="replace") if file.is_file() else ""
+    return {name.replace("/", "."): int(value) for name, value in _SETTING.findall(text)}
 
 
 def missing_modules(root: Path = Path("/")) -> str:

@@ -46,6 +46,16 @@ def test_the_administrators_file_replaces_that_of_the_package(tmp_path):
     assert [int(file.read_text()) for file in files] == [900, 100]
 
 
+def test_the_administrators_other_files_apply_in_their_order(tmp_path):
+    installation.place(Path("/usr/bin/flota"), tmp_path / "usr/lib")
+    put(tmp_path / "etc/sysctl.d/10-early.conf", "net.netfilter.nf_conntrack_max=900\nfs.inotify.max_user_watches=700")
+    put(tmp_path / "etc/sysctl.d/90-local.conf", "-fs/inotify/max_user_watches = 500\nvm.swappiness = 200")
+    (tmp_path / "etc/sysctl.d/99-sysctl.conf").symlink_to("../sysctl.conf")
+    files = [put(tmp_path / name, 100) for name in (TABLE, WATCHES, "proc/sys/vm/swappiness")]
+    assert kernel_settings.raise_sysctls(tmp_path) == ""
+    assert [int(file.read_text()) for file in files] == [900, 500, 100]
+
+
 def test_removed_modules_are_reported_only_for_a_kernel_that_uses_modules(tmp_path):
     assert kernel_settings.missing_modules(tmp_path) == ""
     put(tmp_path / "proc/modules", "veth 40960 0 - Live")
