@@ -8,7 +8,9 @@ from pathlib import Path
 from flota.base import programs
 
 _PASSED_ON = ("PATH", "http_proxy", "https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY")
-_SETTINGS = {
+# By default, git holds files of up to 512 MiB in memory, and a cache of 96 MiB per thread, which exceeds its budget.
+LOW_MEMORY = {"core.bigFileThreshold": "16m", "core.deltaBaseCacheLimit": "32m", "pack.threads": "1"}
+_SETTINGS = LOW_MEMORY | {
     # Keep a fetched pack as one file, so that the file size limit bounds it.
     "fetch.unpackLimit": "1",
     "transfer.fsckObjects": "true",

@@ -19,6 +19,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from flota.base import memory_budgets
 from flota.base.background import to_the_end
+from flota.base.git import LOW_MEMORY
 from flota.worker.building.client import Client
 from flota.worker.runtime import mounts, processes
 from flota.worker.runtime.rootfs_paths import resolve
@@ -183,7 +184,8 @@ async def _git(url: str, directory: Path, client: Client) -> Git:
     async def run(*arguments: str) -> str:
         # Make file modes independent of the daemon's umask, and disable the reflog, which records times.
         script = 'umask 022; exec git -c core.logAllRefUpdates=false "$@"'
-        command = ["sh", "-c", script, "git", "-C", str(directory), *arguments]
+        settings = (word for name, value in LOW_MEMORY.items() for word in ("-c", f"{name}={value}"))
+        command = ["sh", "-c", script, "git", *settings, "-C", str(directory), *arguments]
         done = await processes.run(command, env=environment, limit=_GIT_LIMIT, budget=memory_budgets.PROGRAMS)
         if done.code:
             raise ValueError(shown(f"cannot fetch {url}: {' '.join(done.output.split())[:300]}"))

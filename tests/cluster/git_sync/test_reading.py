@@ -4,6 +4,7 @@ import asyncio
 import base64
 import json
 import os
+import shutil
 import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -205,3 +206,13 @@ def test_the_env_file_has_the_given_variables_and_hides_those_of_the_secret(read
     answer = read({"compose.yml": compose, **committed}, secret=b"B='a$b'\nC=no\n", variables={"A": "flag"})
     assert answer.stack.services[0].task.container.env == ["A=flag", 'B={{secret "env.B"}}', f"C={answer.commit}"]
     assert [one.data for one in answer.stack.secrets] == [b"a$b\n"]
+
+
+def test_a_large_file_need_not_fit_into_memory(read, tmp_path, monkeypatch):
+    (git := tmp_path / "bin/git").parent.mkdir()
+    limit = 'case " $* " in *" fetch "* | *" read-tree "*) ulimit -d 40000;; esac'
+    git.write_text(f'#!/bin/sh\n{limit}\nexec {shutil.which("git")} "$@"\n')
+    git.chmod(0o755)
+    monkeypatch.setenv("PATH", str(git.parent), prepend=os.pathsep)
+    read({"compose.yml": WEB % "", "large": "x" * (48 << 20)})
+    assert (tmp_path / "folder/files/large").stat().st_size == 48 << 20
