@@ -222,7 +222,8 @@ class ReverseProxy:
             if installed() is None:
                 raise HAProxyError(MISSING)
             return
-        if installed() is None:
+        # A process whose program was removed keeps serving, and needs the changes of tasks.
+        if installed() is None and not self._is_open:
             raise HAProxyError(MISSING)
         self._is_open = True
         self._routes = {one.backend: one.place for one in state.targets}

@@ -101,7 +101,10 @@ async def test_the_proxy_runs_while_there_is_a_route(tmp_path: Path, monkeypatch
     [servers] = filter(None, proxy.was[-1].servers.values())
     assert servers == {"t1": "10.0.0.5:8080"}
     # A withdrawn task is out of the configuration once `applied` returns.
-    await told(task("t1", ready=False), task("t2"))
+    with monkeypatch.context() as removed:
+        # This also holds while the program's file is missing.
+        removed.setattr(module, "installed", lambda: None)
+        await told(task("t1", ready=False), task("t2"))
     assert [list(one) for one in proxy.was[-1].servers.values() if one] == [["t2"]]
     await told(AssignmentChange(action=AssignmentChange.ACTION_REMOVE, peer=NetworkPeer(network_id="in", task_id="t2")))
     assert not any(proxy.was[-1].servers.values())
