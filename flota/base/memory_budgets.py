@@ -17,6 +17,8 @@ _CGROUPS = Path("/sys/fs/cgroup")
 # A program also starts if its group is missing. The worker reports that.
 _ENTER = '{ echo "$1" >/proc/self/oom_score_adj; echo 0 >"$0"; } 2>/dev/null; shift; exec "$@"'
 _MAX_SCORE, _ABOVE_DAEMON = 1000, 100
+# cgroup v1 shows the absence of a limit as a huge number.
+_UNLIMITED = 1 << 60
 
 
 @dataclass(frozen=True)
@@ -30,8 +32,17 @@ class Budget:
     oom_score: int
 
     def limit(self) -> int:
-        """The limit on this node in bytes."""
-        return max(self.least, total_memory() // self.divisor >> 20 << 20)
+        """The limit on this node in bytes. An administrator may have raised it in the control group."""
+        total, present = total_memory(), 0
+        for name in ("memory.max", "memory.limit_in_bytes") if _directory else ():
+            with suppress(OSError, ValueError):
+                present = int(small_files.read(f"{_directory}/{self.group}/{name}"))
+        return max(self.least, total // self.divisor >> 20 << 20, min(present, total) if present < _UNLIMITED else 0)
+
+    def explain_kill(self, program: str) -> str:
+        """The message for a program of this group that has ended with SIGKILL."""
+        where = f": the limit is {self.limit() >> 20} MiB in {_directory / self.group}" if _directory else ""
+        return f"{program} was killed, probably for lack of memory{where}"
 
 
 # This includes socket buffers, for which the kernel allows up to a tenth of the memory (tcp_mem).

@@ -61,7 +61,7 @@ async def run(
     if status == _INCOMPLETE:
         raise Incomplete(errors.decode(errors="replace").partition("\n")[0][:MAX_REASON], last)
     if status == -signal.SIGKILL:
-        raise ResticError(f"{command[0]} was killed, probably for lack of memory")
+        raise ResticError(PROGRAMS.explain_kill(command[0]))
     if status:
         raise ResticError(reason(errors) or f"{command[0]} ended with status {status}")
     return last

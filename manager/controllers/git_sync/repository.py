@@ -6,6 +6,7 @@ needs a build is read twice. The first child detects the need and exits, so that
 
 import asyncio
 import shutil
+import signal
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable
@@ -16,6 +17,7 @@ from pathlib import Path
 from flota.base import git, programs
 from flota.base.background import cancel
 from flota.base.fairness import FairLimiter
+from flota.base.memory_budgets import PROGRAMS
 from flota.manager.access.permissions import is_admin
 from flota.manager.controllers.git_sync.builders import Builders
 from flota.rpc.auth.callers import Caller
@@ -121,6 +123,8 @@ class Repositories:
                 )
             except TimeoutError:
                 raise git.GitError(f"fetching and building took more than {_READ_LIMIT / 60:g} minutes") from None
+        if status == -signal.SIGKILL:
+            raise git.GitError(PROGRAMS.explain_kill("the process that reads the commit"))
         if status:
             said = errors.decode(errors="replace").strip().rpartition("\n")[2]
             raise git.GitError(f"the process that reads the commit ended with status {status}: {said[:300]}")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.base import memory_budgets
 from flota.base.restic import program
 from flota.base.restic.access import ResticError, check_access, parse_url, restic_settings
 from flota.base.restic.repository import Repository, choose
@@ -101,3 +102,13 @@ async def test_a_read_only_repository_runs_no_command_that_writes_or_locks(tmp_p
     for write in (repository.save(tmp_path, BackupSnapshot(), ""), repository.forget(["1"])):
         with pytest.raises(ResticError, match="recovery drill"):
             await write
+
+
+@pytest.mark.parametrize(("written", "limit"), [("max", 1024), (1 << 62, 1024), (16 << 20, 1024), (2 << 30, 2048)])
+async def test_a_raised_memory_limit_is_used_and_named(tmp_path, monkeypatch, written, limit) -> None:
+    monkeypatch.setattr(memory_budgets, "total_memory", lambda: 3 << 30)
+    monkeypatch.setattr(memory_budgets, "_directory", tmp_path)
+    (group := tmp_path / "programs").mkdir()
+    (group / "memory.max").write_text(f"{written}\n")
+    with pytest.raises(ResticError, match=f"lack of memory: the limit is {limit} MiB in {group}"):
+        await program.run(["sh", "-c", "kill -9 $$"], {"PATH": "/usr/bin:/bin"}, timeout=60)
