@@ -5,7 +5,8 @@ import resource
 from flota.base.memory_budgets import PROXY
 
 # The budget per connection (TLS state, buffers, two sockets), and per replaced process, which itself needs about 8 MiB.
-_PER_CONNECTION, _PER_REPLACED = 48 << 10, 30 << 20
+# An HTTPS request that waits for its answer takes about 60 KiB. The kernel kills a proxy that accepts more than fit.
+_PER_CONNECTION, _PER_REPLACED = 80 << 10, 30 << 20
 _MAX_REPLACED = 64
 # Descriptors for listeners, threads and admin connections.
 _OTHER_FILES = 1000

@@ -346,8 +346,8 @@ class Proxy:
         try:
             async with asyncio.timeout(_LIMIT):
                 while await _answering(admin) != process.pid:
-                    if process.poll() is not None:
-                        raise HAProxyError(f"haproxy does not start: {_first_alert(said.read_text(errors='replace'))}")
+                    if (status := process.poll()) is not None:
+                        raise HAProxyError(f"haproxy does not start: {_why_ended(program, status, said)}")
                     await asyncio.sleep(_CHECK_SECONDS)
         except BaseException as error:
             process.terminate()
@@ -465,6 +465,14 @@ def _run(command: list[str], said: Path, access_log: AccessLog, name: str) -> "s
             within(PROXY, command), stdin=subprocess.DEVNULL, stdout=log, stderr=output, start_new_session=True,
             env=os.environ | {"FLOTA_PROCESS": name},
         )  # fmt: skip
+
+
+def _why_ended(program: str, status: int, said: Path) -> str:
+    if status == -signal.SIGKILL:
+        return PROXY.explain_kill(program)
+    if status < 0:
+        return f"{program} crashed ({signal.strsignal(-status)}): apt-get install --reinstall haproxy"
+    return _first_alert(said.read_text(errors="replace"))
 
 
 def _first_alert(said: str) -> str:

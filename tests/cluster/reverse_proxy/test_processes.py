@@ -6,6 +6,7 @@ import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 from threading import Event
 
 import pytest
@@ -42,7 +43,7 @@ def test_only_the_newest_replaced_processes_keep_their_connections(front, progra
             front.serve(routed(program, 10 + number))
             visitors.append(stack.enter_context(front.connect(False)))
             wait_until(lambda: open_connections(front), "the connection is accepted")
-        assert "\nMaxconn: 2730\n" in front.run(ask(front.proxy.directory / "admin", "show info"))
+        assert "\nMaxconn: 1638\n" in front.run(ask(front.proxy.directory / "admin", "show info"))
         assert [front.ask("a.test/", over=one).status for one in visitors[3:]] == [200] * 5
         for one in visitors[:3]:
             with pytest.raises(ConnectionError):
@@ -91,6 +92,10 @@ def test_an_update_loses_no_request_even_if_it_is_broken(front, program, monkeyp
             install(binary, b"#!/bin/sh\necho damaged >&2; exit 1\n")
             assert not is_replaced()
             assert [one.cause for one in found.listed()] == ["haproxy does not start: damaged"]
+            found.retain(conditions.Code.COMPONENT_FAILING)
+            install(binary, Path("/bin/sh").read_bytes()[:8192])
+            assert not is_replaced()
+            assert f"{binary} crashed" in found.listed()[0].cause
             for file, content in ((binary, working), (library, library.read_bytes())):
                 install(file, content)
                 assert [is_replaced(), is_replaced()] == [True, False]
