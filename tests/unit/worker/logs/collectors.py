@@ -220,10 +220,11 @@ class Fluentd(Streams):
     def cut(self, data: bytes, answer: Callable[[bytes], None]) -> bytes:
         while data:
             try:
-                message, rest = unpacked(data)
+                # Slices of bytes would copy the rest of the message for each value.
+                message, rest = unpacked(memoryview(data))
             except (IndexError, struct.error):
                 return data
-            data = rest
+            data = bytes(rest)
             tag, entries, *options = message
             self.take(*((tag, moment, record) for moment, record in entries))
             if options and "chunk" in options[0]:
@@ -232,7 +233,7 @@ class Fluentd(Streams):
         return data
 
 
-def unpacked(data: bytes) -> tuple[Any, bytes]:
+def unpacked(data: memoryview) -> tuple[Any, memoryview]:
     """Decode one MessagePack value. Return it and the remaining bytes.
 
     Raise IndexError or struct.error if the value is incomplete.
@@ -242,7 +243,7 @@ def unpacked(data: bytes) -> tuple[Any, bytes]:
         (length,) = struct.unpack(">I", rest[:4])
         if len(rest) < 4 + length:
             raise IndexError
-        return rest[4 : 4 + length].decode(errors="replace"), rest[4 + length :]
+        return str(rest[4 : 4 + length], errors="replace"), rest[4 + length :]
     if kind == 0xCF:
         return struct.unpack(">Q", rest[:8])[0], rest[8:]
     if kind == 0xD7 and rest[0] == 0:
