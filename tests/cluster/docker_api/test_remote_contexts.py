@@ -143,7 +143,8 @@ def test_a_users_context_enforces_the_users_role(make_lab: Callable[..., Lab], t
     ) as shell:
         assert shell.stdout is not None
         assert shell.stdout.readline() == "in\n"
-        for line, harmless in ("top long", "sleep"), ("events --since 10m --until 0s", "exec_start"):
+        # The client rounds --until down to a whole second, so "0s" would miss the newest events.
+        for line, harmless in ("top long", "sleep"), ("events --since 10m --until=-1s", "exec_start"):
             assert "echo in" in ask("ann", line)
             seen = ask("val", line)
             assert (harmless in seen, "echo in" in seen) == (True, False), seen
