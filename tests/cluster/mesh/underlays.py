@@ -91,8 +91,10 @@ class Cabling:
         script = (
             "cat >/run/vpn.key && wireguard-go vpn0 >/dev/null 2>&1 && wg set vpn0 listen-port 41641"
             f" private-key /run/vpn.key peer {_base64(self._keys[other].public)} allowed-ips 0.0.0.0/0,::/0"
-            f" endpoint {host(self.cable[self.underlay.versions[0]][other])}:41641 persistent-keepalive 1"
         )
+        # Only one peer connects. Two handshakes that cross cancel each other, and WireGuard retries after 5 seconds.
+        if node == "w1":
+            script += f" endpoint {host(self.cable[self.underlay.versions[0]][other])}:41641 persistent-keepalive 1"
         key = _base64(self._keys[node].private)
         subprocess.run(machine.entering(pid, ["sh", "-c", script]), input=key, text=True, check=True, timeout=60)
         addresses = [_add(one[node], "vpn0") for one in self._in_vpn.values()]
