@@ -1,7 +1,7 @@
 """RUN/flota.sock: the daemon answers the Local service, and forwards other calls to the responsible child process."""
 
 import platform
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import grpc.aio
@@ -13,6 +13,7 @@ from flota.node.join import init, join
 from flota.node.leave import leave
 from flota.node.node import Node
 from flota.node.restore import restore
+from flota.node.supervisor import Child
 from flota.node.unlock import unlock
 from flota.rpc.contract import service_paths
 from flota.rpc.errors import Unavailable
@@ -38,8 +39,13 @@ from flota.v1.local_pb2 import (
 
 # Timeout in seconds for the worker's status. The response is still useful if a busy worker misses it.
 _STATUS_LIMIT = 2.0
-# Seconds to wait for a starting manager, so that the first command after a restart of flota succeeds.
+# Seconds to wait for a starting manager or worker, so that the first command after a restart of flota succeeds.
 _START_LIMIT = 5.0
+_WORKER_SERVICES = ("Agent", "Containers")
+_MANAGER_SERVICES = (
+    "Backups", "Recoveries", "Control", "Logs", "NetworkChecks", "NodeDisks", "NodeUpgrades", "NodeVolumes",
+    "VolumeCopies", "VolumeMoves", "Users", "Audit", "Sessions",
+)  # fmt: skip
 _GONE = "this node's {} process ended while it was asked: try again in a moment"
 
 
@@ -136,35 +142,23 @@ def socket_server(node: Node) -> grpc.aio.Server:
     local_pb2_grpc.add_LocalServicer_to_server(Local(node), server)
     server.add_generic_rpc_handlers(
         (
-            ForwardedServices(
-                service_paths("Agent", "Containers"), lambda: node.require_worker().channel, _GONE.format("worker")
-            ),
+            _forwarded(_WORKER_SERVICES, node.require_worker, "worker"),
+            _forwarded(_MANAGER_SERVICES, node.require_manager, "manager"),
             # A worker node serves only its own tasks. A manager also serves those of other nodes.
-            ForwardedServices(service_paths("Tasks"), lambda: _for_tasks(node), _GONE.format("manager or worker")),
-            ForwardedServices(
-                service_paths(
-                    "Backups",
-                    "Recoveries",
-                    "Control",
-                    "Logs",
-                    "NetworkChecks",
-                    "NodeDisks",
-                    "NodeUpgrades",
-                    "NodeVolumes",
-                    "VolumeCopies",
-                    "VolumeMoves",
-                    "Users",
-                    "Audit",
-                    "Sessions",
-                ),
-                lambda: node.require_manager().channel,
-                _GONE.format("manager"),
-                lambda: node.require_manager().channel_within(_START_LIMIT),
+            _forwarded(
+                ("Tasks",),
+                lambda: node.require_manager() if node.is_manager else node.require_worker(),
+                "manager or worker",
             ),
         )
     )
     return server
 
 
-def _for_tasks(node: Node) -> grpc.aio.Channel:
-    return node.require_manager().channel if node.is_manager else node.require_worker().channel
+def _forwarded(services: tuple[str, ...], child: Callable[[], Child], name: str) -> ForwardedServices:
+    return ForwardedServices(
+        service_paths(*services),
+        lambda: child().channel,
+        _GONE.format(name),
+        lambda: child().channel_within(_START_LIMIT),
+    )

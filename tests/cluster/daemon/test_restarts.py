@@ -1,6 +1,8 @@
 """Daemons and their children are stopped or killed, and resume their former state after a restart."""
 
 import asyncio
+import fcntl
+import os
 import shutil
 import socket
 import sys
@@ -13,7 +15,8 @@ import pytest
 from flota.node.node import NOT_MANAGER
 from flota.v1.control_pb2 import WatchRequest
 from flota.v1.control_pb2_grpc import ControlStub
-from flota.v1.local_pb2 import InfoResponse
+from flota.v1.local_pb2 import AgentStatusRequest, InfoResponse
+from flota.v1.local_pb2_grpc import AgentStub
 from tests.cluster.daemon.daemons import (
     MANAGER,
     ROOT,
@@ -56,6 +59,22 @@ async def test_all_daemons_keep_their_state_across_a_restart(daemons: list[Daemo
 async def active(daemon: Daemon) -> InfoResponse | None:
     info = await daemon.info()
     return info if info.state == InfoResponse.STATE_ACTIVE else None
+
+
+async def test_the_first_call_after_a_restart_waits_for_the_worker(one: Daemon) -> None:
+    await one.init()
+    await one.stop()
+    async with one.channel() as channel:
+        lock = os.open(one.directory, os.O_RDONLY)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            await one.start()
+            await channel.channel_ready()
+            call = AgentStub(channel).Status(AgentStatusRequest(), timeout=30)
+            await one.info()
+        finally:
+            os.close(lock)
+        assert await call.code() == grpc.StatusCode.OK, await call.details()
 
 
 async def test_a_killed_child_is_restarted(one: Daemon) -> None:

@@ -6,6 +6,7 @@ tests of the daemon need neither containers nor namespaces.
 
 import asyncio
 import contextlib
+import fcntl
 import os
 import signal
 import sys
@@ -124,6 +125,12 @@ async def _beat(dispatcher: Any, session: str) -> None:
             await asyncio.sleep(answer.period.ToTimedelta().total_seconds())
 
 
+def _wait_until_unlocked(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    fcntl.flock(descriptor, fcntl.LOCK_SH)
+    os.close(descriptor)
+
+
 async def live() -> None:
     lines = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
@@ -132,6 +139,8 @@ async def live() -> None:
     while line := await lines.readline():
         agent.config = config = json_format.Parse(line, WorkerConfig())
         if server is None:
+            # A test delays the start by locking the directory above the run directory.
+            await asyncio.to_thread(_wait_until_unlocked, Path(config.socket).parents[1])
             server = local_server(Path(config.socket))
             local_pb2_grpc.add_AgentServicer_to_server(agent, server)
             await server.start()
