@@ -1,6 +1,6 @@
 """Lab fixtures: `make_lab` creates a dedicated lab; `lab` is a shared swarm of 3 managers and 2 workers.
 
-A test that uses `lab` may leave services, partitions and dead nodes behind: the lab is reset before the next test.
+A test that uses `lab` may leave services, partitions, and dead or drained nodes behind: the next test resets the lab.
 These tests form the xdist group "lab", so that the lab boots once.
 """
 

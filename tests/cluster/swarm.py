@@ -17,7 +17,7 @@ from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.local_pb2 import AgentStatusRequest
 from flota.v1.local_pb2_grpc import AgentStub, LocalStub
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.types_pb2 import NODE_STATE_READY, TASK_STATE_RUNNING
+from flota.v1.types_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_STATE_READY, TASK_STATE_RUNNING
 from tests.cluster.waiting import wait_until
 
 # The timeout of a call, in seconds. It is long, to tolerate a busy machine and catch only hangs.
@@ -101,7 +101,7 @@ class Swarm:
         return self.agent(node).Status(AgentStatusRequest(), timeout=TIMEOUT).containers_running
 
     def make_clean(self) -> None:
-        """Heal partitions, boot dead nodes, remove all services, and wait until all containers are gone."""
+        """Heal partitions, boot and activate all nodes, remove all services, and wait until no container runs."""
         self.lab.heal()
         for node in self.lab.nodes.values():
             if not node.running:
@@ -109,4 +109,7 @@ class Swarm:
         wait_until(lambda: self.ready() == set(self.lab.nodes), "all nodes READY", 60)
         for service in self.control().ListServices(ListServicesRequest(), timeout=TIMEOUT).services:
             self.control().RemoveService(RemoveServiceRequest(service_id=service.id), timeout=TIMEOUT)
+        for name, node in self.nodes().items():
+            if node.spec.availability != NODE_AVAILABILITY_ACTIVE:
+                self.lab.nodes["m1"].flota("node", "update", "--availability", "active", name)
         wait_until(lambda: not any(map(self.containers, self.lab.nodes)), "all containers gone", 60)

@@ -73,7 +73,6 @@ def user(swarm, tmp_path):
     made = User(swarm, tmp_path)
     yield made
     made.flota("stack rm --detach shop")
-    made.flota("node update --availability active w2")
 
 
 @pytest.fixture
