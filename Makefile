@@ -97,7 +97,7 @@ stock-test: runtime ## the package on two emulated machines as Debian's installe
 	@tools/setup/environment.sh --runtime
 	@vagrant/machine-test selections stock --transcript build/stock-test.txt
 
-machine-test: setup ## `stock-test` and its longer stories; beside Docker, ufw and nftables; what needs a kernel of its own (QEMU, slow without KVM); STORY=neighbours: one alone
+machine-test: setup ## `stock-test` and its longer stories; beside Docker, ufw and nftables; what needs a kernel of its own (emulated by QEMU); STORY=neighbours: one alone
 	@nice -n 5 vagrant/machine-test $(STORY) --transcript build/machine-test.txt
 
 fmt: python ## format and fix what ruff can fix

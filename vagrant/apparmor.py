@@ -1,6 +1,6 @@
 """The test `apparmor`: Debian's kernel loads the containers' AppArmor profile, and crun applies it to a container.
 
-The machine has only busybox, crun and apparmor_parser, in memory: it boots within seconds, even without KVM.
+The machine has only busybox, crun and apparmor_parser, in memory: it boots within seconds.
 """
 
 import json

@@ -24,6 +24,8 @@ WEB = (
     "--env NODE={{.Node.Hostname}} --limit-memory 64m --reserve-memory 16m --limit-cpu 0.9 --limit-pids 100 "
     f"--health-cmd true --health-interval 10s --health-timeout 2m busybox sh -c {shlex.quote(SERVER)}"
 )
+# Allocates 900 MiB. Zeros would not do: since Linux 6.12, the kernel reclaims huge pages that hold only zeros.
+LEAK = "awk 'BEGIN { s = 1; for (n = 0; n < 20; n++) s = s s; for (n = 0; n < 900; n++) kept[n] = s n }'"
 # Shell expressions: the process of `web` on a node, and the control group of a process.
 SERVER_PID = "$(pgrep -ox httpd)"
 GROUP_OF = "/sys/fs/cgroup$(cut -d: -f3 /proc/{}/cgroup)"
@@ -148,7 +150,7 @@ def leaks(swarm: Swarm) -> None:
             ("limited", "--limit-memory 16m", "its own limit"),
             ("leak", "", "the node was full"),
         ):
-            swarm.flota(f"{once} --name {name} {flags} busybox dd if=/dev/zero of=/dev/null bs=900M count=1")
+            swarm.flota(f"{once} --name {name} {flags} busybox {LEAK}")
             until(f"{name} ends", partial(outcome, name))
             same(f"{name} ({outcome(name)}) names its cause", f"out of memory: {cause}" in outcome(name), True)
     swarm.flota("service rm limited leak")
