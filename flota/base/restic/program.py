@@ -13,7 +13,10 @@ from flota.base.programs import DEVNULL, PIPE, Child
 from flota.base.restic.access import MAX_REASON, ResticError
 
 # SIGINT is the only signal after which restic 0.14 removes its lock.
-_WRAPPER = ("setpriv", "--pdeathsig", "INT", "nice", "-n", "10")
+_WRAPPER = ("setpriv", "--pdeathsig", "INT")
+# Only a command with a timeout of at least this many seconds gets a low priority. restic needs seconds of CPU time to
+# derive its key, which at a low priority can take minutes on a busy node.
+_LOW_PRIORITY_FROM = 600.0
 _MAX_ERRORS = 16 << 10
 _PROGRESS = ("total_files", "files_done", "bytes_done")
 _INCOMPLETE = 3
@@ -39,9 +42,10 @@ async def run(
     """Run restic and return its last line of output. Progress resets the `timeout`. Raises ResticError."""
     if shutil.which(command[0]) is None:
         raise ResticError(f"{command[0]} is not installed: apt-get install {command[0]}")
+    priority = ("nice", "-n", "10") if timeout >= _LOW_PRIORITY_FROM else ()
     try:
         child = Child(
-            [*_WRAPPER, *command], stdin=stdin, stdout=stdout, stderr=PIPE, cwd=cwd,
+            [*_WRAPPER, *priority, *command], stdin=stdin, stdout=stdout, stderr=PIPE, cwd=cwd,
             # Near GOMEMLIMIT, Go collects garbage instead of doubling its heap.
             env={"GOMEMLIMIT": str(PROGRAMS.limit() // 2), **environment, "RESTIC_PROGRESS_FPS": "0.2"},
         )  # fmt: skip

@@ -1,6 +1,7 @@
 """The arguments and environment of restic, and the handling of its failures."""
 
 import asyncio
+import os
 import socket
 from pathlib import Path
 
@@ -112,3 +113,8 @@ async def test_a_raised_memory_limit_is_used_and_named(tmp_path, monkeypatch, wr
     (group / "memory.max").write_text(f"{written}\n")
     with pytest.raises(ResticError, match=f"lack of memory: the limit is {limit} MiB in {group}"):
         await program.run(["sh", "-c", "kill -9 $$"], {"PATH": "/usr/bin:/bin"}, timeout=60)
+
+
+async def test_only_commands_with_a_long_timeout_have_a_low_priority() -> None:
+    short, long = [int(await program.run(["nice"], {}, timeout=timeout)) for timeout in (60, 900)]
+    assert (short, long) == (os.nice(0), min(os.nice(0) + 10, 19))
