@@ -109,7 +109,7 @@ class Swarm:
         wait_until(lambda: self.ready() == set(self.lab.nodes), "all nodes READY", 60)
         for service in self.control().ListServices(ListServicesRequest(), timeout=TIMEOUT).services:
             self.control().RemoveService(RemoveServiceRequest(service_id=service.id), timeout=TIMEOUT)
-        for name, node in self.nodes().items():
-            if node.spec.availability != NODE_AVAILABILITY_ACTIVE:
+        for name, member in self.nodes().items():
+            if member.spec.availability != NODE_AVAILABILITY_ACTIVE:
                 self.lab.nodes["m1"].flota("node", "update", "--availability", "active", name)
         wait_until(lambda: not any(map(self.containers, self.lab.nodes)), "all containers gone", 60)
