@@ -4,6 +4,7 @@ Each function changes the copy of the run that it is given; `save` stores it.
 """
 
 import copy
+from collections.abc import Iterator
 
 from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
@@ -18,6 +19,7 @@ from flota.specs.services.stability import Stuck
 from flota.specs.stack_releases import Event, is_active, next_state, state_name, summary
 from flota.stacks.changes import not_deployed
 from flota.stacks.records import CONVERGED
+from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.stack_pb2 import (
     ON_FAILURE_HOLD,
@@ -103,7 +105,8 @@ def _hold(tx: Transaction, run: StackRun, advice: tuple[str, ...]) -> None:
     if advice:
         run.failure = run.release.reason
         run.advice[:] = advice
-        run.advice.append(f"The release is held. To end it: flota stack promote|abort {run.stack}")
+        commands = "promote|abort" if _can_promote(tx, run) else "abort"
+        run.advice.append(f"The release is held. To end it: flota stack {commands} {run.stack}")
     history.set_outcome(tx, run, run.release.reason if run.release.has_failed else f"held: {run.release.reason}")
 
 
@@ -207,20 +210,33 @@ def supersede(tx: Transaction, previous: StackRun, by: StackRun) -> None:
 def promote(tx: Transaction, op: Operation, name: str) -> StackRun:
     """Accept the canaries of a stack's release, and resume its paused updates. Raises FailedPrecondition."""
     run = _decided_run(tx, op, "PromoteStack", name, Event.PROMOTE)
-    acts = run.release.has_failed or run.release.awaits_promotion
+    if not _can_promote(tx, run):
+        raise FailedPrecondition(
+            f"the release of stack {name} cannot be promoted: {run.release.reason}; "
+            f"remove the cause, or run: flota stack abort {name}"
+        )
+    for service in _awaiting_promotion(tx, run):
+        if service.gate.stage == Gate.STAGE_CANARY:
+            services.promote_update(tx, op, service.id, one_step=False)
+        else:
+            services.resume_update(tx, op, service.id)
+    observe(tx, run, Observation(Event.PROMOTE), op.now())
+    save(tx, run)
+    return run
+
+
+def _can_promote(tx: Transaction, run: StackRun) -> bool:
+    return run.release.has_failed or run.release.awaits_promotion or any(_awaiting_promotion(tx, run))
+
+
+def _awaiting_promotion(tx: Transaction, run: StackRun) -> Iterator[Service]:
+    """Yield the release's services that are at their canary, or whose update is paused."""
     for member in run.release.members:
         service = tx.services.get(member.id)
         if service is None or service.spec.stopped or member.name in run.pending_services:
             continue
-        if service.gate.stage == Gate.STAGE_CANARY:
-            acts = bool(services.promote_update(tx, op, service.id, one_step=False))
-        elif update_status.is_paused(service):
-            acts = bool(services.resume_update(tx, op, service.id))
-    if not acts:
-        raise FailedPrecondition(f"the release of stack {name} cannot be promoted: {run.release.reason}")
-    observe(tx, run, Observation(Event.PROMOTE), op.now())
-    save(tx, run)
-    return run
+        if service.gate.stage == Gate.STAGE_CANARY or update_status.is_paused(service):
+            yield service
 
 
 def abort(tx: Transaction, op: Operation, name: str) -> StackRun:

@@ -6,6 +6,7 @@ import copy
 import pytest
 
 from flota.manager.control.services import update_as_requested
+from flota.manager.controllers.stacks import release
 from flota.manager.operations import git_sync, services
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.control_pb2 import UpdateServiceRequest
@@ -187,6 +188,9 @@ async def test_a_commit_is_held_until_its_stopped_dependency_is_started():
         await world.push(shop(1).replace("db: {", 'api: {image: "app:1", depends_on: [db]}, db: {'))
         await asyncio.sleep(2000)
         assert (world.state, "shop_db, which is stopped" in world.status.run.reason) == (("held", "c1"), True)
+        assert release.newest_run(world.store, "shop").advice[-1].endswith("To end it: flota stack abort shop")
+        with pytest.raises(FailedPrecondition, match="remove the cause, or run: flota stack abort shop"):
+            await world.do(release.promote, "shop")
         await world.edit("stopped: false", "shop_db")
         await asyncio.sleep(200)
         assert (world.state, len(world.task_ids("api"))) == (("synced", "c2"), 1)
