@@ -15,7 +15,7 @@ from flota.base.restic.access import MAX_REASON, ResticError
 # SIGINT is the only signal after which restic 0.14 removes its lock.
 _WRAPPER = ("setpriv", "--pdeathsig", "INT")
 # Only a command with a timeout of at least this many seconds gets a low priority. restic needs seconds of CPU time to
-# derive its key, which at a low priority can take minutes on a busy node.
+# derive its key, which at a low priority could exceed a short timeout on a busy node.
 _LOW_PRIORITY_FROM = 600.0
 _MAX_ERRORS = 16 << 10
 _PROGRESS = ("total_files", "files_done", "bytes_done")
