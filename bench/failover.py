@@ -50,7 +50,7 @@ from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
-from flota.worker.agent.managers import Timeouts
+from flota.worker.agent.managers import HeartbeatTimeout
 
 if TYPE_CHECKING:
     from flota.v1.control_pb2_grpc import ControlAsyncStub
@@ -72,7 +72,7 @@ class Roaming(Agent):
     def __init__(self, node_id: str, name: str, managers: Sequence[grpc.aio.Channel], rng: Random) -> None:
         super().__init__(node_id, None, name)
         self.id = ""
-        self._timeout = Timeouts()
+        self._timeout = HeartbeatTimeout()
         self._managers = list(managers)
         self._rng = rng
         rng.shuffle(self._managers)

@@ -207,7 +207,7 @@ class Term:
             node = self._store.nodes.get(session.node_id)
             if node is not None and (sent is None or self._contents.is_outdated(sent, node)):
                 sent = self._contents.message(session.id, node)
-                sent.MergeFrom(SessionMessage(namesakes=namesakes, warnings=warnings))
+                sent.MergeFrom(SessionMessage(namesakes=namesakes, warnings=warnings, leader_id=self._own_node_id))
                 yield sent
                 session.managers = list(sent.managers)
             await session.notified()

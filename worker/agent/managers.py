@@ -21,6 +21,8 @@ _SHORTEST_CONNECTING, _MAX_CONNECTING = 0.5, 8.0
 # Heartbeat timeout in seconds. A leader that is unreachable for this long has been replaced, or is about to be.
 _MIN_TIMEOUT = 1.0
 _MAX_TIMEOUT = 8.0
+# The heartbeat timeout halves after this many consecutive answers that would have met the halved timeout.
+_FAST_ANSWERS = 60
 
 
 class Managers:
@@ -87,29 +89,34 @@ class Managers:
         self._failed.clear()
 
 
-class Timeouts:
+class HeartbeatTimeout:
     """The adaptive heartbeat timeout.
 
-    It starts short, because only a timeout detects a leader that has lost power. It doubles when the same session is
-    resumed after a timeout, which shows that the leader was merely slow. A leader stays slow while all nodes reconnect
-    at once.
+    It starts short, because only a timeout detects a leader that has lost power. It doubles when the same leader
+    answers after a timeout, which shows that a machine was merely slow. Reconnecting makes both machines slower still,
+    so with a fixed timeout an overloaded node would lose one session after another.
     """
 
     def __init__(self) -> None:
         self.seconds = _MIN_TIMEOUT
-        self._session = ""
+        self._leader = ""
         self._has_timed_out = False
+        self._fast_answers = 0
 
     def timed_out(self) -> None:
         """Record a heartbeat timeout."""
-        self._has_timed_out = True
+        self._has_timed_out, self._fast_answers = True, 0
 
-    def opened(self, session_id: str) -> None:
-        """Adjust the timeout when a session opens: reset it for a new session, double it for one resumed after a
-        timeout.
-        """
-        if session_id != self._session:
+    def answered(self, seconds: float) -> None:
+        """Record how long the answer to a heartbeat took."""
+        self._fast_answers = self._fast_answers + 1 if seconds < self.seconds / 2 else 0
+        if self._fast_answers == _FAST_ANSWERS:
+            self.seconds, self._fast_answers = max(_MIN_TIMEOUT, self.seconds / 2), 0
+
+    def opened(self, leader: str) -> None:
+        """Record that a session with `leader` has opened."""
+        if leader != self._leader:
             self.seconds = _MIN_TIMEOUT
         elif self._has_timed_out:
             self.seconds = min(_MAX_TIMEOUT, 2 * self.seconds)
-        self._session, self._has_timed_out = session_id, False
+        self._leader, self._has_timed_out = leader, False

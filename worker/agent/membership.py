@@ -50,7 +50,7 @@ from flota.worker import metrics
 from flota.worker.agent.assignments import Assigned
 from flota.worker.agent.description import Description
 from flota.worker.agent.link import BulkCompanion, Companion, Link, first_connected
-from flota.worker.agent.managers import Managers, Timeouts
+from flota.worker.agent.managers import HeartbeatTimeout, Managers
 from flota.worker.agent.reporter import Reporter
 from flota.worker.agent.session import Session
 
@@ -130,7 +130,7 @@ class Membership:
         self._session: Session | None = None
         # Retired links, on which calls are still running.
         self._retired: set[asyncio.Task[None]] = set()
-        self._timeout = Timeouts()
+        self._timeout = HeartbeatTimeout()
         self._address = ""
         self._resume = ""
         self._refusals = 0
@@ -280,7 +280,8 @@ class Membership:
             self._logged_kind = ""
             self._resume = message.session_id
             self._managers.succeeded(self._address)
-            self._timeout.opened(message.session_id)
+            # An older leader does not name itself, but only the same leader can resume a session.
+            self._timeout.opened(message.leader_id or message.session_id)
             metrics.SESSION.set(1)
             _log.info("session", session=message.session_id, manager=self._address)
         self._managers.update(message.managers)
@@ -342,7 +343,7 @@ class Membership:
             listener=self,
             reporter=self._reporter,
             description=self._description,
-            timeout_seconds=self._timeout.seconds,
+            timeout=self._timeout,
         )
         return Link(self._identity, address, make, self._companions, self._bulk_companion)
 

@@ -46,6 +46,7 @@ from flota.v1.objects_pb2 import NodeDescription
 from flota.worker.agent.assignments import Assembly, Assigned, Gap
 from flota.worker.agent.clock_skew import check_clock
 from flota.worker.agent.description import Description
+from flota.worker.agent.managers import HeartbeatTimeout
 from flota.worker.agent.reporter import Reporter, Update
 from flota.worker.agent.reports import SESSION_ENDED, Reports
 
@@ -88,16 +89,16 @@ class Session:
         listener: Listener,
         reporter: Reporter,
         description: Description,
-        timeout_seconds: float = 2.0,
+        timeout: HeartbeatTimeout,
     ) -> None:
-        """`timeout_seconds` limits the wait for the answer to a heartbeat. A longer heartbeat period replaces it."""
+        """`timeout` limits the wait for the answer to a heartbeat. A longer heartbeat period replaces it."""
         self.id = ""
         self._stub = DispatcherStub(channel)
         self._channel = channel
         self._listener = listener
         self._reporter = reporter
         self._description = description
-        self._timeout = timeout_seconds
+        self._timeout = timeout
         # The newest message to confirm.
         self._to_confirm = 0
         self._confirmable = asyncio.Event()
@@ -189,7 +190,7 @@ class Session:
 
     async def _heartbeat(self, described: NodeDescription) -> None:
         """Send heartbeats periodically, and early if the description differs from `described`, the one last sent."""
-        limit = self._timeout
+        loop, period = asyncio.get_running_loop(), 0.0
         # The manager may have just become leader, so assume that it knows none of this node's images.
         held = HeldImages()
         while True:
@@ -200,13 +201,13 @@ class Session:
             images = self._description.images
             if images != held:
                 request.images.CopyFrom(images)
-            sent_at = wall_time()
-            answer = await self._reports.heartbeat(request, limit)
+            sent_at, started = wall_time(), loop.time()
+            answer = await self._reports.heartbeat(request, max(self._timeout.seconds, period))
+            self._timeout.answered(loop.time() - started)
             if answer.HasField("leader_time"):
                 check_clock(sent_at, answer.leader_time.ToNanoseconds() / 1e9, wall_time())
             described, held = now, images
             period = answer.period.seconds + answer.period.nanos / 1e9
-            limit = max(self._timeout, period)
             # Rate-limit the heartbeats that changes trigger.
             await asyncio.sleep(min(_MIN_HEARTBEAT_GAP, period * _EARLY))
             with suppress(TimeoutError):

@@ -83,6 +83,7 @@ class SessionMessage(_message.Message):
     LOCAL_SUBNETS_FIELD_NUMBER: _builtins.int
     LOG_RETENTION_FIELD_NUMBER: _builtins.int
     LOG_SPACE_FIELD_NUMBER: _builtins.int
+    LEADER_ID_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     root_ca: _builtins.bytes
     """PEM of the root(s) to trust."""
@@ -96,6 +97,8 @@ class SessionMessage(_message.Message):
     """Why the managers refused this machine as a clone. Sent only from a worker to its daemon, with no other field set."""
     log_space: _builtins.int
     """As in ClusterSpec."""
+    leader_id: _builtins.str
+    """The leader's node ID. Empty from leaders before release 0.4.0."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node:
         """The worker's own node object, with its desired role and availability."""
@@ -150,10 +153,11 @@ class SessionMessage(_message.Message):
         local_subnets: Global___LocalSubnets | None = ...,
         log_retention: _duration_pb2.Duration | None = ...,
         log_space: _builtins.int | None = ...,
+        leader_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "clone_reason", b"clone_reason", "floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "managers", b"managers", "namesakes", b"namesakes", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "clone_reason", b"clone_reason", "floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "leader_id", b"leader_id", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "managers", b"managers", "namesakes", b"namesakes", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__log_space: _TypeAlias = _typing.Literal["log_space"]  # noqa: Y015
     _WhichOneofArgType__log_space: _TypeAlias = _typing.Literal["_log_space", b"_log_space"]  # noqa: Y015

@@ -35,7 +35,7 @@ from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, Peer, TaskState, TaskStatus
 from flota.worker.agent.description import Description
 from flota.worker.agent.link import Companion, Link, first_connected
-from flota.worker.agent.managers import Managers, Timeouts
+from flota.worker.agent.managers import HeartbeatTimeout, Managers
 from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.reporter import Reporter
 from tests.addresses import free_address
@@ -327,6 +327,27 @@ class Slow(DispatcherServicer):
         await asyncio.Event().wait()
 
 
+class Overloaded(Slow):
+    """A leader that answers heartbeats after 1.1 s, and has always expired a session before its node reconnects."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.answered = asyncio.Event()
+
+    async def Session(self, request: SessionRequest, context: Any) -> AsyncIterator[SessionMessage]:
+        self.resumed.append(request.session_id)
+        self.heartbeats = 0
+        yield SessionMessage(session_id=f"s{len(self.resumed)}", leader_id="m")
+        await asyncio.Event().wait()
+
+    async def Heartbeat(self, request: HeartbeatRequest, context: Any) -> HeartbeatResponse:
+        self.heartbeats += 1
+        if self.heartbeats > 1:
+            self.answered.set()
+        await asyncio.sleep(1.1)
+        return HeartbeatResponse()
+
+
 class Older(Slow):
     """A manager of an older release. It forwards the leader's session message but does not implement Reports."""
 
@@ -386,6 +407,13 @@ async def test_a_heartbeat_timeout_resumes_the_session_with_a_longer_timeout(tmp
         assert one.membership._timeout.seconds > before
 
 
+async def test_a_node_whose_sessions_expire_under_overload_keeps_one_in_the_end(tmp_path: Path) -> None:
+    manager = Overloaded()  # type: ignore[abstract]
+    async with facing(manager, tmp_path) as one, asyncio.timeout(TIMEOUT):
+        await manager.answered.wait()
+        assert one.membership.connected
+
+
 async def test_reports_fall_back_to_unary_calls_behind_an_older_manager(tmp_path: Path) -> None:
     manager = Older()  # type: ignore[abstract]
     async with facing(manager, tmp_path) as one:
@@ -397,18 +425,29 @@ async def test_reports_fall_back_to_unary_calls_behind_an_older_manager(tmp_path
 
 
 def test_the_timeout_grows_after_false_alarms_and_resets_with_a_new_leader() -> None:
-    timeout_seconds = Timeouts()
-    timeout_seconds.opened("a")
-    first = timeout_seconds.seconds
-    timeout_seconds.timed_out()
-    timeout_seconds.opened("a")
-    assert timeout_seconds.seconds == 2 * first
-    timeout_seconds.opened("a")
-    assert timeout_seconds.seconds == 2 * first
+    timeout = HeartbeatTimeout()
+    timeout.opened("a")
+    first = timeout.seconds
+    timeout.timed_out()
+    timeout.opened("a")
+    assert timeout.seconds == 2 * first
+    timeout.opened("a")
+    assert timeout.seconds == 2 * first
     for _ in range(9):
-        timeout_seconds.timed_out()
-        timeout_seconds.opened("a")
-    assert timeout_seconds.seconds == 8
-    timeout_seconds.timed_out()
-    timeout_seconds.opened("b")
-    assert timeout_seconds.seconds == first
+        timeout.timed_out()
+        timeout.opened("a")
+    assert timeout.seconds == 8
+    timeout.timed_out()
+    timeout.opened("b")
+    assert timeout.seconds == first
+
+
+@pytest.mark.parametrize(("answer_seconds", "timeout_seconds"), [(0.01, 1), (1.5, 2), (5, 8)])
+def test_the_timeout_shrinks_as_far_as_the_answers_allow(answer_seconds: float, timeout_seconds: float) -> None:
+    timeout = HeartbeatTimeout()
+    for _ in range(9):
+        timeout.timed_out()
+        timeout.opened("a")
+    for _ in range(300):
+        timeout.answered(answer_seconds)
+    assert timeout.seconds == timeout_seconds
