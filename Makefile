@@ -52,8 +52,8 @@ test: setup ## unit tests, simulations and the short tests with real daemons
 test-slow: setup ## the long failure tests
 	@$(RUNNER) --kind slow $(TESTS)
 
-ci: setup ## all tests of `test` and `test-slow` in one run, with lint, types and site
-	@$(RUNNER) --beside "make --no-print-directory --keep-going lint types site"
+ci: setup ## all tests of `test` and `test-slow` in one run, with lint, types and site; then `stock-test`
+	@$(RUNNER) --beside "make --no-print-directory --keep-going lint types site" --after "make --no-print-directory stock-test"
 
 durations: python ## update the table that puts long tests first from the last run, and show where its CPU time went
 	@$(PYTHON) -m tests.runner.durations $(RECORD)
@@ -95,7 +95,7 @@ vm-test: setup ## the package on machines with a systemd of their own: a swarm, 
 
 stock-test: runtime ## the package on two emulated machines as Debian's installer leaves them; run it while no labs run
 	@tools/setup/environment.sh --runtime
-	@vagrant/machine-test selections stock --transcript build/stock-test.txt
+	@vagrant/machine-test stock --transcript build/stock-test.txt
 
 machine-test: setup ## `stock-test` and its longer stories; beside Docker, ufw and nftables; what needs a kernel of its own (emulated by QEMU); STORY=neighbours: one alone
 	@nice -n 5 vagrant/machine-test $(STORY) --transcript build/machine-test.txt

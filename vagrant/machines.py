@@ -11,6 +11,7 @@ import signal
 import subprocess
 import tempfile
 import time
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -19,8 +20,9 @@ from typing import Self
 
 from debian import CACHE, ROOT, Transcript, Wrong, need, run, wait
 
-# The machines' bridge is in a network namespace, out of reach of this machine's firewall.
-NAMESPACE, BRIDGE = "flotavm-client", "flotavm0"
+# The machines' bridge is in a network namespace, out of reach of this machine's firewall. Each checkout has its own
+# namespace, as it has its own lock.
+NAMESPACE, BRIDGE = f"flotavm-{zlib.crc32(bytes(CACHE)):08x}", "flotavm0"
 IN_NETWORK = ("nsenter", f"--net=/run/netns/{NAMESPACE}")
 SUBNET = "10.213.90"
 # Timeouts in seconds for a machine's shutdown, the critical part of a planned reboot; and for its boot, on a busy

@@ -12,6 +12,7 @@ import stock_checks as checks
 from adding import bare_laptop, expect, readme_commands
 from debian import LATEST, ROOT, Transcript, Wrong, need, package, released_package, run
 from machines import NODES, Machines, Typing
+from selections import selections
 from stock_checks import Swarm, fetch, until
 from stock_machines import StockMachine, booted, make_disks, stock_tree
 
@@ -22,7 +23,13 @@ WRITE_IMAGE = "import sys, pathlib, flota.lab.busybox as b; b.write_archive(path
 
 def stock(transcript: Transcript) -> None:
     """The scenario of `make stock-test`."""
-    with swarm_of_two(transcript, "trixie") as swarm:
+
+    def checked_package() -> Path:
+        # The solver uses the processor that is idle while the machines' files are made.
+        selections(transcript)
+        return package()
+
+    with swarm_of_two(transcript, "trixie", checked_package) as swarm:
         perform(swarm, checks.ALL)
 
 
@@ -69,8 +76,8 @@ def readme(transcript: Transcript) -> None:
             ann(create)
             for node in nodes:
                 until(f"{node.name} answers", partial(fetch, f"http://{node.address}:8080/hostname"))
-            if len(re.findall("Ready Active (Leader|Reachable)", ann(NODES))) != len(nodes):
-                raise Wrong("the commands were to make three managers")
+            ready = re.compile("Ready Active (Leader|Reachable)")
+            until("three managers are ready", lambda: len(ready.findall(ann(NODES))) == len(nodes))
 
 
 def prepare(suite: str, build: Callable[[], Path | None]) -> tuple[Path, Path | None]:

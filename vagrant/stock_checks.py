@@ -258,7 +258,8 @@ def upgrade(swarm: Swarm) -> None:
     file = package()
     with swarm.undisturbed(*swarm.nodes):
         backup = swarm.manager.console.with_suffix(".backup")
-        swarm.transcript.say(swarm.manager.flota(f"upgrade --package {file} --backup {backup}", limit=4 * LIMIT))
+        line = f"upgrade --package {file} --backup {backup} --timeout {3 * LIMIT}s"
+        swarm.transcript.say(swarm.manager.flota(line, limit=6 * LIMIT))
     for node in swarm.nodes:
         same(f"the release of {node.name}", node.sh("readlink /usr/lib/flota/current"), file.name.split("_")[1])
 

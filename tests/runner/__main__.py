@@ -43,6 +43,7 @@ def _parse() -> tuple[argparse.Namespace, list[str]]:
     parser.add_argument(
         "--beside", metavar="COMMAND", help="a command that runs beside the first queue, and must succeed"
     )
+    parser.add_argument("--after", metavar="COMMAND", help="a command that runs if all tests pass, and must succeed")
     return parser.parse_known_args()
 
 
@@ -153,10 +154,13 @@ def main() -> int:
             errors = {}
         flaky = [result.test for result in records.read(FOLDER / "again.jsonl") if result.outcome == "passed"]
         failed = [test for test in failed if test not in flaky]
+    if settings.after and not errors and (status := subprocess.call(shlex.split(settings.after))):
+        errors = {"after": status}
 
     _print_list("FLAKY: failed, then passed alone. Each has a defect, in the test or in flota:", flaky)
     _print_list("Failed twice:" if repeated else "Failed:", failed)
-    names = {"cluster": "cluster tests", "unit": "unit tests and simulations", "beside": settings.beside}
+    names = {"cluster": "cluster tests", "unit": "unit tests and simulations"}
+    names |= {"beside": settings.beside, "after": settings.after}
     _print_list("Did not succeed:", [f"{names[name]} (exit status {status})" for name, status in errors.items()])
     outcomes = Counter(result.outcome for result in results)
     minutes, cpu_minutes = (time.monotonic() - started) / 60, sum(result.cpu_seconds for result in results) / 60
