@@ -83,6 +83,17 @@ async def test_a_ca_in_certs_d_is_trusted(store: ImageStore, registry: Registry,
         shutil.rmtree(named / "docker/certs.d")
 
 
+async def test_an_update_of_the_systems_cas_applies_to_the_next_pull(store, registry, named, tmp_path, monkeypatch):
+    Authority(tmp_path / "other", "other.test")
+    bundle = shutil.copy(tmp_path / "other/cert.pem", tmp_path / "bundle.pem")
+    monkeypatch.setenv("SSL_CERT_FILE", str(bundle))
+    image = f"{named_address(registry)}/one:1"
+    with pytest.raises(RegistryUnavailable, match="certificate"):
+        await store.pull(image, registry_auth())
+    shutil.copy(named / "authority/cert.pem", bundle)
+    assert (await store.pull(image, registry_auth())).id == ONE.id
+
+
 async def test_https_proxy_and_no_proxy_are_honoured(
     store: ImageStore, registry: Registry, named: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
