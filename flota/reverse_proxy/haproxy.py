@@ -43,6 +43,8 @@ _LIMIT = 20.0
 _CHECK_SECONDS = 0.01
 # Seconds between checks whether HAProxy has been updated.
 _UPDATE_INTERVAL = 10.0
+# Seconds until an update is tried again whose start has timed out. Changes of routes wait during each attempt.
+_HUNG_UPDATE_PAUSE = 300.0
 _UPDATE = "the update of HAProxy"
 # At the proxy's memory limit, the kernel kills replaced processes before the current one.
 _REPLACED_OOM_SCORE = 900
@@ -95,6 +97,8 @@ class Proxy:
         self._replaced: list[ReplacedProcess] = []
         self._remembered, self._program = "", ""
         self._next_update_check = 0.0
+        # The version of the program whose start has timed out, and the time of its next attempt.
+        self._hung_program, self._hung_until = "", 0.0
         self._checker: subprocess.Popen[bytes] | AdoptedProcess | None = None
 
     @property
@@ -178,17 +182,26 @@ class Proxy:
 
     async def _use_updated_program(self) -> None:
         """Replace a process whose program or libraries were updated. It keeps serving if the new one does not start."""
-        now, current = asyncio.get_running_loop().time(), self._current
+        clock = asyncio.get_running_loop().time
+        now, current = clock(), self._current
         if now < self._next_update_check or current is None or not self.alive:
             return
         self._next_update_check, serving = now + _UPDATE_INTERVAL, self._processes[-1]
-        if file_versions.version(installed()) != self._program or file_versions.uses_replaced_library(serving.pid):
+        program = file_versions.version(installed())
+        if program == self._hung_program and now < self._hung_until:
+            return
+        if program != self._program or file_versions.uses_replaced_library(serving.pid):
             _log.info("starting a new haproxy", reason="its program or a library was updated")
             try:
                 await self._start(current)
             except (HAProxyError, OSError) as error:
                 self._processes.sort(key=lambda one: one is serving)
-                conditions.report(Code.COMPONENT_FAILING, _UPDATE, str(error), ttl=RETRY_TTL)
+                if clock() - now < _LIMIT:
+                    conditions.report(Code.COMPONENT_FAILING, _UPDATE, str(error), ttl=RETRY_TTL)
+                else:
+                    self._hung_program, self._hung_until = program, now + _HUNG_UPDATE_PAUSE
+                    ttl = _HUNG_UPDATE_PAUSE + RETRY_TTL
+                    conditions.report(Code.COMPONENT_FAILING, _UPDATE, str(error), after=0, ttl=ttl)
                 return
             self._servers = Servers(self._ask, _servers_of(current))
             self._save_state(current)

@@ -63,7 +63,7 @@ def test_a_proxy_at_its_connection_limit_is_reported(front, program, monkeypatch
 
 def test_an_update_loses_no_request_even_if_it_is_broken(front, program, monkeypatch, tmp_path):
     found = Conditions()
-    monkeypatch.setattr(conditions, "report", lambda *words, ttl: found.report(*words, after=0))
+    monkeypatch.setattr(conditions, "report", lambda *words, **_: found.report(*words, after=0))
     monkeypatch.setattr(conditions, "clear", found.clear)
     monkeypatch.setattr(module, "_UPDATE_INTERVAL", 0)
     library, binary = tmp_path / "libextra.so.1", tmp_path / "haproxy"
@@ -96,6 +96,17 @@ def test_an_update_loses_no_request_even_if_it_is_broken(front, program, monkeyp
             install(binary, Path("/bin/sh").read_bytes()[:8192])
             assert not is_replaced()
             assert f"{binary} crashed" in found.listed()[0].cause
+            found.retain(conditions.Code.COMPONENT_FAILING)
+            install(binary, b"#!/bin/sh\nexec sleep 600\n")
+            with monkeypatch.context() as patch:
+                patch.setattr(module, "_LIMIT", 0.2)
+                assert not is_replaced()
+                assert "did not answer in time" in found.listed()[0].cause
+                found.retain(conditions.Code.COMPONENT_FAILING)
+                # A second attempt would be reported again.
+                assert (is_replaced(), found.listed()) == (False, [])
+            install(binary, b"#!/bin/sh\nexit 1\n")
+            assert (is_replaced(), len(found.listed())) == (False, 1)
             for file, content in ((binary, working), (library, library.read_bytes())):
                 install(file, content)
                 assert [is_replaced(), is_replaced()] == [True, False]
