@@ -80,6 +80,11 @@ def state_name(state: State) -> str:
     return Release.State.Name(state).removeprefix("STATE_").lower().replace("_", " ")
 
 
+def command_to_end_hold(stack: str, refuses_promotion: bool) -> str:
+    """The command that ends the hold of a stack's release."""
+    return f"flota stack {'abort' if refuses_promotion else 'promote|abort'} {stack}"
+
+
 def mix_of(release: Release) -> str:
     """Describe which services keep the version of a failed release, and why. Empty if none does."""
     left = [f"{member.name} ({member.left})" for member in release.members if member.left]

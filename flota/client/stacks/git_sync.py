@@ -11,6 +11,7 @@ from flota.client.errors import Missing, NotConverged, Unavailable
 from flota.client.formatting import since
 from flota.client.reconnect import until_answered
 from flota.specs.git_sync import preparation_of, short, state_of, stored_state_of
+from flota.specs.stack_releases import command_to_end_hold
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ListFollowedStacksRequest, ListFollowedStacksResponse
 
 if TYPE_CHECKING:
@@ -93,7 +94,8 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
         if status.run.commit:
             warn_of(status)
         if state == "held" and status.answered >= asked.status.asked:
-            raise NotConverged(f"stack {asked.name} is held: {problem}\nRun: flota stack promote|abort {asked.name}")
+            command = command_to_end_hold(asked.name, status.run.refuses_promotion)
+            raise NotConverged(f"stack {asked.name} is held: {problem}\nRun: {command}")
         if status.suspended and not status.run.id:
             return say(f"Stack {asked.name} is suspended: `flota stack resume {asked.name}` deploys its newest commit")
         if status.answered >= max(status.asked, asked.status.asked) and not status.run.id:

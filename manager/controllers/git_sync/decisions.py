@@ -60,6 +60,7 @@ def reported(status: FollowStatus, run: StackRun) -> FollowStatus:
     is_shown = run.release.state in (Release.STATE_HELD, Release.STATE_ROLLING_BACK)
     changed.run.state = run.release.state if is_shown else Release.STATE_UNSPECIFIED
     changed.run.reason = run.release.reason[:_MAX_TEXT] if is_shown else ""
+    changed.run.refuses_promotion = run.release.refuses_promotion
     return changed
 
 

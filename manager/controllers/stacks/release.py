@@ -12,11 +12,11 @@ from flota.manager.controllers.stacks import history, lock, members, rollback
 from flota.manager.controllers.stacks.verdict import Failure, Observation
 from flota.manager.operations import Operation, services
 from flota.manager.orchestrator.update import update_status
-from flota.manager.store import Store, Transaction
+from flota.manager.store import ReadTables, Store, Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.stability import Stuck
-from flota.specs.stack_releases import Event, is_active, next_state, state_name, summary
+from flota.specs.stack_releases import Event, command_to_end_hold, is_active, next_state, state_name, summary
 from flota.stacks.changes import not_deployed
 from flota.stacks.records import CONVERGED
 from flota.v1.objects_pb2 import Service
@@ -102,17 +102,18 @@ def observe(tx: Transaction, run: StackRun, seen: Observation, now: float) -> No
 def _hold(tx: Transaction, run: StackRun, advice: tuple[str, ...]) -> None:
     """Hold the release and release the lock. If there is `advice`, the client prints it and stops waiting."""
     lock.release(tx, run)
+    run.release.refuses_promotion = not _can_promote(tx, run)
     if advice:
         run.failure = run.release.reason
         run.advice[:] = advice
-        commands = "promote|abort" if _can_promote(tx, run) else "abort"
-        run.advice.append(f"The release is held. To end it: flota stack {commands} {run.stack}")
+        command = command_to_end_hold(run.stack, run.release.refuses_promotion)
+        run.advice.append(f"The release is held. To end it: {command}")
     history.set_outcome(tx, run, run.release.reason if run.release.has_failed else f"held: {run.release.reason}")
 
 
 def _end_hold(tx: Transaction, run: StackRun, now: float) -> None:
     run.failure = run.failed_task_id = run.release.reason = run.release.failed_service_id = ""
-    run.release.has_failed = run.release.awaits_promotion = False
+    run.release.has_failed = run.release.awaits_promotion = run.release.refuses_promotion = False
     del run.advice[:]
     history.set_outcome(tx, run, "")
     if run.pending_services and lock.older_clients_lock(tx, run.stack) is None:
@@ -225,11 +226,16 @@ def promote(tx: Transaction, op: Operation, name: str) -> StackRun:
     return run
 
 
-def _can_promote(tx: Transaction, run: StackRun) -> bool:
+def is_advice_outdated(tables: ReadTables, run: StackRun) -> bool:
+    """Whether promotion has become possible or impossible since the release was held."""
+    return run.release.state == Release.STATE_HELD and run.release.refuses_promotion == _can_promote(tables, run)
+
+
+def _can_promote(tx: ReadTables, run: StackRun) -> bool:
     return run.release.has_failed or run.release.awaits_promotion or any(_awaiting_promotion(tx, run))
 
 
-def _awaiting_promotion(tx: Transaction, run: StackRun) -> Iterator[Service]:
+def _awaiting_promotion(tx: ReadTables, run: StackRun) -> Iterator[Service]:
     """Yield the release's services that are at their canary, or whose update is paused."""
     for member in run.release.members:
         service = tx.services.get(member.id)

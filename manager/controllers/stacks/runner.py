@@ -330,9 +330,10 @@ class Runner:
         if observation.event is Event.HOLD and observation.service_id:
             reason = observation.reason + self._not_deployed(seen, observation.service_id)
             observation = observation._replace(reason=reason)
-        stored = (self._store.stack_runs.get(self._id) or seen).release
-        state = next_state(stored.state, observation.event)
-        if state is not None and (state, observation.reason) != (stored.state, stored.reason):
+        stored = self._store.stack_runs.get(self._id) or seen
+        state = next_state(stored.release.state, observation.event)
+        has_changed = (state, observation.reason) != (stored.release.state, stored.release.reason)
+        if state is not None and (has_changed or release.is_advice_outdated(self._store, stored)):
             await self._commit(seen, lambda tx, op, run: release.observe(tx, run, observation, op.now()), advance=0)
 
     async def _wait_for_dependencies(self, run: StackRun, change: StackChange) -> None:

@@ -39,7 +39,7 @@ RELEASE_HELD = Code(
     WARNING,
     meaning="The release of a commit waits for a user: an update is paused, a canary has too few requests, replicas "
     "would get empty copies of a volume, or it has failed with `--on-failure hold`.",
-    remedy="Run `flota stack promote STACK` or `flota stack abort STACK`, or push another commit.",
+    remedy="Remove the cause, run `flota stack promote STACK` or `flota stack abort STACK`, or push another commit.",
     short_id=True,
 )
 ROLLBACK_FAILED = Code(
@@ -146,7 +146,8 @@ def followed_stacks(view: View) -> Findings:
             yield COMMIT_FAILED.undecided(subject)
         if status.run.state == Release.STATE_HELD:
             text = f"the release of stack {stack.name} is held: {status.run.reason}"
-            fix = f"flota stack ls; to go on: flota stack promote {stack.name}; or: flota stack abort {stack.name}"
+            go_on = "remove the cause" if status.run.refuses_promotion else f"flota stack promote {stack.name}"
+            fix = f"flota stack ls; to go on: {go_on}; or: flota stack abort {stack.name}"
             yield RELEASE_HELD.problem(subject, text, fix, episode=status.run.id)
         if status.unset_variables:
             places = ", ".join(f"{name} ({place})" for name, place in sorted(status.unset_variables.items())[:8])

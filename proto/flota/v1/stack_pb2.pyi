@@ -309,6 +309,7 @@ class Release(_message.Message):
     ROLLBACK_FAILURE_FIELD_NUMBER: _builtins.int
     FAILED_DETACHED_FIELD_NUMBER: _builtins.int
     AWAITS_PROMOTION_FIELD_NUMBER: _builtins.int
+    REFUSES_PROMOTION_FIELD_NUMBER: _builtins.int
     state: Global___Release.State.ValueType
     on_failure: Global___OnFailure.ValueType
     reason: _builtins.str
@@ -323,6 +324,8 @@ class Release(_message.Message):
     """The release has failed after a detached deploy, so no client has reported the failure."""
     awaits_promotion: _builtins.bool
     """The release is held before its first change, until a user promotes it. Feature level 6."""
+    refuses_promotion: _builtins.bool
+    """The release is held, and has nothing that a user could promote. Used only for advice."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Release.Member]: ...
     def __init__(
@@ -338,10 +341,11 @@ class Release(_message.Message):
         rollback_failure: _builtins.str = ...,
         failed_detached: _builtins.bool = ...,
         awaits_promotion: _builtins.bool = ...,
+        refuses_promotion: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_promotion", b"awaits_promotion", "failed_detached", b"failed_detached", "failed_service_id", b"failed_service_id", "failed_update_mark", b"failed_update_mark", "has_failed", b"has_failed", "members", b"members", "on_failure", b"on_failure", "reason", b"reason", "rollback_failure", b"rollback_failure", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_promotion", b"awaits_promotion", "failed_detached", b"failed_detached", "failed_service_id", b"failed_service_id", "failed_update_mark", b"failed_update_mark", "has_failed", b"has_failed", "members", b"members", "on_failure", b"on_failure", "reason", b"reason", "refuses_promotion", b"refuses_promotion", "rollback_failure", b"rollback_failure", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

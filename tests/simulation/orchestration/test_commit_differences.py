@@ -2,15 +2,18 @@
 
 import asyncio
 import copy
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from flota.client.errors import NotConverged
+from flota.client.stacks.git_sync import until_polled
 from flota.manager.control.services import update_as_requested
 from flota.manager.controllers.stacks import release
 from flota.manager.operations import git_sync, services
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.control_pb2 import UpdateServiceRequest
-from flota.v1.following_pb2 import FollowSpec
+from flota.v1.following_pb2 import FollowSpec, ListFollowedStacksResponse
 from flota.v1.stack_pb2 import DeployInput
 from tests.simulation.orchestration.followed import followed
 from tests.simulation.orchestration.scheduled import change_cluster
@@ -189,6 +192,12 @@ async def test_a_commit_is_held_until_its_stopped_dependency_is_started():
         await asyncio.sleep(2000)
         assert (world.state, "shop_db, which is stopped" in world.status.run.reason) == (("held", "c1"), True)
         assert release.newest_run(world.store, "shop").advice[-1].endswith("To end it: flota stack abort shop")
+        (problem,) = await found(world.store, world.clock.now(), "release-held")
+        assert problem.fix.endswith("to go on: remove the cause; or: flota stack abort shop")
+        stack = world.store.followed_stacks.by_name("shop")
+        control = MagicMock(ListFollowedStacks=AsyncMock(return_value=ListFollowedStacksResponse(stacks=[stack])))
+        with pytest.raises(NotConverged, match="Run: flota stack abort shop"):
+            await until_polled(MagicMock(control=control), stack, print)
         with pytest.raises(FailedPrecondition, match="remove the cause, or run: flota stack abort shop"):
             await world.do(release.promote, "shop")
         await world.edit("stopped: false", "shop_db")

@@ -295,7 +295,8 @@ async def test_a_canary_with_too_few_requests_holds_the_release(ending):
         await world.push(text(2))
         await asyncio.sleep(2000)
         assert (world.state[0], world.ran("2"), world.specs()["nightly"]) == ("held", set(), "1")
-        assert len(await found(world.store, world.clock.now(), "release-held")) == 1
+        (problem,) = await found(world.store, world.clock.now(), "release-held")
+        assert "flota stack promote shop" in problem.fix
         match ending:
             case "promote" | "abort":
                 await world.do(getattr(release, ending), "shop")
