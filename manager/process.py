@@ -33,6 +33,7 @@ from flota.manager.controllers.floating_addresses import FloatingAddresses
 from flota.manager.controllers.git_sync.builders import Builders
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.git_sync.repository import Repositories
+from flota.manager.controllers.git_sync.working_trees import WorkingTrees, may_keep_tree
 from flota.manager.controllers.load import LoadController
 from flota.manager.controllers.sleeping import SleepingServices
 from flota.manager.dispatcher import Dispatcher
@@ -178,7 +179,8 @@ class Manager:
         self._moves = Moves(self.store, clock, self._transfers, rng)
         state, run = Path(config.raft_directory).parent, Path(config.socket).parent
         self._builders = Builders(self.store, self._node_calls, self._dispatcher.image_holders, config.node_id)
-        repositories = Repositories(state / "checkouts", run / "checkouts", self._builders)
+        self._trees = WorkingTrees(state / "checkouts", self._keeps_tree)
+        repositories = Repositories(self._trees, run / "checkouts", self._builders)
         self._followed = self._control.followed = FollowedStacks(
             self._operations, repositories, self._control.followers, self._dispatcher.is_image_lost
         )
@@ -244,6 +246,7 @@ class Manager:
                 group.create_task(self._router.run()),
                 group.create_task(self._unreachable_nodes.run()),
                 group.create_task(self._store_metrics.run()),
+                group.create_task(self._trees.run()),
                 group.create_task(self._follow_cluster(raft)),
                 group.create_task(self._follow_group(raft)),
                 group.create_task(Autolock(self.store, raft, self._here).run()),
@@ -259,6 +262,9 @@ class Manager:
                     _log.info("stopping without handing leadership on", reason=str(error))
             for task in tasks:
                 task.cancel()
+
+    def _keeps_tree(self, stack_id: str) -> bool:
+        return self.raft is not None and self.raft.is_leader and may_keep_tree(self.store, stack_id)
 
     def _add_services(self, server: grpc.aio.Server) -> None:
         raft_pb2_grpc.add_RaftTransportServicer_to_server(self._transport.servicer, server)

@@ -1,16 +1,21 @@
-"""Reads a ReadCommitRequest from standard input and writes a ReadCommitResponse to standard output."""
+"""Reads a ReadCommitRequest from standard input and writes a ReadCommitResponse to standard output.
+
+With `--lines`, each message is a line of base64, and a response with `needs_build` is answered by a request with only
+the socket. A manager of release 0.3.0 that still runs during an upgrade sends one plain message to each process.
+"""
 
 import asyncio
 import os
 import resource
 import signal
 import sys
+from base64 import b64decode, b64encode
 
 from flota.checkout.reading import read_commit
 from flota.stacks.project_files import MAX_BYTES
-from flota.v1.following_pb2 import ReadCommitRequest
+from flota.v1.following_pb2 import ReadCommitRequest, ReadCommitResponse
 
-# Maximum lifetime of this process in seconds, in case the manager has been killed.
+# Maximum lifetime of this process in seconds after a request, in case the manager has been killed.
 _LIFE = 3600
 # Memory limit in bytes for this process and each git process: a repository must not starve the manager of memory.
 _MEMORY = 2 << 30
@@ -24,10 +29,27 @@ def main() -> None:
     signal.alarm(_LIFE)
     # Background work must not delay the node's worker or proxy.
     os.setpriority(os.PRIO_PROCESS, 0, 10)
-    request = ReadCommitRequest.FromString(sys.stdin.buffer.read())
-    request.folder = os.path.realpath(request.folder)
-    answer = asyncio.run(read_commit(request))
-    sys.stdout.buffer.write(answer.SerializeToString())
+    if "--lines" in sys.argv:
+        _send(asyncio.run(read_commit(_receive(), _ask_for_socket)))
+    else:
+        request = ReadCommitRequest.FromString(sys.stdin.buffer.read())
+        sys.stdout.buffer.write(asyncio.run(read_commit(request)).SerializeToString())
+
+
+def _receive() -> ReadCommitRequest:
+    return ReadCommitRequest.FromString(b64decode(sys.stdin.buffer.readline()))
+
+
+def _send(response: ReadCommitResponse) -> None:
+    sys.stdout.buffer.write(b64encode(response.SerializeToString()) + b"\n")
+    sys.stdout.buffer.flush()
+
+
+def _ask_for_socket(need: ReadCommitResponse) -> str:
+    _send(need)
+    socket = _receive().socket
+    signal.alarm(_LIFE)
+    return socket
 
 
 if __name__ == "__main__":

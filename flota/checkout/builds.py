@@ -1,16 +1,17 @@
-"""Builds a commit's images on the node behind the request's socket, unless an earlier commit had the same inputs."""
+"""Builds a commit's images on the node that the leader chooses, unless an earlier commit had the same inputs."""
 
 import asyncio
 import hashlib
 import os
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
+from flota.checkout.context_digests import ContextDigests
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
-from flota.client.build_context import digest_of, paths_used
+from flota.client.build_context import paths_used
 from flota.client.building import Options, build, default_dockerfile, is_address, read_dockerfile
 from flota.client.session import Session
 from flota.client.stacks.building import (
@@ -36,20 +37,16 @@ from flota.v1.platforms import architecture_in, normal_architecture
 COMMIT = "FLOTA_COMMIT"
 
 
-class NeedsBuild(Exception):
-    """An image must be built, but the request names no daemon socket to build it with."""
-
-    def __init__(self, base_images: set[str]) -> None:
-        super().__init__()
-        self.base_images = base_images
-
-
 async def build_all(
-    stack: Stack, checkout: Checkout, request: ReadCommitRequest, output: BuildOutput
+    stack: Stack,
+    checkout: Checkout,
+    request: ReadCommitRequest,
+    output: BuildOutput,
+    connect: Callable[[set[str]], Session],
 ) -> dict[str, str]:
     """Build the images of services and shipped files, set them in the services, and return them by their inputs.
 
-    Raises NeedsBuild, and any error of `run_builds`.
+    `connect` gets the base images, and is called only if a build is needed. Raises any error of `run_builds`.
     """
     for one in stack.builds:
         _check(one, checkout, request.is_admin)
@@ -60,25 +57,23 @@ async def build_all(
     # Include the stack's earlier images: they are the base images that need no rebuild.
     named = (image for one in stack.builds for image in images_read_by(one, swarm))
     base_images = references_of([*named, *request.built.values()])
-    session = Session(f"unix://{request.socket}")
+    session = cache(partial(connect, base_images))
+    contexts = ContextDigests(checkout)
 
     async def run(one: Build, options: Options) -> str:
-        key = await asyncio.to_thread(_digest, one, options, checkout.top)
+        key = await asyncio.to_thread(_digest, one, options, checkout.top, contexts.digest_of)
         known = None if one.pull and request.pulls else request.built.get(key)
-        if not known and not request.socket:
-            raise NeedsBuild(base_images)
         options.confined_to = "" if request.is_admin else stack.name
         options.image_stacks.extend(request.image_stacks)
         options.shared_images.update(request.shared_images)
-        built[key] = known or await _build(session, stack.name, one, options, checkout, output)
+        built[key] = known or await _build(session(), stack.name, one, options, checkout, output)
         return built[key]
 
     warnings = use_images(stack, await run_builds(stack, run, swarm), swarm)
     for files in stack.shipments:
-        if files.image not in request.built and not request.socket:
-            raise NeedsBuild(base_images)
-        built[files.image] = request.built.get(files.image) or await ship(session, stack.name, files, checkout.folder)
+        built[files.image] = request.built.get(files.image) or await ship(session(), stack.name, files, checkout.folder)
     use_shipped(stack, built)
+    contexts.save()
     for text in warnings:
         stack.warnings.append(output.redacted(text.replace(f"{checkout.top}/", "").encode(errors="replace")))
     for spec in stack.services:
@@ -101,7 +96,7 @@ async def _build(
 ) -> str:
     name = f"{namespace_of(stack)}{_as_name(one.service)}:latest"
     options.references[:] = [name]
-    # The folder cannot be the key, because it differs for each commit.
+    # The folder cannot be the key, because it differs for each new working tree.
     options.context_key = f"git {stack} {one.service}"
     own, check = BuildOutput(), partial(_check_fetched, one, checkout)
     try:
@@ -168,10 +163,10 @@ def _check_fetched(one: Build, checkout: Checkout, context: str, paths: Collecti
             raise ComposeError(f"service {one.service} cannot be built: {error} ({hint})") from None
 
 
-def _digest(one: Build, options: Options, top: Path) -> str:
+def _digest(one: Build, options: Options, top: Path, digest_of: Callable[[Path, Path | None], bytes]) -> str:
     """Hash all inputs of a build, including the images of other builds, but not the files' modification times.
 
-    Files get the time of the checkout, so a changed file is newer than any output that an earlier build made from it.
+    A changed file gets the time of its checkout, so it is newer than any output that an earlier build made from it.
     """
     architecture = architecture_in(options.platform) or normal_architecture(os.uname().machine)
     settings = repr((one, architecture, sorted(options.image_ids.items()), sorted(options.contexts.items())))

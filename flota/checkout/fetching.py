@@ -1,11 +1,13 @@
-"""Fetches one commit into an empty folder. Nothing is cached, so a force-push cannot leave stale data.
+"""Fetches one commit into a folder that is empty, or has the complete working tree of another commit.
 
-An existing checkout in the folder is reused: the leader reads a commit again once it has a node for the builds.
+git transfers and writes only the differences. The commits need not be related, so a force-push is no special case.
 """
 
+import hashlib
 import os
 import re
-from dataclasses import dataclass
+import shutil
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from flota.base.git import Remote
@@ -14,6 +16,9 @@ from flota.stacks.project_files import MAX_BYTES, MAX_FILES
 
 # Seconds per git command.
 _LIMIT = 300.0
+# Each fetch adds a pack. After this many the folder is emptied, which drops the objects of earlier commits.
+_MAX_PACKS = 50
+_BLOCK = 4096
 # The same limit as Linux has for resolving a path.
 _MAX_LINKS = 40
 _OUTSIDE = "it leads out of the repository"
@@ -30,29 +35,68 @@ class Checkout:
     folder: Path
     commit: str = ""
     submodules: tuple[Path, ...] = ()
+    # The folder's estimated disk usage in bytes; 0 until the files are complete.
+    size: int = 0
+    # The ids of git's trees by their paths, and a digest of the commit's .gitattributes files.
+    _trees: dict[bytes, bytes] = field(default_factory=dict)
+    _attributes: bytes = b""
 
     @property
     def top(self) -> Path:
         return self.folder / "files"
 
     async def fetch(self, reference: str) -> None:
-        """`reference` is the full name of a branch, or a commit's id. Raises GitError."""
+        """`reference` is the full name of a branch, or a commit's id. Raises GitError, OSError."""
+        if len(self._packs("*.pack")) >= _MAX_PACKS:
+            shutil.rmtree(self.folder)
         if not self.top.exists():
+            self.folder.mkdir(0o700, parents=True, exist_ok=True)
             await self._git("init", "--quiet", "--bare", "--template=")
-            await self._git("fetch", "--quiet", "--depth=1", "--no-tags", "--", self.remote.url, reference)
-        self.commit = (await self._git("rev-parse", "FETCH_HEAD^{commit}")).decode().strip()
+        # The local branch tells the server in the next fetch which objects it can leave out.
+        refspec = f"+{reference}:refs/heads/fetched"
+        await self._git("fetch", "--quiet", "--depth=1", "--no-tags", "--", self.remote.url, refspec)
 
     async def fill(self) -> None:
-        """Write the commit's files to `top`. Raises GitError, ComposeError (too large)."""
-        listing = await self._git("ls-tree", "-r", "-l", "-z", self.commit)
-        entries = [entry.split(b"\t", 1) for entry in listing.split(b"\0") if entry]
-        sizes = [about.split()[-1] for about, _ in entries]
-        if len(entries) > MAX_FILES or sum(int(size) for size in sizes if size.isdigit()) > MAX_BYTES:
+        """Make `top` match the fetched commit. Raises GitError, OSError, ComposeError (too large)."""
+        commit, self._trees[b"."] = (await self._git("rev-parse", "FETCH_HEAD^{commit}", "FETCH_HEAD^{tree}")).split()
+        self.commit = commit.decode()
+        size = self._examine(await self._git("ls-tree", "-r", "-t", "-l", "-z", self.commit))
+        # Attributes such as `eol` change how files are written, but git does not rewrite a file for new attributes.
+        applied = self.folder / "attributes"
+        if applied.exists() and applied.read_bytes() != self._attributes:
+            shutil.rmtree(self.top)
+            (self.folder / "git/index").unlink()
+        applied.write_bytes(self._attributes)
+        self.top.mkdir(exist_ok=True)
+        await self._git(f"--work-tree={self.top}", "read-tree", "--reset", "-u", self.commit)
+        self.size = size + sum(file.stat().st_size + _BLOCK for file in self._packs("*"))
+
+    def _examine(self, listing: bytes) -> int:
+        """Take in the output of `ls-tree`, and return the space that the files need. Raises ComposeError."""
+        files, total, submodules, attributes = 0, 0, [], hashlib.sha256()
+        for entry in listing.split(b"\0")[:-1]:
+            about, _, name = entry.partition(b"\t")
+            _, kind, id, size = about.split()
+            if kind == b"tree":
+                self._trees[name] = id
+                continue
+            files, total = files + 1, total + (int(size) if size.isdigit() else 0)
+            if kind == b"commit":
+                submodules.append(self.top / os.fsdecode(name))
+            elif name.endswith(b".gitattributes"):
+                attributes.update(entry + b"\0")
+        if files > MAX_FILES or total > MAX_BYTES:
             raise ComposeError(f"the commit has more than {MAX_FILES:,} files or {MAX_BYTES >> 30} GiB")
-        self.submodules = tuple(self.top / os.fsdecode(name) for about, name in entries if b" commit " in about)
-        if not self.top.exists():
-            self.top.mkdir()
-            await self._git(f"--work-tree={self.top}", "read-tree", "--reset", "-u", self.commit)
+        self.submodules, self._attributes = tuple(submodules), attributes.digest()
+        return total + (files + len(self._trees)) * _BLOCK
+
+    def _packs(self, pattern: str) -> list[Path]:
+        return list((self.folder / "git/objects/pack").glob(pattern))
+
+    def version_of(self, folder: Path) -> bytes:
+        """A value that changes with anything in a folder that `inside` has accepted; empty if it is no folder."""
+        name = os.fsencode(os.path.relpath(folder.resolve(), self.top))
+        return self._attributes + self._trees[name] + name if name in self._trees else b""
 
     def inside(self, path: str | Path) -> Path:
         """Resolve the symlinks in a path. Raises ValueError (outside the checkout, or not fetched), OSError."""

@@ -3,17 +3,18 @@
 import json
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import grpc
 
 from flota.base.git import GitError, Remote
-from flota.checkout.builds import COMMIT, NeedsBuild, build_all
+from flota.checkout.builds import COMMIT, build_all
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
 from flota.client.errors import ClientError
 from flota.client.registry_auth import credentials_for
+from flota.client.session import Session
 from flota.stacks import sops
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import read_variables
@@ -35,24 +36,47 @@ _BUILD_FAILED = "the build failed: "
 _PLAIN_VARIABLES = "viewers can read the variables from encrypted files until a commit after all nodes are upgraded"
 
 
-async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
-    """Return the commit's stack with its images built, or the error."""
+class _NoBuilder(Exception):
+    """An image must be built, but the leader has named no socket to build it with."""
+
+    def __init__(self, need: ReadCommitResponse) -> None:
+        super().__init__()
+        self.need = need
+
+
+async def read_commit(
+    request: ReadCommitRequest, ask_for_socket: Callable[[ReadCommitResponse], str] = lambda need: ""
+) -> ReadCommitResponse:
+    """Return the commit's stack with its images built, or the error.
+
+    `ask_for_socket` is called before the first build, with a response that has `needs_build`. It may block.
+    """
+
+    def connect(base_images: set[str]) -> Session:
+        need = ReadCommitResponse(
+            commit=checkout.commit, needs_build=True, base_images=sorted(base_images), reusable_bytes=checkout.size
+        )
+        if not (socket := request.socket or ask_for_socket(need)):
+            raise _NoBuilder(need)
+        return Session(f"unix://{socket}")
+
     spec, private = request.spec, Path(request.private_folder)
     remote = Remote(spec.url, request.git_credentials, spec.known_hosts, private, nested=True)
-    checkout = Checkout(remote, Path(request.folder))
+    checkout = Checkout(remote, Path(request.folder).resolve())  # noqa: ASYNC240 - nothing else runs yet
     answer, output = ReadCommitResponse(), BuildOutput()
     try:
         _keep_logins(request.registry_logins, private)
-        await checkout.fetch(request.commit or f"refs/heads/{spec.branch}")
+        # A manager of release 0.3.0 starts a second process to build the commit that the first has fetched.
+        if not (request.socket and checkout.top.exists()):
+            await checkout.fetch(request.commit or f"refs/heads/{spec.branch}")
         await checkout.fill()
         stack = _load(request, checkout, output, answer)
-        answer.built.update(await build_all(stack, checkout, request, output))
+        answer.built.update(await build_all(stack, checkout, request, output, connect))
         for service in stack.services:
             service.task.container.registry_auth = credentials_for(service.task.container.image)
         answer.stack.CopyFrom(stack.to_message())
-    except NeedsBuild as need:
-        answer.needs_build = True
-        answer.base_images.extend(sorted(need.base_images))
+    except _NoBuilder as error:
+        return error.need
     except (GitError, OSError) as error:
         answer.error, answer.may_pass = str(error), True
     except (ComposeError, ClientError) as error:
@@ -61,6 +85,7 @@ async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
         answer.error = _BUILD_FAILED + (error.details() or "").removeprefix(_BUILD_FAILED)
         answer.may_pass = error.code() in _PASSING
     answer.commit, answer.error = checkout.commit, one_line(answer.error.replace(f"{checkout.top}/", ""))
+    answer.reusable_bytes = 0 if answer.may_pass else checkout.size
     answer.build_output.extend(output.lines())
     return answer
 

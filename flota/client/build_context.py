@@ -87,7 +87,7 @@ def paths_used(
     Raises ClientError.
     """
     with _as_client_errors(directory):
-        ignored = _ignored(_ignore_file(directory, dockerfile))
+        ignored = _ignored(ignore_file(directory, dockerfile))
         selection = Selection(directory, paths, ignored)
         for folder in (one for one in unfetched if one.is_relative_to(directory)):
             name = folder.relative_to(directory).as_posix()
@@ -106,7 +106,7 @@ def _as_client_errors(directory: Path) -> Iterator[None]:
         raise ClientError(str(error)) from None
 
 
-def _ignore_file(directory: Path, dockerfile: Path | None) -> Path:
+def ignore_file(directory: Path, dockerfile: Path | None) -> Path:
     """DOCKERFILE.dockerignore takes precedence over .dockerignore."""
     own = Path(f"{dockerfile}{IGNORING}")
     return own if dockerfile is not None and own.exists() else directory / IGNORING
@@ -118,7 +118,7 @@ def _ignored(file: Path) -> Ignored:
 
 
 def _files(directory: Path, dockerfile: str, elsewhere: Path | None, paths: Iterable[str]) -> Iterator[tuple[str, str]]:
-    ignoring = _ignore_file(directory, directory / dockerfile if dockerfile else elsewhere)
+    ignoring = ignore_file(directory, directory / dockerfile if dockerfile else elsewhere)
     ignored = _ignored(ignoring)
     # Always send the Dockerfile and the ignore file. The builder needs them, and excludes them from copies itself.
     always = {ignoring.relative_to(directory).as_posix(), dockerfile} if dockerfile else set()

@@ -19,8 +19,6 @@ from flota.v1.following_pb2 import FollowedStack
 from flota.v1.stack_pb2 import StackRun
 from flota.v1.store_pb2 import StoreAction
 
-# Seconds between a webhook and the poll that it causes, so that a flood of webhooks causes only one.
-_WEBHOOK_DELAY = 1.0
 # A new leader spreads its first polls over at most this many seconds.
 _MAX_SPREAD = 60.0
 
@@ -59,7 +57,7 @@ class FollowedStacks(KeyedController[str], Collector):
     def poll_soon(self, stack: FollowedStack) -> None:
         """Poll the stack's repository shortly, because a webhook has reported a push."""
         if stack.id in self._syncers:
-            self._syncers[stack.id].poll_within(_WEBHOOK_DELAY)
+            self._syncers[stack.id].note_webhook()
             self.enqueue(stack.id)
 
     def looked_at(self, stack: FollowedStack) -> float:

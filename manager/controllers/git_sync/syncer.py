@@ -41,6 +41,8 @@ _log = structlog.get_logger("following")
 _STALL = 900
 # Seconds between writes of the last poll's time to the store.
 _STORE_POLLS = 600.0
+# Minimum seconds between the polls that webhooks cause.
+_WEBHOOK_INTERVAL = 1.0
 # Seconds between attempts to submit a run.
 _RETRY = 2.0
 # Consecutive transient errors after which the stack's status shows the error.
@@ -69,6 +71,8 @@ class StackSyncer:
         self._operations, self._store, self._clock = operations, operations.store, operations.clock
         self._repositories, self._followers, self._id = repositories, followers, id
         self._due, self._errors, self._hindered = first, 0, 0
+        # When the poll for the latest webhook is or was due.
+        self._webhook_due = 0.0
         # When the repository last answered this leader.
         self.looked_at = 0.0
         # The commit that is being read, and the stack for which that began.
@@ -83,6 +87,14 @@ class StackSyncer:
         """Make the next poll due in `delay` seconds at the latest."""
         self._due = min(self._due, self._clock.now() + delay)
         self._recheck.set()
+
+    def note_webhook(self) -> None:
+        """Poll at once. Further webhooks within `_WEBHOOK_INTERVAL` share one poll at its end."""
+        now = self._clock.now()
+        if self._webhook_due <= now:
+            self._webhook_due = max(now, self._webhook_due + _WEBHOOK_INTERVAL)
+        # The wall clock may have been set back.
+        self.poll_within(min(self._webhook_due - now, _WEBHOOK_INTERVAL))
 
     def is_read_obsolete(self) -> bool:
         """Whether the commit being read is obsolete: its source changed or was suspended. Call on each change."""
@@ -208,7 +220,7 @@ class StackSyncer:
         self._reading_for = stack
         queue = queue_of(op.caller_in(tx), stack.name)
         reading = asyncio.create_task(
-            self._repositories.read(request, commit or head, queue, self._show), name="read a commit"
+            self._repositories.read(stack.id, request, commit or head, queue, self._show), name="read a commit"
         )
         watching = asyncio.create_task(
             self._until_newer_commit(stack, op, credentials, head if commit else ""), name="watch a branch"

@@ -867,7 +867,7 @@ class ReadCommitRequest(_message.Message):
     """A folder on disk, which is empty or has the checkout of an earlier request; and a folder in memory."""
     private_folder: _builtins.str
     socket: _builtins.str
-    """The socket of the Agent service that builds images. Empty = nothing is built."""
+    """The socket of the Agent service that builds images. Set only after a response with `needs_build`."""
     variables_file: _builtins.bytes
     """The content of the spec's `variables_secret`."""
     checks_variables: _builtins.bool
@@ -985,6 +985,7 @@ class ReadCommitResponse(_message.Message):
     UNSET_VARIABLES_FIELD_NUMBER: _builtins.int
     NEEDS_BUILD_FIELD_NUMBER: _builtins.int
     BASE_IMAGES_FIELD_NUMBER: _builtins.int
+    REUSABLE_BYTES_FIELD_NUMBER: _builtins.int
     commit: _builtins.str
     """Empty if nothing could be fetched."""
     error: _builtins.str
@@ -992,6 +993,8 @@ class ReadCommitResponse(_message.Message):
     may_pass: _builtins.bool
     needs_build: _builtins.bool
     """There is no stack, because an image has to be built and the request has no socket."""
+    reusable_bytes: _builtins.int
+    """The estimated disk usage of the request's `folder`. 0 = a later request must not reuse the folder."""
     @_builtins.property
     def stack(self) -> _stack_pb2.StackSpec: ...
     @_builtins.property
@@ -1020,10 +1023,11 @@ class ReadCommitResponse(_message.Message):
         unset_variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         needs_build: _builtins.bool = ...,
         base_images: _abc.Iterable[_builtins.str] | None = ...,
+        reusable_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stack", b"stack"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_images", b"base_images", "build_output", b"build_output", "built", b"built", "commit", b"commit", "error", b"error", "may_pass", b"may_pass", "needs_build", b"needs_build", "stack", b"stack", "unset_variables", b"unset_variables"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_images", b"base_images", "build_output", b"build_output", "built", b"built", "commit", b"commit", "error", b"error", "may_pass", b"may_pass", "needs_build", b"needs_build", "reusable_bytes", b"reusable_bytes", "stack", b"stack", "unset_variables", b"unset_variables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -142,7 +142,7 @@ def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., La
         assert "container_name" in shop.flota("stack", "history", "--format", "{{.Warnings}}", "shop")
         shop.flota("stack", "rm", "shop")
         assert shop.flota("stack", "ls", "--format", "{{.Name}}") == ""
-        assert not list(swarm.lab.nodes["m1"].disk.glob("flota/checkouts/*"))
+        wait_until(lambda: not list(swarm.lab.nodes["m1"].disk.glob("flota/checkouts/*")), "the trees are deleted")
 
 
 @pytest.mark.slow

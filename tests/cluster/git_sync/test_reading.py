@@ -1,13 +1,9 @@
 """How the leader reads a commit, with the real git client, loopback servers and files encrypted by the real SOPS."""
 
 import asyncio
-import base64
 import json
 import os
 import shutil
-import subprocess
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pyrage
@@ -26,23 +22,8 @@ WEB = "services: {web: {image: busybox, %s}}\n"
 
 
 @pytest.fixture
-def read(tmp_path: Path, monkeypatch):
+def read(tmp_path: Path, git_url: str):
     """A function that commits files and reads the commit over HTTP from a server that requires a login."""
-
-    class Backend(BaseHTTPRequestHandler):
-        def do_GET(self):
-            if self.headers.get("Authorization") != "Basic " + base64.b64encode(b"ci:token").decode():
-                return self.send_error(403)
-            path, _, query = self.path.partition("?")
-            given = {"GIT_PROJECT_ROOT": str(tmp_path), "GIT_HTTP_EXPORT_ALL": "1", "PATH_INFO": path}
-            given |= {"QUERY_STRING": query, "REQUEST_METHOD": self.command, "PATH": os.environ["PATH"]}
-            given |= {"CONTENT_TYPE": self.headers.get("Content-Type", "")}
-            given |= {"GIT_PROTOCOL": self.headers.get("Git-Protocol", "")}
-            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            answer = subprocess.run(["git", "http-backend"], env=given, input=body, capture_output=True).stdout
-            return self.wfile.write(b"HTTP/1.0 200 OK\r\n" + answer)
-
-        do_POST = do_GET
 
     def commit_and_read(files, login=b"ci:token\n", submodule="", secret=b"", later=None, keeps_plain=False, **fields):
         repository = Repository(tmp_path / "shop")
@@ -50,9 +31,7 @@ def read(tmp_path: Path, monkeypatch):
         if submodule:
             repository.git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},{submodule}")
             repository.git("commit", "--quiet", "--message=submodule")
-        spec = FollowSpec(
-            url=f"http://127.0.0.1:{server.server_port}/shop", branch="main", **{"paths": ["compose.yml"]} | fields
-        )
+        spec = FollowSpec(url=git_url, branch="main", **{"paths": ["compose.yml"]} | fields)
         request = ReadCommitRequest(name="shop", spec=spec, git_credentials=login, age_identities=str(KEY).encode())
         request.checks_variables, request.variables_file = True, secret
         request.keeps_plain_variables = keeps_plain
@@ -64,12 +43,7 @@ def read(tmp_path: Path, monkeypatch):
             setattr(request, field, str(tmp_path / field))
         return asyncio.run(read_commit(request))
 
-    for name in ("HOME", "DOCKER_CONFIG", "no_proxy"):
-        monkeypatch.setenv(name, "*")
-    with ThreadingHTTPServer(("127.0.0.1", 0), Backend) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-        yield commit_and_read
-        server.shutdown()
+    return commit_and_read
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ class Servers:
     """A fake git server and registry."""
 
     def __init__(self):
-        self.commits, self.branch, self.reads = {}, None, 0
+        self.commits, self.branch, self.reads, self.polls = {}, None, 0, 0
         # Every tag resolves to `image`. If `image` is an exception, it is raised instead.
         self.image, self.asked = ResolveImageResponse(digest=digest("1")), 0
         # Each commit has one build. `built` lists the ids of the built images, and `lost` those that no node has any
@@ -56,12 +56,13 @@ class Servers:
         pass
 
     async def head(self, spec, credentials, queue):
+        self.polls += 1
         await asyncio.sleep(0.2)
         if self.branch is None:
             raise GitError("it has no branch main")
         return self.branch, ""
 
-    async def read(self, request, head, queue, show):
+    async def read(self, stack_id, request, head, queue, show):
         commit, self.reads = request.commit or self.branch, self.reads + 1
         show(Preparation(commit=commit, stage=Preparation.STAGE_BUILDING, node="w1"))
         self.building.append(commit)
@@ -109,16 +110,13 @@ class Followed(Jobs):
 
     def start_leader(self):
         super().start_leader()
+        followers = lock.Followers(self.store, self.clock)
+        self.followed = FollowedStacks(self.operations, self.servers, followers, self.servers.lost.__contains__)
         self._loops += [
             self._group.create_task(loop.run())
             for loop in (
                 StackController(self.operations, lambda service: []),
-                FollowedStacks(
-                    self.operations,
-                    self.servers,
-                    lock.Followers(self.store, self.clock),
-                    self.servers.lost.__contains__,
-                ),
+                self.followed,
                 FollowedImages(self.operations),
             )
         ]

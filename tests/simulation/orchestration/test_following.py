@@ -5,6 +5,7 @@ from collections import Counter
 
 import pytest
 
+from flota.manager.controllers.git_sync.working_trees import may_keep_tree
 from flota.manager.operations import git_sync, notifiers
 from flota.manager.operations.load import set_scale
 from flota.rpc.errors import ResourceExhausted, Unavailable
@@ -13,6 +14,7 @@ from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.objects_pb2 import Secret
 from tests.simulation.orchestration.followed import digest, followed
 from tests.simulation.orchestration.receiver import Receiver
+from tests.simulation.orchestration.scheduled import change_cluster
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.problems.support import found
@@ -302,3 +304,35 @@ async def test_a_branch_is_deployed_even_if_commits_arrive_faster_than_they_buil
         assert world.container().env != ["V=0"]
         await asyncio.sleep(1000)
         assert world.container().env == ["V=15"]
+
+
+@on_virtual_time
+async def test_a_webhook_polls_at_once_and_a_flood_of_them_once_a_second():
+    async with followed() as world:
+        await world.follow(shop(1), every={"seconds": 3600})
+        world.servers.polls, polls = 0, []
+        for _ in range(55):
+            world.followed.poll_soon(world.store.followed_stacks.by_name("shop"))
+            await asyncio.sleep(0.1)
+            polls.append(world.servers.polls)
+        world.servers.push(shop(2))
+        await asyncio.sleep(200)
+        assert (polls[0], polls[-1], world.state) == (1, 6, ("synced", "c2"))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda world: world.do(git_sync.unfollow, "shop"),
+        lambda world: world.do(git_sync.suspend, "shop", True),
+        lambda world: change_cluster(world, lambda one: setattr(one.spec.encryption, "auto_lock_managers", True)),
+    ],
+)
+@on_virtual_time
+async def test_a_working_tree_is_kept_only_for_an_active_stack_without_autolock(change):
+    async with followed() as world:
+        await world.follow(shop(1))
+        id = world.store.followed_stacks.by_name("shop").id
+        assert may_keep_tree(world.store, id)
+        await change(world)
+        assert not may_keep_tree(world.store, id)

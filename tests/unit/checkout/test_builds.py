@@ -11,6 +11,7 @@ import pytest
 from flota.checkout.builds import _check, _check_fetched, _digest, _dockerfile, _with_commit
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
+from flota.client.build_context import digest_of
 from flota.client.building import Options
 from flota.stacks.errors import ComposeError
 from flota.stacks.translation.builds import Build
@@ -31,12 +32,12 @@ def test_the_digest_follows_the_dockerignore_of_a_dockerfile_outside_the_context
     for name, text in {"D": "FROM scratch", "D.dockerignore": "", "app/.dockerignore": "f", "app/f": "1"}.items():
         (tmp_path / name).write_text(text)
     one = replace(build_of(tmp_path / "app"), dockerfile="../D")
-    before = _digest(one, Options(), tmp_path)
+    before = _digest(one, Options(), tmp_path, digest_of)
     os.utime(tmp_path / "app/f", (5, 5))
-    assert _digest(one, Options(), tmp_path) == before
-    assert _digest(one, Options(image_ids={"base": "new"}), tmp_path) != before
+    assert _digest(one, Options(), tmp_path, digest_of) == before
+    assert _digest(one, Options(image_ids={"base": "new"}), tmp_path, digest_of) != before
     (tmp_path / "app/f").write_text("2")
-    assert _digest(one, Options(), tmp_path) != before
+    assert _digest(one, Options(), tmp_path, digest_of) != before
 
 
 @pytest.mark.parametrize(
@@ -51,9 +52,9 @@ def test_the_digest_follows_the_dockerignore_of_a_dockerfile_outside_the_context
 def test_the_digest_covers_modes_names_and_links(tmp_path: Path, change) -> None:
     (tmp_path / "f").write_text("1")
     (tmp_path / "link").symlink_to("f")
-    before = _digest(build_of(tmp_path), Options(), tmp_path)
+    before = _digest(build_of(tmp_path), Options(), tmp_path, digest_of)
     change(tmp_path)
-    assert _digest(build_of(tmp_path), Options(), tmp_path) != before
+    assert _digest(build_of(tmp_path), Options(), tmp_path, digest_of) != before
 
 
 def test_the_output_of_a_build_is_bounded_plain_and_without_secrets() -> None:

@@ -11,6 +11,7 @@ from flota.base.background import cancel
 from flota.base.git import GitError
 from flota.manager.controllers.git_sync.builders import Builders, choose, limits_on
 from flota.manager.controllers.git_sync.repository import Repositories, queue_of
+from flota.manager.controllers.git_sync.working_trees import WorkingTrees
 from flota.manager.dispatcher.images.access import ImageAccess
 from flota.manager.scheduler.nodes import NodeInfo
 from flota.rpc.auth.callers import Caller
@@ -33,22 +34,31 @@ class Queues(Repositories):
     """
 
     def __init__(self, folder):
-        super().__init__(folder / "disk", folder / "memory", self)
-        self.shown, self.tasks = {}, {}
+        super().__init__(WorkingTrees(folder / "disk", bool), folder / "memory", self)
+        self.shown, self.tasks, self.children = {}, {}, 0
 
     @asynccontextmanager
     async def serving(self, stack, base_images, socket, on_wait):
         yield "w1"
 
-    async def _run_child(self, request, folder, socket=""):
-        await asyncio.sleep(1e6 if request.name.startswith("hangs" if socket else "unfetched") else 1)
-        return ReadCommitResponse(commit="c1", needs_build=not socket and not request.name.startswith("plain"))
+    @asynccontextmanager
+    async def _child(self, tree, private):
+        known = ReadCommitRequest()
+
+        async def ask(request):
+            known.MergeFrom(request)
+            await asyncio.sleep(1e6 if known.name.startswith("hangs" if known.socket else "unfetched") else 1)
+            return ReadCommitResponse(commit="c1", needs_build=not known.socket and not known.name.startswith("plain"))
+
+        self.children += 1
+        yield ask
+        self.children -= 1
 
     async def push(self, user, *stacks, role=UserRole.USER_ROLE_OPERATOR):
         for stack in stacks:
             queue = queue_of(Caller(Kind.CALLER_USER, user=user, user_role=role), stack)
             request = ReadCommitRequest(name=stack)
-            read = self.read(request, "c1", queue, lambda stage, stack=stack: self.shown.update({stack: stage}))
+            read = self.read(stack, request, "c1", queue, lambda stage, stack=stack: self.shown.update({stack: stage}))
             self.tasks[stack] = asyncio.create_task(read)
         await asyncio.sleep(20)
 
@@ -82,12 +92,12 @@ async def test_an_operator_with_many_stuck_stacks_delays_no_other(tmp_path, kind
 
 
 @on_virtual_time
-async def test_hung_builds_yield_their_turn_after_five_minutes_and_waiting_commits_keep_no_checkout(tmp_path):
+async def test_hung_builds_yield_their_turn_after_five_minutes_and_waiting_commits_keep_no_process(tmp_path):
     queues = Queues(tmp_path)
     await queues.push("root", "hangs1", "hangs2", "hangs3", role=UserRole.USER_ROLE_ADMIN)
     await queues.push("bob", "plain", "built")
     assert [queues.state(stack) for stack in ("hangs3", "plain", "built")] == [BUILDING, "read", WAITING]
-    assert len([*tmp_path.glob("disk/*")]) == 3
+    assert queues.children == 3
     await asyncio.sleep(300)
     assert [queues.state(stack) for stack in ("hangs3", "built")] == [BUILDING, "read"]
     await cancel(*queues.tasks.values())
