@@ -3,7 +3,8 @@
 Three nodes run three replicas of a web server. The image has a dependency layer of 30,000 small files and 2,000
 application files. Each round changes one line, deploys, and ends when every replica serves the new line. flota and
 Docker use the same files and update all replicas at once. Docker builds with BuildKit and pushes to a registry on a
-fourth machine. Needs root, git, docker-registry, and Debian's docker.io (installed when missing).
+fourth machine. The last rows repeat the push after the repository has grown by a second service, which does not change.
+Needs root, git, docker-registry, and Debian's docker.io (installed when missing).
 """
 
 import argparse
@@ -23,6 +24,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from bench.docker_swarm import DockerNode, daemon_command, root_file_system
+from bench.processor import children_seconds
 from bench.registry_lab import REGISTRY, lab_with_registry
 from bench.swarm import install_peer, note
 from bench.workload import until
@@ -66,26 +68,44 @@ ROWS = {
     "first": "the first deploy, with its build",
     "change": "one changed line → all replicas serve it",
     "push": "the same from git push, with a webhook",
+    "push cpu": "  CPU time of git and flota.checkout",
+    "large": "the same with the --others files in git",
+    "large cpu": "  CPU time of git and flota.checkout",
+    "many": "the same if all --own files change",
+    "many cpu": "  CPU time of git and flota.checkout",
 }
 
 
 class Application:
     """The project in `directory`, and the replicas that serve it."""
 
-    def __init__(self, directory: Path, dependencies: int, own: int) -> None:
-        self.directory = directory
+    def __init__(self, directory: Path, dependencies: int, own: int, others: int) -> None:
+        self.directory, self._own, self._others = directory, own, others
         self._line = ""
-        chance = random.Random(0)
+        self._chance = chance = random.Random(0)
         (directory / "install.sh").write_text(_INSTALL % {"files": dependencies, "directories": dependencies // 10})
         (directory / "packages").write_text(chance.randbytes(50_000).hex())
-        for number in range(own):
-            path = directory / f"src/{number // 20}/{number}.js"
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(chance.randbytes(chance.randrange(100, 2000)).hex().encode())
+        self.rewrite()
         (directory / "base.tar").write_bytes(root_file_system())
         (directory / "Dockerfile").write_text(_DOCKERFILE)
         (directory / "compose.yml").write_text(_COMPOSE)
-        (directory / ".dockerignore").write_text(".git\n")
+        (directory / ".dockerignore").write_text(".git\nother\n")
+
+    def rewrite(self) -> None:
+        """Give all of the application's files new content."""
+        self._write("src", self._own)
+
+    def add_other_service(self) -> None:
+        """Add a service without replicas, whose build context has the other files."""
+        self._write("other", self._others)
+        (self.directory / "other/Dockerfile").write_text("FROM scratch\nCOPY 0 /\n")
+        (self.directory / "compose.yml").write_text(_COMPOSE + "  other: {build: other, deploy: {replicas: 0}}\n")
+
+    def _write(self, folder: str, count: int) -> None:
+        for number in range(count):
+            path = self.directory / f"{folder}/{number // 20}/{number}.js"
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(self._chance.randbytes(self._chance.randrange(100, 2000)).hex().encode())
 
     def change(self) -> None:
         """Change the line that the replicas serve."""
@@ -147,19 +167,38 @@ def _flota(app: Application, rounds: int) -> dict[str, float]:
         rows["change"] = _rounds(app, rounds, lambda: app.deploy(nodes, script), settle)
         settle()
         _follow(app, m1)
-        push = f"{_COMMIT}; git push -q origin main"
-        rows["push"] = _rounds(app, rounds, lambda: app.deploy(nodes, push, lambda: _call_webhook(m1)), settle)
+        rows["push"], rows["push cpu"] = _pushes(app, lab, rounds)
+        app.add_other_service()
+        app.run(m1, f"{_PUSH}; flota stack sync app")
+        rows["large"], rows["large cpu"] = _pushes(app, lab, rounds)
+        rows["many"], rows["many cpu"] = _pushes(app, lab, rounds, app.rewrite)
     return rows
 
 
-_COMMIT = "git add -A; git -c user.name=bench -c user.email=bench@example.com commit -q -m change"
+_PUSH = (
+    "git add -A; git -c user.name=bench -c user.email=bench@example.com commit -q -m change; git push -q origin main"
+)
+
+
+def _pushes(app: Application, lab: Lab, rounds: int, edit: Callable[[], None] = lambda: None) -> tuple[float, float]:
+    """Return the median seconds from a commit to serving, and the mean CPU seconds of the leader's child processes."""
+    nodes, m1 = list(lab.nodes.values()), lab.node("m1")
+
+    def settle() -> None:
+        _wait(lambda: m1.flota("stack", "ls", "--format", "{{.State}}").strip() == "synced", "the commit is deployed")
+        edit()
+        m1.exec(["sync"], timeout=_LIMIT)
+
+    before = children_seconds(lab, "m1", "flota.manager")
+    took = _rounds(app, rounds, lambda: app.deploy(nodes, _PUSH, lambda: _call_webhook(m1)), settle)
+    return took, (children_seconds(lab, "m1", "flota.manager") - before) / rounds
 
 
 def _follow(app: Application, node: LabNode) -> None:
     server = app.directory.with_name("server")
     script = f"""
         git init -q --bare -b main {server}/app; git init -q -b main; git remote add origin {server}/app
-        {_COMMIT}; git push -q origin main
+        git config gc.auto 0; {_PUSH}
         git daemon --detach --listen={node.address} --export-all --base-path={server}
         printf {_WEBHOOK_SECRET} | flota secret create hook -
         flota swarm update --dashboard {_DASHBOARD_PORT}
@@ -228,9 +267,10 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3, help="changed lines, of which the median counts (default 3)")
     parser.add_argument("--dependencies", type=int, default=30_000, help="files of the large layer (default 30000)")
     parser.add_argument("--own", type=int, default=2000, help="files of the application (default 2000)")
+    parser.add_argument("--others", type=int, default=18_000, help="files of the second service (default 18000)")
     options = parser.parse_args()
-    if min(options.rounds, options.dependencies, options.own) < 1:
-        parser.error("--rounds, --dependencies and --own must be at least 1")
+    if min(options.rounds, options.dependencies, options.own, options.others) < 1:
+        parser.error("--rounds, --dependencies, --own and --others must be at least 1")
     if os.geteuid() != 0:
         parser.error("root is needed: namespaces and containers are made")
     # Treat SIGTERM like Ctrl-C, so that the lab is removed.
@@ -242,7 +282,8 @@ def main() -> int:
             # Lab nodes share the host's /var/tmp.
             with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
                 (directory := Path(folder, "app")).mkdir()
-                figures[name] = SIDES[name](Application(directory, options.dependencies, options.own), options.rounds)
+                app = Application(directory, options.dependencies, options.own, options.others)
+                figures[name] = SIDES[name](app, options.rounds)
     except (LabError, RuntimeError, OSError) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1

@@ -15,16 +15,20 @@ threads = (t for t in pathlib.Path("/proc").glob("[0-9]*/task/*/schedstat") if t
 print(sum(int(t.read_text().split()[0]) for t in threads) / 1e9)
 """
 _CHILDREN = """
-import os, pathlib
-stats = (file.read_text().rpartition(")")[2].split() for file in pathlib.Path("/proc").glob("[0-9]*/stat"))
-print(sum(int(stat[13]) + int(stat[14]) for stat in stats) / os.sysconf("SC_CLK_TCK"))
+import contextlib, os, pathlib, sys
+ticks = 0
+for process in pathlib.Path("/proc").glob("[0-9]*"):
+    with contextlib.suppress(OSError):
+        if sys.argv[1].encode() in (process / "cmdline").read_bytes():
+            ticks += sum(map(int, (process / "stat").read_text().rpartition(")")[2].split()[13:15]))
+print(ticks / os.sysconf("SC_CLK_TCK"))
 """
 _DAEMONS = {"flota.manager": "manager", "flota.worker": "workers", "flota.node": "daemons"}
 
 
-def children_seconds(lab: Lab, machine: str) -> float:
-    """Return the CPU seconds used by the exited children of a lab machine's current processes."""
-    return float(lab.nodes[machine].exec(["python3", "-c", _CHILDREN]).stdout)
+def children_seconds(lab: Lab, machine: str, command: str = "") -> float:
+    """Return the CPU seconds used by the exited children of a machine's processes with `command` in their arguments."""
+    return float(lab.nodes[machine].exec(["python3", "-c", _CHILDREN, command]).stdout)
 
 
 def used_seconds(lab: Lab, machine: str) -> float:
