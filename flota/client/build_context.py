@@ -169,7 +169,8 @@ def _chosen(directory: Path, ignored: Ignored, selection: Selection, always: set
                 skipped.add(within)
             if wanted or not ignored.matches_all_of(within) or any(one.startswith(f"{within}/") for one in always):
                 left.add(name)
-        directories[:] = [name for name in directories if name in left]
+        # A digest must not depend on the order in which the file system lists folders.
+        directories[:] = sorted(left & folders)
 
 
 def _content(path: str, size: int) -> Iterator[bytes]:

@@ -57,6 +57,19 @@ def test_the_digest_covers_modes_names_and_links(tmp_path: Path, change) -> None
     assert _digest(build_of(tmp_path), Options(), tmp_path, digest_of) != before
 
 
+def test_the_digest_does_not_depend_on_the_order_in_which_folders_are_listed(tmp_path: Path, monkeypatch) -> None:
+    def reversed_walk(*arguments, walk=os.walk, **options):
+        for place, folders, files in walk(*arguments, **options):
+            folders.reverse()
+            yield place, folders, files
+
+    for name in "ab":
+        (tmp_path / name / "inner").mkdir(parents=True)
+    before = digest_of(tmp_path, None)
+    monkeypatch.setattr(os, "walk", reversed_walk)
+    assert digest_of(tmp_path, None) == before
+
+
 def test_the_output_of_a_build_is_bounded_plain_and_without_secrets() -> None:
     output = BuildOutput()
     output.hide(b"sesame\n")
