@@ -7,6 +7,7 @@ import hashlib
 import os
 import re
 import shutil
+import stat
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -126,8 +127,11 @@ class Checkout:
         """Raise ValueError if the commit only refers to the content of `path`. Also raises OSError."""
         if path in self.submodules:
             raise ValueError(f"{path} is a submodule, and those are not fetched")
-        is_small = not path.is_symlink() and path.is_file() and path.stat().st_size < _MAX_POINTER
-        if is_small and _POINTER.match(path.read_bytes()):
+        try:
+            status = path.lstat()
+        except (FileNotFoundError, NotADirectoryError):
+            return
+        if stat.S_ISREG(status.st_mode) and status.st_size < _MAX_POINTER and _POINTER.match(path.read_bytes()):
             raise ValueError(f"{path} is in Git LFS, whose files are not fetched")
 
     def holds_data(self, folder: Path) -> bool:
