@@ -30,7 +30,7 @@ from bench.swarm import install_peer, note
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import IpamConfig, NetworkAttachment, Peer, TaskState
 from flota.worker.images.unpack import unpack
-from tests.cluster.worker.machine import Cluster, Machine, eventually, seconds
+from tests.cluster.worker.machine import Cluster, Machine, eventually, is_of_monitors, seconds
 from tests.unit.manager.dispatcher.swarm import Swarm
 
 SINGLES, ROUNDS, MANY, STOPPED = 15, 3, 50, 100
@@ -120,7 +120,7 @@ class Bench:
         return task
 
     def _monitors(self) -> list[int]:
-        groups = [group for group in self._cluster.machine.groups() if group.name.endswith("monitors")]
+        groups = [group for group in self._cluster.machine.groups() if is_of_monitors(group)]
         return sorted({int(one) for group in groups for one in (group / "cgroup.procs").read_text().split()})
 
     def _processor_time(self) -> float:

@@ -12,6 +12,7 @@ import shutil
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -271,6 +272,8 @@ class Worker:
         stack.push_async_callback(
             cancel, asyncio.create_task(lasting(memory.run, "the limit of the containers' memory"))
         )
+        shares = partial(self._runtime.maintain_shares, self._running)
+        stack.push_async_callback(cancel, asyncio.create_task(lasting(shares, "the stacks' shares")))
 
     async def become(self, config: WorkerConfig) -> None:
         """Apply a new configuration after the machine joined or left a cluster. Raises OverlayError, OSError,

@@ -13,7 +13,7 @@ from flota.manager.orchestrator.decision_log import ORCHESTRATOR, note
 from flota.specs.constraints import affinities_of
 from flota.specs.services.health_checks import health_host
 from flota.specs.services.hooks import runs_service_steps_in_task
-from flota.v1 import log_drivers
+from flota.v1 import features, log_drivers
 from flota.v1.ids import new_id
 from flota.v1.network_options import STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
@@ -51,6 +51,7 @@ def new_task(
         routed_ports=sorted({route.port or USUAL_PORT for route in service.spec.routes}),
         runs_service_steps=runs_service_steps_in_task(service.spec),
         measured=bool(service.spec.autoscale.target_cpu),
+        in_stack_cgroup=features.supports(cluster, features.STACK_CGROUPS),
     )
     if service.image_limits:
         task.image_limits.update(service.image_limits)

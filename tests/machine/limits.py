@@ -51,7 +51,7 @@ async def bounded(world: World, runtime: Runtime) -> None:
     one = world.container(BUSY, resources=wanted(0.1, 64 * MIB, 96 * MIB, 12))
     await runtime.create(one)
     await runtime.launch(one.id)
-    group = parent / one.id
+    group = parent / "stack-shop" / one.id
 
     def text(name: str) -> str:
         return (group / name).read_text().strip()
@@ -87,7 +87,7 @@ async def bounded(world: World, runtime: Runtime) -> None:
     found = await runtime.adopt()
     must("a worker that starts again takes it up", found[one.id].phase == Phase.RUNNING)
     await runtime.remove(one.id)
-    must("its group goes with it", not group.exists())
+    must("its group goes with it", not group.parent.exists())
     if SYSTEMD:
         recheck()
         weight = (parent / "cpu.weight").read_text().strip() if (parent / "cpu.weight").exists() else "none"

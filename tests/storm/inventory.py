@@ -83,7 +83,7 @@ def _cgroups(lab, node):
     """The cgroups without children. A cgroup that is in several hierarchies counts once."""
     tops = [tree.path / layout.cgroup(lab.name, node.name) for tree in cgroups.hierarchies()]
     paths = {os.path.relpath(path, top) for top in tops for path, below, _ in os.walk(top) if not below}
-    return [path for path in paths if _ID.search(path)]
+    return [path for path in paths if _ID.search(path) or "/stack-" in path]
 
 
 def _processes(pid):

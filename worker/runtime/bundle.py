@@ -3,6 +3,7 @@
 Kernel defaults follow Docker's: masked and read-only paths of /proc, /sys read-only, a 64 MiB /dev/shm.
 """
 
+import os
 import platform
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -13,7 +14,7 @@ from flota.specs.limits import ALL_OF_NODE
 from flota.v1.masked_paths import MASKED, READ_ONLY
 from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import GenericResource
-from flota.worker.runtime import apparmor, devices, limits, oom_order, seccomp, seccomp_profiles
+from flota.worker.runtime import apparmor, devices, limits, oom_order, seccomp, seccomp_profiles, stack_shares
 from flota.worker.runtime.capabilities import effective
 from flota.worker.runtime.container import BadContainer, Container
 from flota.worker.runtime.machine import Machine
@@ -185,7 +186,7 @@ def configuration(
     resources["devices"] += [_ALL_DEVICES] if spec.privileged else [one.rule for one in found]
     # The user's sysctls; those of the network itself are set in the sandbox's namespace.
     linux: dict[str, Any] = {
-        "cgroupsPath": f"{machine.cgroup_parent}/{container.id}",
+        "cgroupsPath": os.path.join(machine.cgroup_parent, stack_shares.group_name(container.task), container.id),
         "resources": resources,
         "namespaces": [
             *([{"type": "pid"}] if spec.pid != "host" else []),

@@ -1,6 +1,12 @@
-"""Control groups: one per container below the node's parent group, and one for all container monitors.
+"""Control groups: one per stack and one per container below the node's parent group, and those of the monitors.
 
-crun creates and configures a container's group. This module does the rest: list its processes, and remove it.
+    PARENT/stack-NAME/ID               a task's container
+    PARENT/ID                          any other container (stack_shares.py)
+    PARENT-stack-monitors/stack-NAME   the monitors of a stack's containers; on v1 only in the CPU hierarchy
+    PARENT-monitors                    other monitors, and watchdogs
+
+crun creates the groups down to a container's, and configures that one. This module does the rest: it sets the stacks'
+weights, lists a container's processes, and removes the groups.
 On cgroup v1 a group is a directory in every hierarchy. For memory, see memory_groups.py.
 
 In the hierarchy that controls memory, the monitors' group is beside the parent group, not below it: a monitor that is
@@ -16,10 +22,13 @@ container's process is moved once, so `warm_up` takes the lock beforehand.
 
 import os
 import signal
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from flota.v1.objects_pb2 import Task
+from flota.worker.runtime import stack_shares
 from flota.worker.runtime.machine import CGROUPS, Machine
 
 _MONITORS = "monitors"
@@ -30,12 +39,25 @@ _NEEDED = frozenset({"cpu", "memory", "pids"})
 _MONITOR_HIERARCHIES = ("systemd", "memory", "pids", "cpu")
 # The combined weight of all containers. Other top-level groups, including the daemon's, have 100 (v2) or 1024 (v1), so
 # a node whose containers saturate the CPUs still responds to its managers.
+_TOP_WEIGHT = 50
 _WEIGHING_HIERARCHIES = ("cpu", "blkio")
-_WEIGHTS = {"cpu.weight": "50", "io.weight": "default 50", "cpu.shares": "512", "blkio.bfq.weight": "50"}
+
+
+@dataclass
+class _Stack:
+    """A stack's group. `containers` includes those whose groups crun is about to create."""
+
+    name: str
+    containers: set[str] = field(default_factory=set)
+    applied: stack_shares.Share | None = None
 
 
 class Cgroups:
-    """The groups below `machine.cgroup_parent`. All methods are quick, but may wait for the kernel's cgroup lock."""
+    """The groups below `machine.cgroup_parent`. All methods are quick, but may wait for the kernel's cgroup lock.
+
+    Call the methods that add, adopt, weigh or remove groups on one thread. A stack's group is then never removed
+    while crun creates a container in it.
+    """
 
     def __init__(self, machine: Machine, root: Path = CGROUPS) -> None:
         self._unified = machine.unified_cgroups
@@ -50,12 +72,18 @@ class Cgroups:
             if self._unified or _controls(group, _MONITOR_HIERARCHIES)
         ]
         self._own = own_group(self._hierarchies[0], self._unified)
+        self._weighing = [one for one in self._hierarchies if self._unified or _controls(one, _WEIGHING_HIERARCHIES)]
+        self._cpu = next((one for one in self._hierarchies if self._unified or _controls(one, ["cpu"])), None)
+        # Not below the other monitors' group: on v2, a group with processes cannot delegate controllers.
+        self._stack_monitors = [self._cpu / f"{self._parent}-stack-{_MONITORS}"] if self._cpu else []
+        self._stacks: dict[str, _Stack] = {}
+        self._stack_of: dict[str, _Stack] = {}
 
     def prepare(self) -> None:
-        """Create the parent group and the monitors' group. A new parent group also gets its weight."""
+        """Create the parent group and the monitors' groups. A new parent group also gets its weight."""
         for hierarchy in self._hierarchies:
             group = hierarchy / self._parent
-            weighs = self._unified or _controls(hierarchy, _WEIGHING_HIERARCHIES)
+            weighs = hierarchy in self._weighing
             # An existing group may have an operator's settings: keep them.
             new = not group.exists()
             if new and (weighs or group == self._memory):
@@ -64,12 +92,59 @@ class Cgroups:
                 for above in [*reversed(group.relative_to(hierarchy).parents), group.relative_to(hierarchy)]:
                     _enable_controllers(hierarchy / above)
             if new and weighs:
-                _set_weight(group)
+                _set_weight(group, _TOP_WEIGHT)
         for group in self._monitors:
             group.mkdir(parents=True, exist_ok=True)
         if self._unified:
-            _set_weight(self._unlimited_monitors)
+            _set_weight(self._unlimited_monitors, _TOP_WEIGHT)
+        for group in self._stack_monitors:
+            group.mkdir(exist_ok=True)
+            _enable_controllers(group)
+            _set_weight(group, _TOP_WEIGHT)
         self._move_earlier_monitors()
+        for stack in list(self._stacks.values()):
+            # Have `apply_shares` write again: BFQ's files appear only when its module is loaded.
+            stack.applied = None
+            self.remove_if_unused(stack.name)
+
+    def adopt(self, container_ids: Set[str]) -> None:
+        """Find these containers in the stacks' groups, and remove the stacks' groups that have none of them."""
+        for top in self._tops():
+            for group in top.glob(f"{stack_shares.PREFIX}*/"):
+                stack = self._stacks.setdefault(group.name, _Stack(group.name))
+                stack.containers.update(name for name in os.listdir(group) if name in container_ids)
+        for stack in list(self._stacks.values()):
+            self._stack_of.update(dict.fromkeys(stack.containers, stack))
+            self.remove_if_unused(stack.name)
+
+    def add(self, task: Task, monitor_pid: int) -> None:
+        """Register a container before crun creates its group, and place its monitor. `remove` reverses this."""
+        groups = self._monitors
+        if name := stack_shares.group_name(task):
+            stack = self._stack_of[task.id] = self._stacks.setdefault(name, _Stack(name))
+            stack.containers.add(task.id)
+            groups = [one for one in groups if not (self._cpu and one.is_relative_to(self._cpu))]
+            groups += [top / name for top in self._stack_monitors]
+        _move(monitor_pid, groups)
+
+    def locate(self, container_id: str) -> str:
+        """The path of a container's group, relative to the parent group."""
+        stack = self._stack_of.get(container_id)
+        return f"{stack.name}/{container_id}" if stack else container_id
+
+    def apply_shares(self, running: Iterable[Task]) -> None:
+        """Set each stack's weight and memory protection from the reservations of its running tasks."""
+        tasks = {task.id: task for task in running}
+        for stack in self._stacks.values():
+            share = stack_shares.share_of(tasks[id] for id in stack.containers if id in tasks)
+            if share == stack.applied:
+                continue
+            stack.applied = share
+            for top in (*(hierarchy / self._parent for hierarchy in self._weighing), *self._stack_monitors):
+                _set_weight(top / stack.name, share.weight)
+            # A container's memory.low is effective only up to that of each group above it. v1 has no such file.
+            with suppress(OSError):
+                _write(self._memory / stack.name / "memory.low", str(share.memory_bytes))
 
     def missing_controllers(self) -> list[str]:
         """The controllers that limits need, and that containers' groups cannot have."""
@@ -86,15 +161,9 @@ class Cgroups:
         with suppress(OSError):
             earlier.rmdir()
 
-    def place_monitor(self, pid: int) -> None:
-        """Move a monitor out of the daemon's groups, so that it survives when those are killed."""
-        for group in self._monitors:
-            try:
-                _write(f"{group}/cgroup.procs", str(pid))
-            except FileNotFoundError:
-                # An earlier worker may have removed the empty group when it stopped.
-                group.mkdir(parents=True, exist_ok=True)
-                _write(group / "cgroup.procs", str(pid))
+    def place_watchdog(self, pid: int) -> None:
+        """Move a watchdog out of the daemon's groups, so that it survives when those are killed."""
+        _move(pid, self._monitors)
 
     def warm_up(self) -> None:
         """Warm up the cgroup lock with a no-op move, so that moves in the next 10 ms or so do not wait."""
@@ -112,29 +181,30 @@ class Cgroups:
 
     def is_frozen(self, container_id: str) -> bool:
         """Whether the container's processes are frozen or being frozen."""
+        group = Path(self.freezer_group(container_id))
         if self._unified:
-            return _text(self._memory / container_id / "cgroup.freeze") == "1"
-        return _text(CGROUPS / "freezer" / self._parent / container_id / "freezer.state") in ("FROZEN", "FREEZING")
+            return _text(group / "cgroup.freeze") == "1"
+        return _text(group / "freezer.state") in ("FROZEN", "FREEZING")
 
     def freezer_group(self, container_id: str) -> str:
         """The directory of the group through which the container is frozen."""
-        return f"{self._memory if self._unified else CGROUPS / 'freezer' / self._parent}/{container_id}"
+        return f"{self._memory if self._unified else CGROUPS / 'freezer' / self._parent}/{self.locate(container_id)}"
 
     def is_all_frozen(self, container_id: str) -> bool:
         """Whether all of the container's processes are frozen. Only v2 is checked, because v1 freezes synchronously."""
-        events = self._memory / container_id / "cgroup.events"
+        events = self._memory / self.locate(container_id) / "cgroup.events"
         return not self._unified or not events.exists() or "frozen 1" in _text(events).splitlines()
 
     def allow_processes(self, container_id: str) -> None:
         """Remove the container's PID limit. Raises OSError."""
         group = self._memory if self._unified else CGROUPS / "pids" / self._parent
-        _write(group / container_id / "pids.max", "max")
+        _write(group / self.locate(container_id) / "pids.max", "max")
 
     def kill(self, container_id: str) -> None:
         """Send SIGKILL to every process of a container."""
         if self._unified:
             try:
-                _write(self._memory / container_id / "cgroup.kill", "1")
+                _write(self._memory / self.locate(container_id) / "cgroup.kill", "1")
                 return
             except FileNotFoundError:
                 # The kernel is older than 5.14, or the group does not exist.
@@ -146,16 +216,32 @@ class Cgroups:
     def remove(self, container_id: str) -> bool:
         """Remove the container's group; False while a process is still in it."""
         removed = [_remove(group) for group in self._groups(container_id)]
+        if all(removed) and (stack := self._stack_of.pop(container_id, None)):
+            stack.containers.remove(container_id)
+        return all(removed)
+
+    def remove_if_unused(self, name: str) -> bool:
+        """Remove a stack's groups unless it has containers; False while a process prevents that."""
+        if (stack := self._stacks.get(name)) is None or stack.containers:
+            return True
+        stack.applied = None
+        removed = [_remove(f"{top}/{name}") for top in self._tops()]
+        if all(removed):
+            del self._stacks[name]
         return all(removed)
 
     def close(self) -> None:
         """Remove the monitors' and the parent group if they are empty."""
-        for group in [*self._monitors, *(hierarchy / self._parent for hierarchy in self._hierarchies)]:
+        for group in [*self._monitors, *self._tops()]:
             with suppress(OSError):
                 group.rmdir()
 
     def _groups(self, container_id: str) -> list[str]:
-        return [f"{hierarchy}/{self._parent}/{container_id}" for hierarchy in self._hierarchies]
+        return [f"{hierarchy}/{self._parent}/{self.locate(container_id)}" for hierarchy in self._hierarchies]
+
+    def _tops(self) -> list[Path]:
+        """The groups that have a child group for each stack."""
+        return [*(hierarchy / self._parent for hierarchy in self._hierarchies), *self._stack_monitors]
 
 
 def own_group(hierarchy: Path, unified: bool) -> Path:
@@ -182,11 +268,21 @@ def _enable_controllers(group: Path) -> None:
             _write(group / "cgroup.subtree_control", f"+{controller}")
 
 
-def _set_weight(group: Path) -> None:
-    for file, weight in _WEIGHTS.items():
+def _move(pid: int, groups: Iterable[Path]) -> None:
+    """Move a process into one group of each hierarchy, and create the groups that are missing."""
+    for group in groups:
+        try:
+            _write(f"{group}/cgroup.procs", str(pid))
+        except FileNotFoundError:
+            group.mkdir(parents=True, exist_ok=True)
+            _write(group / "cgroup.procs", str(pid))
+
+
+def _set_weight(group: Path, weight: int) -> None:
+    for file, text in stack_shares.weight_files(weight).items():
         # Which of these files exist depends on the kernel.
         with suppress(OSError):
-            _write(group / file, weight)
+            _write(group / file, text)
 
 
 def _v1_hierarchies(root: Path) -> list[Path]:

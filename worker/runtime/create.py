@@ -108,7 +108,8 @@ class Maker:
             container.log,
             container.keeps_input,
         )
-        record = await monitor.launch(order, self.conmon, self.program, self._place, limit=_CREATE_LIMIT)
+        place = partial(self._place, container)
+        record = await monitor.launch(order, self.conmon, self.program, place, limit=_CREATE_LIMIT)
         record.write(paths.bundle)
         self.filters.learn(config, container.id)
         return record
@@ -139,8 +140,8 @@ class Maker:
             _prepare_log(container, paths)
         return config
 
-    async def _place(self, monitor_pid: int) -> None:
-        await self.cgroup_thread.finish(partial(self.cgroups.place_monitor, monitor_pid))
+    async def _place(self, container: Container, monitor_pid: int) -> None:
+        await self.cgroup_thread.finish(partial(self.cgroups.add, container.task, monitor_pid))
 
     async def _wanted_mounts(self, container: Container, paths: ContainerPaths, account: Account) -> list[HostMount]:
         """The spec's mounts, and an anonymous volume for each one that the image declares."""

@@ -6,6 +6,7 @@ described in the kernel's Documentation/admin-guide/cgroup-v2.rst and cgroup-v1/
 
 import errno
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
@@ -35,8 +36,9 @@ class Shortage(Enum):
 class MemoryGroups:
     """Controls the containers' memory cgroups. Without a memory controller nothing is limited, and all values are 0."""
 
-    def __init__(self, machine: Machine, record: Path, root: Path = CGROUPS) -> None:
-        """`record` is a file that stores the last limit set. It has the same lifetime as the groups."""
+    def __init__(self, machine: Machine, locate: Callable[[str], str], record: Path, root: Path = CGROUPS) -> None:
+        """`locate` is Cgroups.locate. The file `record` stores the last limit set, and lasts as long as the groups."""
+        self._locate = locate
         self._unified = machine.unified_cgroups
         hierarchy = root if self._unified else root / "memory"
         self._parent = hierarchy / machine.cgroup_parent.strip("/")
@@ -101,7 +103,7 @@ class MemoryGroups:
 
     def used(self, container_id: str = "") -> int:
         """Return the bytes used by one container or by all, excluding clean page cache, which the kernel can drop."""
-        group = self._parent / container_id
+        group = self._group(container_id)
         stat = read_table(f"{group}/memory.stat")
         if self._unified:
             cached, dirty = ("active_file", "inactive_file"), ("file_dirty", "file_writeback")
@@ -112,13 +114,13 @@ class MemoryGroups:
 
     def exceeds(self, container_id: str, reserved: int) -> bool:
         """Whether a container uses more than `reserved` bytes. The costly memory.stat is read only if necessary."""
-        usage = read_number(f"{self._parent}/{container_id}/{self._usage_file}")
+        usage = read_number(f"{self._group(container_id)}/{self._usage_file}")
         return usage > reserved and self.used(container_id) > reserved
 
     def set_oom_score(self, container_id: str, score: int) -> bool:
         """Set the `oom_score_adj` of all processes of a container, and return whether any changed."""
         changed = False
-        for directory, _, _ in os.walk(self._parent / container_id):
+        for directory, _, _ in os.walk(self._group(container_id)):
             # Groups and processes may end at any time.
             with suppress(OSError):
                 for pid in small_files.read(f"{directory}/cgroup.procs").split():
@@ -131,7 +133,7 @@ class MemoryGroups:
 
     def shortage(self, container_id: str) -> Shortage | None:
         """Return the cause of an OOM kill in the container; None if there was none."""
-        group = self._parent / container_id
+        group = self._group(container_id)
         events = self._events(container_id)
         if not events.get("oom_kill"):
             return None
@@ -139,7 +141,7 @@ class MemoryGroups:
             # `oom` is counted in the group whose limit was reached, and `oom_kill` in the victim's group.
             is_own = bool(events.get("oom"))
         else:
-            limit = self._limit(group)
+            limit = self._limit(Path(group))
             is_own = bool(limit) and read_number(f"{group}/memory.max_usage_in_bytes") + _PEAK_SLACK >= limit
         return Shortage.OWN_LIMIT if is_own else Shortage.NODE
 
@@ -147,8 +149,11 @@ class MemoryGroups:
         """Return how many of a container's processes the kernel has killed for lack of memory."""
         return self._events(container_id).get("oom_kill", 0)
 
+    def _group(self, container_id: str) -> str:
+        return f"{self._parent}/{self._locate(container_id)}"
+
     def _events(self, container_id: str) -> dict[str, int]:
-        return read_table(f"{self._parent}/{container_id}/{'memory.events' if self._unified else 'memory.oom_control'}")
+        return read_table(f"{self._group(container_id)}/{'memory.events' if self._unified else 'memory.oom_control'}")
 
     def _limit(self, group: Path) -> int:
         """Return the group's memory limit in bytes; 0 if it has none."""

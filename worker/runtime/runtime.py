@@ -29,6 +29,7 @@ import structlog
 
 from flota.base.background import to_the_end
 from flota.base.threads import Threads
+from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.tasks_pb2 import TaskStats
 from flota.v1.types_pb2 import ResourceRequirements
@@ -86,6 +87,7 @@ _DAEMON_SOCKETS = ("docker.sock", "flota.sock")
 _END_LIMIT = 10.0
 _LEAVE_LIMIT = 5.0
 _LEAVE_PAUSE = 0.005
+_SHARES_INTERVAL = 1.0
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 
 
@@ -131,7 +133,7 @@ class Runtime:
         await self._profile.ensure()
         self._machine = replace(found, apparmor_profile=self._profile.was_loaded)
         self._cgroups = Cgroups(self._machine)
-        self.memory = MemoryGroups(self._machine, self._run / "memory-limit")
+        self.memory = MemoryGroups(self._machine, self._cgroups.locate, self._run / "memory-limit")
         self._freezer = Freezer(self._program, self._cgroups)
         await self._program.find()
         # Each container takes two descriptors, for which the default limit is often too low.
@@ -166,7 +168,7 @@ class Runtime:
             lambda id: self._containers.require(id).pidfd(),
         )
         self._machine = machine.with_swap_known(self._machine)
-        self._gauges = Gauges(self._machine)
+        self._gauges = Gauges(self._machine, self._cgroups.locate)
         filters = Filters(self._program.state_root)
         self._maker = Maker(
             self._machine,
@@ -209,6 +211,12 @@ class Runtime:
         await self._cgroup_thread.call(self._cgroups.prepare)
         missing = ", ".join(self._cgroups.missing_controllers())
         return missing and f"containers cannot be limited without these cgroup controllers: {missing}"
+
+    async def maintain_shares(self, running: Callable[[], Sequence[Task]]) -> None:
+        """Keep the stacks' shares in line with the reservations of the `running` tasks, until cancelled."""
+        while True:
+            await self._cgroup_thread.call(partial(self._cgroups.apply_shares, running()))
+            await asyncio.sleep(_SHARES_INTERVAL)
 
     async def refresh_programs(self) -> None:
         """Use the programs and CPUs that the machine has now. Raises RuntimeUnavailable, OSError."""
@@ -502,7 +510,9 @@ class Runtime:
         it is not returned.
         """
         result = {}
-        for container_id, record in (await self._in_thread(self._directories.scan, again)).items():
+        records = await self._in_thread(self._directories.scan, again)
+        await self._cgroup_thread.call(partial(self._cgroups.adopt, records.keys()))
+        for container_id, record in records.items():
             if record is None:
                 try:
                     await self.remove(container_id, keep_files=container_id in again)
@@ -591,10 +601,16 @@ class Runtime:
 
     async def _leave_group(self, container_id: str) -> None:
         deadline = asyncio.get_running_loop().time() + _LEAVE_LIMIT
+        stack = os.path.dirname(self._cgroups.locate(container_id))
         while not await self._cgroup_thread.call(partial(self._cgroups.remove, container_id)):
             if asyncio.get_running_loop().time() > deadline:
                 raise ContainerError(f"processes of container {container_id} do not end though they were killed")
             await self._in_thread(self._cgroups.kill, container_id)
+            await asyncio.sleep(_LEAVE_PAUSE)
+        # The monitor of a partly created container may still be exiting. After the deadline, `repair_cgroups` retries.
+        while stack and not await self._cgroup_thread.call(partial(self._cgroups.remove_if_unused, stack)):
+            if asyncio.get_running_loop().time() > deadline:
+                return
             await asyncio.sleep(_LEAVE_PAUSE)
 
     async def _in_thread(self, function: Callable[..., T], *args: Any) -> T:

@@ -5,7 +5,7 @@ lacks is 0.
 """
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from flota.base.wall_time import wall_time_ns
@@ -23,7 +23,11 @@ _CHUNK = 64 << 10
 class Gauges:
     """Reads the control groups below `machine.cgroup_parent`; `read` may be called on any thread."""
 
-    def __init__(self, machine: Machine, cgroups: Path = CGROUPS, proc: Path = Path("/proc")) -> None:
+    def __init__(
+        self, machine: Machine, locate: Callable[[str], str], cgroups: Path = CGROUPS, proc: Path = Path("/proc")
+    ) -> None:
+        """`locate` is Cgroups.locate."""
+        self._locate = locate
         self._unified = machine.unified_cgroups
         self._parent = machine.cgroup_parent.strip("/")
         self._cgroups = cgroups
@@ -39,7 +43,7 @@ class Gauges:
             stats.read_at.FromNanoseconds(wall_time_ns())
             stats.cpu.machine, stats.cpu.processors = machine, processors
             try:
-                (self._read_v2 if self._unified else self._read_v1)(container_id, stats)
+                (self._read_v2 if self._unified else self._read_v1)(self._locate(container_id), stats)
             except OSError:
                 # The container has ended.
                 continue
@@ -52,8 +56,8 @@ class Gauges:
         total = sum(map(int, lines[0].split()[1 : _STAT_FIELDS + 1])) * _TICK_NS if lines else 0
         return total, sum(line.startswith("cpu") for line in lines) - 1
 
-    def _read_v2(self, container_id: str, stats: TaskStats) -> None:
-        group = f"{self._cgroups}/{self._parent}/{container_id}"
+    def _read_v2(self, path: str, stats: TaskStats) -> None:
+        group = f"{self._cgroups}/{self._parent}/{path}"
         cpu, memory = read_table(f"{group}/cpu.stat", needed=True), read_table(f"{group}/memory.stat")
         stats.cpu.total, stats.cpu.user = cpu.get("usage_usec", 0) * _US, cpu.get("user_usec", 0) * _US
         stats.cpu.system = cpu.get("system_usec", 0) * _US
@@ -78,9 +82,9 @@ class Gauges:
                 writes=int(values.get("wios", 0)),
             )
 
-    def _read_v1(self, container_id: str, stats: TaskStats) -> None:
+    def _read_v1(self, path: str, stats: TaskStats) -> None:
         def group(controller: str, name: str) -> str:
-            return f"{self._cgroups}/{controller}/{self._parent}/{container_id}/{name}"
+            return f"{self._cgroups}/{controller}/{self._parent}/{path}/{name}"
 
         stats.cpu.total = int(_read(group("cpuacct", "cpuacct.usage")))
         stats.cpu.user = read_number(group("cpuacct", "cpuacct.usage_user"))

@@ -115,7 +115,7 @@ class Watchdogs:
         )
         assert process.stdin is not None
         try:
-            await self._thread.call(lambda: self._cgroups.place_monitor(process.pid))
+            await self._thread.call(lambda: self._cgroups.place_watchdog(process.pid))
         except BaseException:
             process.kill()
             raise

@@ -195,7 +195,8 @@ def groups(lab: Lab) -> Iterator[Path]:
 def processes_of(lab: Lab, task: str) -> int:
     for group in groups(lab):
         with suppress(OSError):
-            return int((group / task / "pids.current").read_text())
+            for file in group.glob(f"*/{task}/pids.current"):
+                return int(file.read_text())
     return 0
 
 
@@ -204,7 +205,8 @@ def said(lab: Lab, tasks: Iterable[str]) -> int:
     monitors = set()
     for group in groups(lab):
         with suppress(FileNotFoundError):
-            monitors.update(Path(f"{group}-monitors/cgroup.procs").read_text().split())
+            for file in Path(f"{group}-stack-monitors").glob("*/cgroup.procs"):
+                monitors.update(file.read_text().split())
     total = 0
     for pid in monitors:
         with suppress(OSError):
@@ -228,7 +230,7 @@ def traces(lab: Lab, node: LabNode) -> Counter[str]:
     found = [f"mount {line.split()[4]}" for line in Path(f"/proc/{node.pid}/mountinfo").read_text().splitlines()]
     for name in ("tasks", "runtime", "netns", "looked-at"):
         found += [f"file {path}" for path in (node.run_directory / "flota" / name).glob("*")]
-    found += [f"group {path}" for group in groups(lab) for path in group.glob("*/")]
+    found += [f"group {path}" for group in groups(lab) for depth in ("*/", "*/*/") for path in group.glob(depth)]
     shown = node.exec(["sh", "-c", "ip -o link | cut -d: -f2; echo; ps -eo args"]).stdout
     links, _, processes = shown.partition("\n\n")
     found += [f"interface {name}" for name in links.split()]

@@ -51,7 +51,8 @@ def a_leak_does_not_kill_its_neighbour(swarm, m1):
     inside("leak", "touch /go")
     events = "memory.events" if limit.name == "memory.max" else "memory.oom_control"
     wait_until(
-        lambda: any("oom_kill 0" not in file.read_text() for file in group.glob(f"*/{events}")), "the kernel kills"
+        lambda: any("oom_kill 0" not in file.read_text() for file in group.glob(f"stack-leak/*/{events}")),
+        "the kernel kills",
     )
     assert inside("db", scores) == ["50", "50"]
 

@@ -207,7 +207,7 @@ async def test_limits_reach_the_control_group(world: World, runtime: Runtime) ->
     container = await running(runtime, world.container("sleep", "1000", resources=wanted))
 
     def file(controller: str, name: str) -> Path:
-        return Path(f"/sys/fs/cgroup/{controller}{world.cgroup_parent}/{container.id}/{name}")
+        return Path(f"/sys/fs/cgroup/{controller}{world.cgroup_parent}/stack-shop/{container.id}/{name}")
 
     def value(controller: str, name: str) -> int:
         return int(file(controller, name).read_text())
@@ -265,7 +265,7 @@ async def test_the_monitor_has_a_separate_cgroup_and_session(world: World, runti
     assert (monitor / "comm").read_text() == "conmon\n"
     assert str(os.getsid(int(monitor.name))) == monitor.name
     groups = [line.split(":")[2] for line in (monitor / "cgroup").read_text().splitlines()]
-    assert f"{world.cgroup_parent}-monitors" in groups
+    assert f"{world.cgroup_parent}-stack-monitors/stack-shop" in groups
     both = descriptors(Path("/proc/self")) & descriptors(monitor)
     assert {one for one in both if not one.startswith("anon_inode:")} <= {"/dev/null"}
 

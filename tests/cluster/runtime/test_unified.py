@@ -57,9 +57,9 @@ def name_of(pid: int | str) -> str:
 async def test_the_container_lifecycle_on_cgroup_v2(world: World, runtime: Runtime) -> None:
     container = world.container("sleep 1000 & trap 'exit 7' TERM; echo ready; wait")
     await runtime.create(container)
-    group = CGROUPS / world.cgroup_parent[1:] / container.id
+    group = CGROUPS / world.cgroup_parent[1:] / "stack-shop" / container.id
     assert group.is_dir()
-    monitors = (CGROUPS / f"{world.cgroup_parent[1:]}-monitors/cgroup.procs").read_text().split()
+    monitors = (CGROUPS / f"{world.cgroup_parent[1:]}-stack-monitors/stack-shop/cgroup.procs").read_text().split()
     assert list(map(name_of, monitors)) == ["conmon"]
     pid = (await runtime.launch(container.id)).pid
     await eventually(lambda: world.output(container) == ["ready"])
@@ -102,7 +102,7 @@ async def test_remove_kills_processes_in_nested_cgroups(world: World, runtime: R
     container = world.container("sleep", "1000")
     await runtime.create(container)
     await runtime.launch(container.id)
-    group = CGROUPS / world.cgroup_parent[1:] / container.id
+    group = CGROUPS / world.cgroup_parent[1:] / "stack-shop" / container.id
     inner = group / "inner"
     inner.mkdir()
     process = await asyncio.create_subprocess_exec("/bin/sleep", "1000")

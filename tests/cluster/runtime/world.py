@@ -16,9 +16,10 @@ from typing import Any
 
 from flota.overlay import Sandbox
 from flota.overlay.kernel import namespaces
+from flota.specs.ownership import STACK
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ContainerSpec, TaskSpec
-from flota.v1.types_pb2 import ResourceRequirements
+from flota.v1.types_pb2 import Annotations, ResourceRequirements
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import Container, Exit, Log, PlacedFile
@@ -135,6 +136,7 @@ class World:
         resources: ResourceRequirements | None = None,
         files: tuple[PlacedFile, ...] = (),
         log: Log = Log(),  # noqa: B008 - it cannot be changed
+        stack: str = "shop",
         **spec: Any,
     ) -> Container:
         """A task that runs `command` (a single word with spaces is a line for the shell)."""
@@ -142,7 +144,12 @@ class World:
         words = ["/bin/sh", "-c", command[0]] if len(command) == 1 and " " in command[0] else list(command)
         task = TaskSpec(container=ContainerSpec(command=words, **spec), resources=resources)
         return Container(
-            task=Task(id=f"task{self._number:04d}".ljust(25, "0"), spec=task),
+            task=Task(
+                id=f"task{self._number:04d}".ljust(25, "0"),
+                spec=task,
+                service_annotations=Annotations(labels={STACK: stack}),
+                in_stack_cgroup=bool(stack),
+            ),
             image=image or ImageConfig(),
             layers=("base",),
             sandbox=Sandbox(self.netns, "nameserver 127.0.0.11\n", ("127.0.0.1 localhost", "10.0.0.2 box")),
@@ -186,8 +193,9 @@ class World:
     def groups(self) -> list[Path]:
         """Control groups below our parent, monitors' and containers', in all hierarchies."""
         places = [CGROUPS / self.cgroup_parent[1:], *(one / self.cgroup_parent[1:] for one in CGROUPS.iterdir())]
-        below = [group for place in places if place.is_dir() for group in place.iterdir()]
-        return sorted(group for group in (*below, *(Path(f"{one}-monitors") for one in places)) if group.is_dir())
+        monitors = [Path(f"{place}-{name}") for place in places for name in ("monitors", "stack-monitors")]
+        below = [Path(top, name) for place in places + monitors for top, names, _ in os.walk(place) for name in names]
+        return sorted(group for group in below + monitors if group.is_dir())
 
     def left(self) -> Mapping[str, list[str]]:
         """Return the containers' remaining mounts, cgroups, processes and files."""

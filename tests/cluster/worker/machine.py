@@ -191,14 +191,14 @@ class Machine:
 
     def groups(self) -> list[Path]:
         """Control groups of containers and their monitors, deepest first."""
-        names = (self.name, f"{self.name}-monitors")
+        names = (self.name, f"{self.name}-monitors", f"{self.name}-stack-monitors")
         ours = [group for kind in ("", "*/") for name in names for group in CGROUPS.glob(f"{kind}{name}")]
         found = [one for group in ours for one in (group, *group.glob("*/"), *group.glob("*/*/"))]
         return sorted(found, key=lambda path: len(path.parts), reverse=True)
 
     def processes(self) -> set[int]:
         """Processes of containers."""
-        return {pid for group in self.groups() if not group.name.endswith("monitors") for pid in _processes(group)}
+        return {pid for group in self.groups() if not is_of_monitors(group) for pid in _processes(group)}
 
     def close(self) -> None:
         """Remove the machine, including the leftovers of a dead worker."""
@@ -212,7 +212,7 @@ class Machine:
     def _end_processes(self) -> None:
         deadline = time.monotonic() + TIMEOUT
         # Kill the monitors first: in a real power loss they would not record the containers' exits.
-        groups = sorted(self.groups(), key=lambda group: not group.name.endswith("monitors"))
+        groups = sorted(self.groups(), key=lambda group: not is_of_monitors(group))
         while any(pids := [pid for group in groups for pid in _processes(group)]):
             assert time.monotonic() < deadline, "processes do not end"
             for pid in pids:
@@ -223,6 +223,10 @@ class Machine:
         for group in (*self.groups(), *helpers.glob("*/"), helpers):
             with suppress(OSError):
                 group.rmdir()
+
+
+def is_of_monitors(group: Path) -> bool:
+    return any(name.endswith("monitors") for name in group.parts)
 
 
 def _processes(group: Path) -> list[int]:
@@ -254,7 +258,7 @@ class Cluster:
         """Return a task that is assigned to the node. A single argument with spaces is run by the shell."""
         words = ["/bin/sh", "-c", command[0]] if len(command) == 1 and " " in command[0] else list(command)
         made = Task(id=id.ljust(25, "0"), service_id="svc", node_id="w1", slot=1, desired_state=RUNNING)
-        made.service_annotations.name = "web"
+        made.service_annotations.name, made.in_stack_cgroup = "web", True
         made.spec.container.CopyFrom(ContainerSpec(image="busybox", command=words, **spec))
         made.status.state = TaskState.TASK_STATE_ASSIGNED
         return made
@@ -273,7 +277,7 @@ class Cluster:
         """Whether any file or cgroup of the task's container exists."""
         places = (self.machine.run_directory / "tasks", self.machine.run_directory / "runtime")
         inside = [f"/proc/{self.machine.pid}/root{place}/{task.id}" for place in places]
-        return any(map(os.path.exists, inside)) or any(CGROUPS.glob(f"*{self.machine.cgroup}/{task.id}"))
+        return any(map(os.path.exists, inside)) or any(CGROUPS.glob(f"*{self.machine.cgroup}/*/{task.id}"))
 
     def node(self) -> Node:
         """Return the machine's Node from the store."""

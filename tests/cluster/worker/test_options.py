@@ -164,7 +164,7 @@ async def test_limits(cluster: Cluster) -> None:
     await cluster.until(task, RUNNING)
 
     def value(controller: str, name: str) -> str:
-        return (CGROUPS / controller / cluster.machine.name / task.id / name).read_text().strip()
+        return (CGROUPS / controller / cluster.machine.name / "stack-web" / task.id / name).read_text().strip()
 
     if (CGROUPS / "cgroup.controllers").exists():
         assert value("", "memory.max") == str(32 << 20)

@@ -78,7 +78,7 @@ def _is_frozen(group: str) -> bool:
     try:
         return is_all_frozen(group)
     except FileNotFoundError:
-        # A group is removed when its last process has exited, but its parent must still exist.
-        if not os.path.isdir(os.path.dirname(group)):
+        # A container's group and its stack's may have been removed, but the group above them must still exist.
+        if not os.path.isdir(os.path.dirname(os.path.dirname(group))):
             raise
         return True

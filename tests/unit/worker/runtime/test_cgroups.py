@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.v1.objects_pb2 import Task
 from flota.worker.runtime import cgroups as cgroups_module
 from flota.worker.runtime.cgroups import Cgroups
 from flota.worker.runtime.machine import Machine, with_swap_known
@@ -23,6 +24,8 @@ FILES = {
         "cgroup.kill",
         "cpu.weight",
         "io.weight",
+        "io.bfq.weight",
+        "memory.low",
         "memory.events",
     ),
     "cpu,cpuacct": ("cgroup.procs", "cpu.shares"),
@@ -174,3 +177,36 @@ def test_swap_accounting_is_detected_from_flotas_own_group(kernel: Path) -> None
 def test_controllers_that_containers_cannot_have_are_named(kernel: Path, group: Callable[[str], Path]) -> None:
     (group("machine/flota") / "cgroup.subtree_control").write_text("cpu io pids\n")
     assert Cgroups(V2, kernel).missing_controllers() == ["memory"]
+
+
+def task_of_shop(id: str, cpus: float = 0, memory: int = 0) -> Task:
+    task = Task(id=id, service_annotations={"name": "shop"}, in_stack_cgroup=True)
+    task.spec.resources.reservations.nano_cpus = int(cpus * 1e9)
+    task.spec.resources.reservations.memory_bytes = memory
+    return task
+
+
+@pytest.mark.parametrize(("cpus", "weight", "bfq"), [(0, 100, 100), (0.25, 150, 150), (64, 10_000, 1000)])
+def test_reservations_set_the_weight_and_the_memory_protection_of_a_stack(
+    kernel: Path, group: Callable[[str], Path], cpus: float, weight: int, bfq: int
+) -> None:
+    cgroups, stack = Cgroups(V2, kernel), group("machine/flota/stack-shop")
+    tasks = [task_of_shop(id, cpus, 4096) for id in ("a", "b", "ended")]
+    for task in tasks:
+        cgroups.add(task, 77)
+    cgroups.apply_shares(tasks[:2])
+    found = [(stack / name).read_text() for name in ("cpu.weight", "io.weight", "io.bfq.weight", "memory.low")]
+    assert found == [str(weight), f"default {weight}", str(bfq), "8192"]
+
+
+def test_a_stacks_group_stays_for_a_container_that_is_being_created(kernel: Path, group: Callable[[str], Path]) -> None:
+    cgroups, stack = Cgroups(V2, kernel), group("machine/flota/stack-shop/old").parent
+    group("machine/flota/stack-unused/unknown")
+    cgroups.adopt({"old"})
+    cgroups.add(task_of_shop("new"), 77)
+    assert cgroups.remove("old")
+    cgroups.prepare()
+    assert stack.exists()
+    assert cgroups.remove("new")
+    assert cgroups.remove_if_unused("stack-shop")
+    assert not list(kernel.rglob("stack-*"))

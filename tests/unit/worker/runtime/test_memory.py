@@ -27,7 +27,7 @@ class Kernel:
         self.parent = root / ("containers" if unified else "memory/containers")
         self.limit_file = "memory.max" if unified else "memory.limit_in_bytes"
         self.machine = replace(MACHINE, cgroup_parent="/containers", unified_cgroups=unified)
-        self.groups = MemoryGroups(self.machine, root / "record", root)
+        self.groups = MemoryGroups(self.machine, str, root / "record", root)
         self.use("", 0)
 
     def use(self, name: str, anonymous: int, cache: int = 0, dirty: int = 0) -> Path:
@@ -124,7 +124,7 @@ def test_an_administrators_lower_limit_is_kept(kernel: Kernel) -> None:
 def test_a_group_that_contains_flota_itself_is_never_limited(kernel: Kernel) -> None:
     top = kernel.use("..", 0) / kernel.limit_file
     top.write_text("max")
-    MemoryGroups(replace(kernel.machine, cgroup_parent="/"), kernel.root / "record", kernel.root).limit_all(GIB)
+    MemoryGroups(replace(kernel.machine, cgroup_parent="/"), str, kernel.root / "record", kernel.root).limit_all(GIB)
     assert top.read_text() == "max"
 
 

@@ -54,7 +54,7 @@ def write(root: Path, files: dict[str, str]) -> Path:
 @pytest.mark.parametrize(("unified", "files"), [(True, V2), (False, V1)])
 def test_cgroup_v1_and_v2_yield_the_same_statistics(tmp_path: Path, unified: bool, files: dict[str, str]) -> None:
     machine = replace(MACHINE, unified_cgroups=unified)
-    gauges = Gauges(machine, write(tmp_path / "cgroup", files), write(tmp_path / "proc", PROC))
+    gauges = Gauges(machine, str, write(tmp_path / "cgroup", files), write(tmp_path / "proc", PROC))
     assert gauges.read({"gone": 78}) == {}
     (stats,) = gauges.read({"c1": 77, "gone": 78}).values()
     assert (stats.cpu.total, stats.cpu.user, stats.cpu.system) == (5_000_000, 3_000_000, 2_000_000)
@@ -73,5 +73,7 @@ def test_cgroup_v1_and_v2_yield_the_same_statistics(tmp_path: Path, unified: boo
 
 def test_without_a_memory_limit_the_machines_memory_is_reported(tmp_path: Path) -> None:
     files = V1 | {"memory/flota/c1/memory.limit_in_bytes": "9223372036854771712\n"}
-    gauges = Gauges(replace(MACHINE, unified_cgroups=False), write(tmp_path, files), write(tmp_path / "proc", PROC))
+    gauges = Gauges(
+        replace(MACHINE, unified_cgroups=False), str, write(tmp_path, files), write(tmp_path / "proc", PROC)
+    )
     assert 64 << 20 < gauges.read({"c1": 77})["c1"].memory.limit < 1 << 50

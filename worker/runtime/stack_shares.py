@@ -1,0 +1,55 @@
+"""The control group that a stack's containers share on a node, and its share of the node. Pure.
+
+The kernel divides CPU time and I/O among sibling groups by weight, whatever the number of groups and processes in each.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from urllib.parse import quote
+
+from flota.specs.ownership import queue_owner
+from flota.v1.objects_pb2 import Task
+
+PREFIX = "stack-"
+_NAME_MAX = 255
+# The kernel's default on cgroup v2. Each reserved CPU adds as much again.
+_BASE_WEIGHT = 100
+
+
+@dataclass(frozen=True)
+class Share:
+    """The reservations of a stack's running containers."""
+
+    nano_cpus: int = 0
+    memory_bytes: int = 0
+
+    @property
+    def weight(self) -> int:
+        """The weight for CPU time and I/O, on the scale of cgroup v2."""
+        return _BASE_WEIGHT + _BASE_WEIGHT * self.nano_cpus // 10**9
+
+
+def group_name(task: Task) -> str:
+    """The name of the group of the task's stack; empty if its container belongs directly below the parent group."""
+    if not task.in_stack_cgroup:
+        return ""
+    # The stack's name comes from a label, which may hold any text.
+    return (PREFIX + quote(queue_owner(task.service_annotations), safe=""))[:_NAME_MAX]
+
+
+def share_of(tasks: Iterable[Task]) -> Share:
+    """Add up the reservations of one stack's tasks."""
+    reserved = [task.spec.resources.reservations for task in tasks]
+    return Share(sum(one.nano_cpus for one in reserved), sum(one.memory_bytes for one in reserved))
+
+
+def weight_files(weight: int) -> dict[str, str]:
+    """The content of each file of cgroup v2 and v1 that sets a weight, within the range that the kernel accepts."""
+    weight, bfq = min(weight, 10_000), min(weight, 1000)
+    return {
+        "cpu.weight": str(weight),
+        "io.weight": f"default {weight}",
+        "io.bfq.weight": str(bfq),
+        "cpu.shares": str(weight * 1024 // _BASE_WEIGHT),
+        "blkio.bfq.weight": str(bfq),
+    }
