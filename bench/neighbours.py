@@ -11,7 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -89,6 +89,20 @@ def limit_memory(lab: Lab, total: int) -> None:
         group = tree.path / cgroup(lab.name, name)
         (group / limit).write_text(str(total))
         (group / "flota" / limit).write_text(str(total - system_reserve(total, is_manager=name == "m1")))
+
+
+def group_daemons(lab: Lab) -> None:
+    """Move each node's own processes into one CPU group, as systemd does with `system.slice`.
+
+    A lab does so only on cgroup v2. On v1 each of the daemon's threads would outweigh all containers together.
+    """
+    for tree in hierarchies():
+        for name in lab.nodes if "cpu" in tree.options.split(",") else ():
+            node = tree.path / cgroup(lab.name, name)
+            (node / "system").mkdir()
+            for pid in (node / "cgroup.procs").read_text().split():
+                with suppress(ProcessLookupError):
+                    (node / "system/cgroup.procs").write_text(pid)
 
 
 def deploy_bank(lab: Lab, folder: Path) -> None:
@@ -181,6 +195,7 @@ def measure(asked: argparse.Namespace) -> Iterator[Row]:
         if not until(is_up, 120):
             sys.exit("the nodes did not come back on their small disks")
         deploy_bank(lab, folder)
+        group_daemons(lab)
         limit_memory(lab, asked.memory << 20)
         m1.flota(
             "user", "create", "ann", str(folder / "ann"), "--role", "operator", *(f"--stack={one}" for one in STACKS)

@@ -27,6 +27,7 @@ T = TypeVar("T")
 Observe = Callable[[], str]
 STACKS = ("shop", "shop-a", "shop-b", "shop-c")
 _SERVICE = "shop_bad"
+_SPINNERS = 40
 # A bcrypt hash with cost 12 that matches no known password.
 _HASH = "$2b$12$" + "abcdefghijklmnopqrstuu" + "0123456789abcdefghijklmnopqrstu"
 
@@ -165,6 +166,18 @@ def send_wrong_passwords(operator: Operator) -> Iterator[Observe]:
 
 
 @contextmanager
+def spin(operator: Operator) -> Iterator[Observe]:
+    """Run many containers that each use all the CPU time that they get."""
+
+    def observe() -> str:
+        states = operator.flota("service", "ps", "--format", "{{.CurrentState}}", _SERVICE)
+        return f"{_SPINNERS} busy replicas ran" if states.count("Running") == _SPINNERS else ""
+
+    with operator.service("while :; do :; done", "--replicas", str(_SPINNERS)):
+        yield observe
+
+
+@contextmanager
 def ask_for_replicas(operator: Operator) -> Iterator[Observe]:
     """Request far more replicas than the nodes can run."""
 
@@ -185,5 +198,6 @@ MISBEHAVIOURS: dict[str, Misbehaviour] = {
     "log": flood_log,
     "memory": leak_memory,
     "disk": fill_disk,
+    "cpu": spin,
     "replicas": ask_for_replicas,
 }
