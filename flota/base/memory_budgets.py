@@ -15,7 +15,7 @@ from flota.base import small_files
 
 _CGROUPS = Path("/sys/fs/cgroup")
 # A program also starts if its group is missing. The worker reports that.
-_ENTER = '{ echo "$1" >/proc/self/oom_score_adj; echo 0 >"$0"; } 2>/dev/null; shift; exec "$@"'
+_ENTER = '{ echo "$1" >/proc/self/oom_score_adj; echo 0 >"$0"; echo 0 >"$2"; } 2>/dev/null; shift 2; exec "$@"'
 _MAX_SCORE, _ABOVE_DAEMON = 1000, 100
 # cgroup v1 shows the absence of a limit as a huge number.
 _UNLIMITED = 1 << 60
@@ -66,6 +66,15 @@ def directory(cgroup_parent: str) -> Path:
     return hierarchy / f"{cgroup_parent.strip('/')}-helpers"
 
 
+def proxy_cpu_group(helpers: Path) -> Path | None:
+    """The group that keeps the reverse proxy from competing with the daemon's threads for CPU time, on cgroup v1.
+
+    `helpers` is the result of `directory`. On v2 that group does so itself, and the result is None.
+    """
+    memory, cpu = _CGROUPS / "memory", _CGROUPS / "cpu"
+    return cpu / helpers.relative_to(memory) if helpers.is_relative_to(memory) and cpu.exists() else None
+
+
 def enable(cgroup_parent: str) -> None:
     """Apply the budgets to the programs that this process starts from now on."""
     global _directory
@@ -78,7 +87,9 @@ def within(budget: Budget | None, command: Sequence[str], env: Mapping[str, str]
     if not budget or not _directory or not shutil.which(command[0], path=os.pathsep.join(os.get_exec_path(env))):
         return command
     members = _directory / budget.group / "cgroup.procs"
-    return ["/bin/sh", "-c", _ENTER, str(members), _above_own(budget.oom_score), *command]
+    cpu = proxy_cpu_group(_directory) if budget is PROXY else None
+    cpu_members = f"{cpu}/cgroup.procs" if cpu else os.devnull
+    return ["/bin/sh", "-c", _ENTER, str(members), _above_own(budget.oom_score), cpu_members, *command]
 
 
 def set_oom_score(pid: int, score: int) -> None:

@@ -19,11 +19,14 @@ class HelperGroups:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+        self._proxy_cpu = memory_budgets.proxy_cpu_group(directory)
         self._kills: dict[Budget, int] = {}
 
     def repair(self) -> None:
         """Create missing groups, set their limits, and report kills. Raises OSError."""
         self._directory.mkdir(exist_ok=True)
+        if self._proxy_cpu:
+            self._proxy_cpu.mkdir(exist_ok=True)
         delegated = self._directory / "cgroup.subtree_control"
         if is_unified := delegated.exists():
             small_files.write(delegated, b"+memory")
@@ -39,7 +42,8 @@ class HelperGroups:
 
     def close(self) -> None:
         """Remove the groups that are empty."""
-        for group in (*(self._directory / budget.group for budget in memory_budgets.ALL), self._directory):
+        budgets = (self._directory / budget.group for budget in memory_budgets.ALL)
+        for group in filter(None, (*budgets, self._directory, self._proxy_cpu)):
             with suppress(OSError):
                 group.rmdir()
 

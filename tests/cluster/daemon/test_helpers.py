@@ -1,6 +1,7 @@
 """The programs that a node starts have memory limits, which the node restores."""
 
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -35,6 +36,8 @@ def test_helpers_run_within_limits_that_are_restored(make_lab, monkeypatch):
         assert int((groups / "proxy" / limit).read_text()) == PROXY.limit()
         members = (groups / "proxy/cgroup.procs").read_text().split()
         assert "haproxy\n" in (Path(f"/proc/{pid}/comm").read_text() for pid in reversed(members))
+        proxy_groups = m1.exec(["sh", "-c", "cat /proc/$(pgrep -ox haproxy)/cgroup"]).stdout
+        assert re.search(r"(^0:|:cpu|:cpu,cpuacct):/flota-helpers", proxy_groups), "it has its own share of the CPUs"
 
         (groups / "tunnels").rmdir()
         wait_until(lambda: m1.exec([sys.executable, "-c", LEAK, limit]).stdout.split() == ["1000", "-9"], "a kill")

@@ -220,7 +220,7 @@ class Machine:
                     os.kill(pid, signal.SIGKILL)
             time.sleep(0.01)
         helpers = memory_budgets.directory(self.cgroup)
-        for group in (*self.groups(), *helpers.glob("*/"), helpers):
+        for group in (*self.groups(), *helpers.glob("*/"), helpers, CGROUPS / "cpu" / helpers.name):
             with suppress(OSError):
                 group.rmdir()
 
