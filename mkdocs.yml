@@ -85,6 +85,7 @@ nav:
       - Workloads:
           - reference/services.md
           - reference/memory.md
+          - reference/shares.md
           - reference/host.md
           - reference/compose.md
           - reference/releases.md
