@@ -49,6 +49,10 @@ class DockerNode:
         except (DockerException, OSError):
             return False
 
+    def wait_until_up(self) -> None:
+        if until(self.answers, 30) is None:
+            raise RuntimeError(f"dockerd did not start: {(self.node.disk / 'log').read_text()[-600:]}")
+
     def rss_mib(self) -> dict[str, float]:
         """Resident MiB of dockerd and of its containerd."""
         listed = self.node.exec(["ps", "-eo", "comm=,rss="]).stdout
@@ -81,8 +85,7 @@ class DockerSwarm:
         self.nodes = [DockerNode(node) for node in self.lab.nodes.values()]
         self.machines = machines
         for node in self.nodes:
-            if until(node.answers, 30) is None:
-                raise RuntimeError(f"dockerd did not start: {(node.node.disk / 'log').read_text()[-600:]}")
+            node.wait_until_up()
         repository, tag = IMAGE.split(":")
         tree = root_file_system()
         for node in self.nodes:

@@ -6,10 +6,13 @@ The rows measure:
   and the time to remove one endpoint with those tasks.
 - DNS from within a container: answers per second (eight concurrent queries) and latency at 5,000 queries per second. A
   plain echo server's latency is the baseline.
-- Round trip time and throughput between two nodes: over the bare underlay, VXLAN, a virtual IP, an encrypted network,
-  that network's tunnel ("tunnel"), and wireguard-go with wg-quick's settings ("wireguard"). Throughput is measured with
-  iperf3 if it is installed, otherwise with one plain TCP stream.
-- With iperf3, the throughput of the virtual IP relative to the task's address, in many short rounds in both directions.
+
+A table has the figures of traffic.py on these paths between two nodes:
+- "task", "vip": from a task to another task's address, and to its virtual IP. With "_1000", the network has 1,000
+  services.
+- "bare", "limit", "docker": the underlay, a hand-made VXLAN without firewall or connection tracking, and Docker Swarm's
+  overlay.
+- "encrypted", "tunnel", "wireguard": an encrypted network, its tunnel alone, and wireguard-go with wg-quick's settings.
 
 GOALS lists the goals. Throughput goals are ratios within one run, because absolute figures mean little on a busy
 machine.
@@ -18,17 +21,27 @@ machine.
 import argparse
 import json
 import os
-import shutil
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
+from bench.docker_network import docker_paths
+from bench.network_paths import (
+    PORT,
+    SERVICES,
+    Way,
+    compare,
+    enter,
+    large_network,
+    other_services,
+    plain_vxlan,
+    show,
+    summary,
+)
 from flota.overlay.wireguard.keys import tunnel_address
 from flota.v1.dispatcher_pb2 import NetworkService
 from flota.v1.objects_pb2 import Task
@@ -41,12 +54,12 @@ ENDPOINTS = 1000
 DNS_SECONDS = 2
 DNS_RATE = 5000
 ROUNDS = 7
-# The number and byte count of short rounds, which reveal differences smaller than the noise between long rounds.
-SHORT_ROUNDS, SHORT = 60, "400M"
 # Row name → (comparison, goal).
 GOALS = {
-    "vxlan_to_bare": ("≥", 0.65),
-    "vip_to_vxlan": ("≥", 0.95),
+    "task_to_limit": ("≥", 0.95),
+    "task_to_docker": ("≥", 1.0),
+    "vip_1000_to_vip": ("≥", 0.95),
+    "vip_to_task": ("≥", 0.95),
     "vip_adds_us": ("≤", 30.0),
     "encrypted_to_wireguard": ("≥", 0.9),
     "endpoints_1000_ms": ("≤", 300.0),
@@ -55,7 +68,18 @@ GOALS = {
     "dns_answers_s": ("≥", 5000.0),
     "dns_p99_ms": ("≤", 5.0),
 }
-VIRTUAL = "10.90.1.200"
+RATIOS = (
+    ("limit", "bare"),
+    ("task", "limit"),
+    ("docker", "limit"),
+    ("task", "docker"),
+    ("vip", "task"),
+    ("task_1000", "task"),
+    ("vip_1000", "vip"),
+    ("encrypted", "wireguard"),
+    ("encrypted", "tunnel"),
+)
+VIRTUAL = "10.90.0.200"
 CROWD_VIRTUAL = "10.90.1.201/24"
 # wg-quick subtracts 80 bytes from the MTU of the route to the peer, for either IP version.
 PLAIN_MTU = 1500 - 80
@@ -104,120 +128,40 @@ while len(times) < total and time.perf_counter() < begin + SECONDS + 5:
 times.sort()
 print(times[len(times) // 2] * 1e3, times[len(times) * 99 // 100] * 1e3, 100 * (total - len(times)) / total)
 """
-_SINK = """
-import socket
-server = socket.create_server(("::", 9000), family=socket.AF_INET6, dualstack_ipv6=True); print("ready", flush=True)
-while True:
-    c, _ = server.accept(); c.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    kind = c.recv(1)
-    if kind == b"e":
-        while d := c.recv(64): c.sendall(d)
-    else:
-        b = bytearray(1 << 20)
-        while c.recv_into(b): pass
-        c.sendall(b"x")
-    c.close()
-"""
-_STREAM = """
-import socket, sys, time
-d = bytes(1 << 20); total = 512
-c = socket.create_connection((sys.argv[1], 9000), 5); c.sendall(b"t"); begin = time.perf_counter()
-for _ in range(total): c.sendall(d)
-c.shutdown(1); c.recv(1); print(total * 8 * len(d) / (time.perf_counter() - begin) / 1e9)
-"""
-_ECHO = """
-import socket, statistics, sys, time
-c = socket.create_connection((sys.argv[1], 9000), 5); c.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-c.sendall(b"e"); times = []
-for _ in range(3000):
-    begin = time.perf_counter(); c.sendall(b"x"); c.recv(1); times.append(time.perf_counter() - begin)
-print(statistics.median(times) * 1e6)
-"""
 
 
-def enter(netns: str) -> list[str]:
-    return ["nsenter", f"--net={netns}"]
+def data_path(machines: Machines) -> dict[str, dict[str, float]]:
+    """Measure all paths, on four new nodes."""
+    a, b, c, d = machines.nodes
+    with plain_vxlan(machines) as (hosts, tasks), docker_paths() as (docker, _), plain_wireguard(a, b) as address:
+        rounds = compare(
+            Way("bare", hosts[0].netns, hosts[1].netns, hosts[1].address),
+            Way("limit", tasks[0].netns, tasks[1].netns, tasks[1].address),
+            docker,
+            *between_tasks(a, b, 1),
+            *between_tasks(c, d, SERVICES),
+            Way("wireguard", f"/run/netns/{a.name}", f"/run/netns/{b.name}", address),
+            *encrypted(a, b),
+        )
+    return summary(rounds, *RATIOS)
 
 
-@dataclass(frozen=True)
-class Way:
-    """A network path from one namespace to an address in another."""
-
-    name: str
-    client: str
-    server: str
-    address: str
-
-
-def compare(rows: dict[str, float], *ways: Way) -> dict[str, list[float]]:
-    """Add each path's round trip time (µs) and throughput (Gbit/s) to `rows`, as medians of interleaved rounds.
-
-    Returns each path's throughput per round, because on a busy machine only values of the same round are comparable.
-    """
-    round_trips: dict[str, list[float]] = {way.name: [] for way in ways}
-    throughputs: dict[str, list[float]] = {way.name: [] for way in ways}
-    for number in range(ROUNDS):
-        for way in ways[:: -1 if number % 2 else 1]:
-            with serving(way.server, sys.executable, "-u", "-c", _SINK, ready="ready"):
-                command = [*enter(way.client), sys.executable, "-c"]
-                round_trips[way.name].append(float(run(*command, _ECHO, way.address)))
-                if shutil.which("iperf3") is None:
-                    throughputs[way.name].append(float(run(*command, _STREAM, way.address)))
-            if shutil.which("iperf3") is not None:
-                throughputs[way.name].append(iperf(way))
-    for name in round_trips:
-        rows[f"{name}_round_trip_us"] = statistics.median(round_trips[name])
-        rows[f"{name}_gbit_s"] = statistics.median(throughputs[name])
-    return throughputs
+def between_tasks(a: Node, b: Node, services: int) -> list[Way]:
+    """Start a task on each node, and return the paths to the second one's own address and to its virtual IP."""
+    place, suffix = large_network(), f"_{services}" if services > 1 else ""
+    here, there = task("here", "here", 1, (place, "10.90.0.2/16")), task("there", "there", 1, (place, "10.90.0.3/16"))
+    service = NetworkService(
+        network_id=place.id, service_id=there.service_id, service_name="there", virtual_ip=f"{VIRTUAL}/16"
+    )
+    changes = [update(place), update(service), update(peer(here, a, place)), update(peer(there, b, place))]
+    for node, other in ((a, b), (b, a)):
+        node.apply(*changes, *map(update, other_services(place, other, services - 1)), complete=True)
+    client, server = (node.attach(one)["sandboxes"][0]["netns"] for node, one in ((a, here), (b, there)))
+    return [Way(f"task{suffix}", client, server, "10.90.0.3"), Way(f"vip{suffix}", client, server, VIRTUAL, PORT + 1)]
 
 
-def ratio(throughputs: dict[str, list[float]], one: str, other: str) -> float:
-    """Return the median of the per-round throughput ratios of two paths."""
-    return statistics.median(x / y for x, y in zip(throughputs[one], throughputs[other], strict=True))
-
-
-@contextmanager
-def serving(netns: str, *command: str, ready: str) -> Iterator[None]:
-    """Run a server in a namespace. The block starts once the server has printed `ready`."""
-    daemon = subprocess.Popen([*enter(netns), *command], stdout=subprocess.PIPE, text=True)
-    try:
-        assert daemon.stdout is not None
-        while ready not in (line := daemon.stdout.readline()):
-            if not line:
-                raise RuntimeError(f"{command[0]} ended before it was ready")
-        yield
-    finally:
-        daemon.kill()
-        daemon.wait()
-
-
-def iperf(way: Way) -> float:
-    """Return the Gbit/s of one TCP stream over two seconds."""
-    with serving(way.server, "iperf3", "-s", "-1", "--forceflush", ready="listening"):
-        return stream(way, "-t", "2")
-
-
-def stream(way: Way, *options: str) -> float:
-    """Return the Gbit/s of one stream to a running iperf3 server."""
-    done = json.loads(run(*enter(way.client), "iperf3", "-c", way.address, "-J", *options))
-    return float(done["end"]["sum_received"]["bits_per_second"]) / 1e9
-
-
-def both_directions(one: Way, other: Way) -> tuple[float, float]:
-    """Return the throughput of `one` relative to `other`, for sending and for receiving. Both share their endpoints."""
-    sent: list[float] = []
-    received: list[float] = []
-    for number in range(SHORT_ROUNDS):
-        with serving(one.server, "iperf3", "-s", "--forceflush", ready="listening"):
-            for ratios, options in ((sent, ()), (received, ("-R",))):
-                ways = (one, other)[:: -1 if number % 2 else 1]
-                found = {way.name: stream(way, "-n", SHORT, *options) for way in ways}
-                ratios.append(found[one.name] / found[other.name])
-    return statistics.median(sent), statistics.median(received)
-
-
-def measure(a: Node, b: Node) -> dict[str, float]:
-    """Run all measurements, on two new nodes."""
+def control_path(a: Node, b: Node) -> dict[str, float]:
+    """Measure changes of tasks and endpoints, and DNS, on two new nodes."""
     rows: dict[str, float] = {}
     place = network(1, "bench")
     here, there = task("here", "here", 1, (place, "10.90.1.2/24")), task("there", "there", 1, (place, "10.90.1.3/24"))
@@ -252,25 +196,7 @@ def measure(a: Node, b: Node) -> dict[str, float]:
     a.call("detach", tasks=[one.id for one in many[:ASKERS]])
     a.apply(removal(virtual))
     a.apply(*(update(peer(one, b, place)) for one in many[:5]))
-    rows |= dns(a, here)
-
-    service = NetworkService(
-        network_id=place.id, service_id=there.service_id, service_name="there", virtual_ip=f"{VIRTUAL}/24"
-    )
-    a.apply(update(service))
-    client, server = (f"{node.run_directory}/netns/{one.id}" for node, one in ((a, here), (b, there)))
-    direct, virtual_ip = Way("vxlan", client, server, "10.90.1.3"), Way("vip", client, server, VIRTUAL)
-    bare = Way("bare", f"/run/netns/{a.name}", f"/run/netns/{b.name}", b.address)
-    throughputs = compare(rows, bare, direct, virtual_ip)
-    rows["vxlan_to_bare"] = ratio(throughputs, "vxlan", "bare")
-    if shutil.which("iperf3") is not None:
-        rows["vip_sent"], rows["vip_received"] = both_directions(virtual_ip, direct)
-        rows["vip_to_vxlan"] = (rows["vip_sent"] + rows["vip_received"]) / 2
-    else:
-        rows["vip_to_vxlan"] = ratio(throughputs, "vip", "vxlan")
-    rows["vip_adds_us"] = rows["vip_round_trip_us"] - rows["vxlan_round_trip_us"]
-    encrypted(a, b, rows)
-    return rows
+    return rows | dns(a, here)
 
 
 def dns(node: Node, asker: Task) -> dict[str, float]:
@@ -301,8 +227,8 @@ def paced(node: Node, asker: Task, server: tuple[str, int]) -> list[float]:
     return [float(word) for word in node.python(asker, program.replace("ADDRESS", repr(server))).split()]
 
 
-def encrypted(a: Node, b: Node, rows: dict[str, float]) -> None:
-    """Measure an encrypted network, its WireGuard tunnel without VXLAN, and a plain wireguard-go tunnel."""
+def encrypted(a: Node, b: Node) -> list[Way]:
+    """Create an encrypted network. Returns the paths through its WireGuard tunnel alone, and between its tasks."""
     place = network(2, "secret", driver=Driver(name="overlay", options={"encrypted": ""}))
     tasks = [task(f"secret{number}", "secret", number, (place, f"10.90.2.{1 + number}/24")) for number in (1, 2)]
     for node in (a, b):
@@ -313,15 +239,10 @@ def encrypted(a: Node, b: Node, rows: dict[str, float]) -> None:
         pass
     tunnels = [f"{node.run_directory}/tunnels/netns" for node in (a, b)]
     inner = [f"{node.run_directory}/netns/{one.id}" for node, one in zip((a, b), tasks, strict=True)]
-    with plain_wireguard(a, b) as address:
-        throughputs = compare(
-            rows,
-            Way("wireguard", f"/run/netns/{a.name}", f"/run/netns/{b.name}", address),
-            Way("tunnel", tunnels[0], tunnels[1], tunnel_address(b.address, b.keys()[-1].generation)),
-            Way("encrypted", inner[0], inner[1], "10.90.2.3"),
-        )
-    rows["encrypted_to_wireguard"] = ratio(throughputs, "encrypted", "wireguard")
-    rows["encrypted_to_tunnel"] = ratio(throughputs, "encrypted", "tunnel")
+    return [
+        Way("tunnel", tunnels[0], tunnels[1], tunnel_address(b.address, b.keys()[-1].generation)),
+        Way("encrypted", inner[0], inner[1], "10.90.2.3"),
+    ]
 
 
 @contextmanager
@@ -369,14 +290,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     arguments = parser.parse_args()
-    machines = Machines(Path(tempfile.mkdtemp(prefix="flota-bench-")), 2)
-    try:
-        rows = measure(*machines.nodes)
-    finally:
-        machines.close()
+    with closing(Machines(Path(tempfile.mkdtemp(prefix="flota-bench-")), 2)) as machines:
+        rows = control_path(*machines.nodes)
+    with closing(Machines(Path(tempfile.mkdtemp(prefix="flota-bench-")), 4)) as machines:
+        paths = data_path(machines)
+    rows |= {f"{one}_to_{other}": paths[f"{one} / {other}"]["gbit_s"] for one, other in RATIOS}
+    rows["vip_adds_us"] = paths["vip"]["round_trip_us"] - paths["task"]["round_trip_us"]
     if arguments.json:
-        print(json.dumps(rows))
+        print(json.dumps({**rows, "paths": paths}))
         return
+    show(paths)
     for name, value in rows.items():
         print(f"{name:24} {value:12.2f}   {verdict(name, value)}".rstrip())
     met = sum(verdict(name, rows[name]).endswith(" met") for name in GOALS)

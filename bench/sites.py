@@ -23,7 +23,8 @@ import time
 from functools import partial
 from itertools import permutations
 
-from bench.overlay import PLAIN_MTU, PLAIN_PORT, Way, enter, ratio, serving
+from bench.network_paths import Way, enter, ratio, serving
+from bench.overlay import PLAIN_MTU, PLAIN_PORT
 from flota.lab import Lab, cgroups, layout, machine
 from tests.cluster.overlay.machines import run
 from tests.cluster.swarm import Swarm
