@@ -19,14 +19,14 @@ def rules(lists: AllowLists) -> str:
     """Return commands that replace the table. Every packet is checked, so a new list also cuts open connections."""
     if not lists:
         return remove_table(TABLE)
-    groups: dict[tuple[str, str, tuple[str, ...]], list[int]] = {}
+    names = {allowed: f"list{index}" for index, allowed in enumerate(sorted(set(lists.values())))}
+    chains = [
+        f"chain {name} {{ {'; '.join([*_accepts(allowed), 'fib daddr type local drop'])}; }}"
+        for allowed, name in names.items()
+    ]
+    maps: dict[str, list[str]] = {}
     for port, allowed in lists.items():
-        groups.setdefault((port[0], port[2] if len(port) == 3 else "", allowed), []).append(port[1])
-    chains, jumps = [], []
-    for index, ((protocol, at, allowed), numbers) in enumerate(sorted(groups.items())):
-        chains.append(f"chain list{index} {{ {'; '.join([*_accepts(allowed), 'drop'])}; }}")
-        to = f"{'ip' if version_of(at) == 4 else 'ip6'} daddr {at}" if at else ""
-        jumps.append(f"{to} {protocol} dport {{ {_listed(sorted(numbers))} }} fib daddr type local goto list{index}")
+        maps.setdefault(_key(port), []).append(f"{' . '.join(map(str, port))} : goto {names[allowed]}")
     lines = [
         f"table inet {TABLE} {{",
         *chains,
@@ -34,11 +34,17 @@ def rules(lists: AllowLists) -> str:
         "type filter hook prerouting priority dstnat - 10; policy accept;",
         "ct direction reply accept",
         'iifname "lo" accept',
-        *jumps,
+        *(f"{key} vmap {{ {_listed(elements)} }}" for key, elements in sorted(maps.items())),
         "}",
         "}",
     ]
     return remove_table(TABLE) + "".join(f"{line}\n" for line in lines)
+
+
+def _key(port: NodePort) -> str:
+    """Return the packet's fields that correspond to the parts of `port`."""
+    address = f" . {'ip' if version_of(port[2]) == 4 else 'ip6'} daddr" if len(port) == 3 else ""
+    return f"meta l4proto . th dport{address}"
 
 
 def _accepts(allowed: Iterable[str]) -> Iterable[str]:

@@ -244,8 +244,8 @@ def test_a_published_port_answers_only_allowed_clients(cluster):
     cluster.serve(WEB, b, SERVER.format(name="web", port=80))
     everywhere = [a.address, a.ipv6_address, b.address, b.ipv6_address]
 
-    def publish(*allow):
-        ports = [PortConfig(target_port=80, published_port=8080, allow=allow)]
+    def publish(*allow, at=("",)):
+        ports = [PortConfig(target_port=80, published_port=8080, allow=allow, host_address=one) for one in at]
         cluster.machines.apply(update(NetworkService(network_id=INGRESS.id, service_id=WEB.service_id, ports=ports)))
 
     publish("192.0.2.248/29", "192.0.2.254")
@@ -261,6 +261,9 @@ def test_a_published_port_answers_only_allowed_clients(cluster):
     a.sh("nft flush ruleset")
     wait_until(lambda: cluster.from_outside([a.address], 8081), "the node's rules are restored", 40)
     assert cluster.from_outside(everywhere, 8080) == []
+    for allowed, answering in (("192.0.2.254", a.address), ("2001:db8::fe", a.ipv6_address)):
+        publish(allowed, at=everywhere[:2])
+        assert cluster.from_outside(everywhere[:2], 8080) == [answering]
     publish()
     assert cluster.from_outside(everywhere, 8080) == everywhere
 
