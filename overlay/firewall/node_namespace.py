@@ -7,6 +7,7 @@ firewalld. `repair` restores the missing parts. segment.py manages the networks'
 Blocking: call it on the overlay's kernel thread.
 """
 
+import socket
 from collections.abc import Mapping, Set
 from pathlib import Path
 
@@ -17,9 +18,11 @@ from flota.overlay.firewall import rules as firewall
 from flota.overlay.firewall.foreign_firewalls import FirewallExceptions, has_tunnels
 from flota.overlay.firewall.router import Router
 from flota.overlay.kernel import libnftables
+from flota.overlay.kernel.conntrack import end_untranslated
 from flota.overlay.kernel.links import loopback_rule, loopback_rule_removal
 from flota.overlay.kernel.netlink import Interface, RouteSocket
 from flota.overlay.vxlan.underlay import Underlay
+from flota.v1.node_reach import is_tunnel_address
 
 _log = structlog.get_logger("overlay")
 
@@ -35,6 +38,8 @@ class NodeNamespace:
         # The VXLAN identifiers of this node's networks, and the VTEPs that may send frames for them.
         self._known: tuple[Set[int], Set[str]] = (frozenset(), frozenset())
         self._lookalikes: Set[str] | None = None
+        # The peers at tunnel addresses for which the rules are loaded.
+        self._tunnelled: Set[str] = frozenset()
         # flota's rules as the kernel lists them.
         self._listing = ""
 
@@ -70,8 +75,7 @@ class NodeNamespace:
         if (self._known, self._lookalikes) != ((identifiers, peers), lookalikes):
             self._known, self._lookalikes = (identifiers, peers), lookalikes
             if self.is_ready:
-                libnftables.load(self._sets())
-                self._listing = _listed()
+                self._load_peers()
 
     def repair(self, node: RouteSocket, links: Mapping[str, Interface]) -> None:
         """Restore missing settings and routing rules. Very cheap. Raises KernelRefused.
@@ -97,11 +101,20 @@ class NodeNamespace:
 
     def _load(self) -> None:
         listening = "" if self._underlay.is_translated else self._underlay.address
-        libnftables.load(firewall.node_rules(self._underlay.port, listening) + self._sets())
-        self._listing = _listed()
+        self._tunnelled = frozenset()
+        self._load_peers(firewall.node_rules(self._underlay.port, listening))
 
-    def _sets(self) -> str:
-        return firewall.known_peers(*self._known) + firewall.lookalikes(self._lookalikes)
+    def _load_peers(self, rules: str = "") -> None:
+        """Load `rules`, and in the same transaction everything that depends on the peers."""
+        port, (identifiers, peers) = self._underlay.port, self._known
+        tunnelled = set(filter(is_tunnel_address, peers))
+        rules += firewall.known_peers(identifiers, peers) + firewall.lookalikes(self._lookalikes)
+        libnftables.load(rules + (firewall.checksum_removal(port) if tunnelled else ""))
+        self._listing = _listed()
+        if new := tunnelled - self._tunnelled:
+            # Flows that began while the rules were missing are not masqueraded, and traffic would keep them alive.
+            end_untranslated({(socket.IPPROTO_UDP, port)}, new)
+        self._tunnelled = tunnelled
 
 
 def _listed() -> str:

@@ -45,10 +45,10 @@ def node_rules(port: int = 4789, listening: str = "") -> str:
     the address on which the node serves images and volumes, or "" for all addresses. Traffic for the tunnels never
     leaves through another interface, and VXLAN from tunnel addresses never enters through another interface.
 
-    VXLAN is masqueraded into the tunnels. That corrupts its UDP checksum when the inner checksum is offloaded, so the
-    receiver clears the checksum; WireGuard already authenticates the packet. (IPv6 requires a checksum: see
-    wan/links.py.) Some clouds assign machine addresses within the tunnels' range. Other nodes' addresses in that range
-    are in the set `lookalikes`, and this node's own is masqueraded like any other.
+    VXLAN is masqueraded into the tunnels. Some clouds assign machine addresses within the tunnels' range. Other nodes'
+    addresses in that range are in the set `lookalikes`, and this node's own is masqueraded like any other.
+
+    Every packet passes the filter chains, so their rules are ordered to let the usual packets leave early.
     """
     wan = f'"{WAN_PREFIX}*"'
     family = "ip6" if ":" in listening else "ip"
@@ -71,7 +71,9 @@ table inet flota {{
     set lookalikes {{ type ipv4_addr; }}
     chain input {{ type filter hook input priority filter; policy accept; }}
     chain from_wan {{ }}
-    chain checksums {{ type filter hook prerouting priority raw; policy accept; }}
+    chain from_flota {{ }}
+    chain to_flota {{ }}
+    chain to_ports {{ }}
     chain leaks {{ type filter hook output priority filter; policy accept; }}
     chain prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}
     chain output {{ type nat hook output priority -100; policy accept; }}
@@ -80,8 +82,10 @@ table inet flota {{
 }}
 flush chain inet flota input
 flush chain inet flota from_wan
+flush chain inet flota from_flota
+flush chain inet flota to_flota
+flush chain inet flota to_ports
 flush chain inet flota leaks
-flush chain inet flota checksums
 flush chain inet flota prerouting
 flush chain inet flota output
 flush chain inet flota forward
@@ -94,43 +98,47 @@ table inet flota {{
         ct state established,related accept
         drop
     }}
-    chain checksums {{
-        iifname {wan} meta nfproto ipv4 udp dport {port} udp checksum set 0
-    }}
     chain leaks {{
         ip daddr {TUNNEL_RANGES[4]} ip daddr != @lookalikes {tunnelled} oifname != {wan} drop
         ip6 daddr {TUNNEL_RANGES[6]} {tunnelled} oifname != {wan} drop
     }}
-    chain input {{
+    chain from_flota {{
         iifname {wan} goto from_wan
-        iifname "fl-*" udp dport {port} drop
+        udp dport {port} drop
+    }}
+    chain input {{
+        iifname "fl-*" goto from_flota
+        th dport != {port} accept
         ip saddr {TUNNEL_RANGES[4]} ip saddr != @lookalikes udp dport {port} drop
+        ip saddr @peers accept
         ip6 saddr {TUNNEL_RANGES[6]} udp dport {port} drop
-        meta nfproto ipv4 udp dport {port} @th,96,24 @identifiers ip saddr != @peers drop
-        meta nfproto ipv6 udp dport {port} @th,96,24 @identifiers ip6 saddr != @peers6 drop
+        ip6 saddr @peers6 accept
+        udp dport {port} @th,96,24 @identifiers drop
+    }}
+    chain to_ports {{
+        meta nfproto ipv4 dnat ip to meta l4proto . th dport . ip daddr map @local
+        meta nfproto ipv4 dnat ip to meta l4proto . th dport map @published
+        meta nfproto ipv6 dnat ip6 to meta l4proto . th dport . ip6 daddr map @local6
+        meta nfproto ipv6 dnat ip6 to meta l4proto . th dport map @published6
     }}
     chain prerouting {{
         {to_servers}
-        iifname {wan} accept
-        meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport . ip daddr map @local
-        meta nfproto ipv6 fib daddr type local dnat ip6 to meta l4proto . th dport . ip6 daddr map @local6
-        meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport map @published
-        meta nfproto ipv6 fib daddr type local dnat ip6 to meta l4proto . th dport map @published6
+        iifname != {wan} fib daddr type local goto to_ports
     }}
     chain output {{
-        meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport . ip daddr map @local
-        meta nfproto ipv6 fib daddr type local dnat ip6 to meta l4proto . th dport . ip6 daddr map @local6
-        meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport map @published
-        meta nfproto ipv6 fib daddr type local dnat ip6 to meta l4proto . th dport map @published6
+        fib daddr type local goto to_ports
+    }}
+    chain to_flota {{
+        oifname {wan} drop
+        ct status dnat accept
+        iifname != "fl-*" ct state established,related accept
+        drop
     }}
     chain forward {{
         iifname {wan} oifname {wan} accept
         iifname {wan} drop
-        oifname {wan} drop
-        oifname "fl-*" ct status dnat accept
-        iifname "fl-*" oifname "fl-*" drop
-        oifname "fl-*" ct state established,related accept
-        oifname "fl-*" drop
+        oifname "fl-*" goto to_flota
+        meta l4proto != udp accept
         iifname "fl-*" udp dport {port} ct direction reply ip daddr != @peers accept
         iifname "fl-*" udp dport {port} ct direction reply ip6 daddr != @peers6 accept
         iifname "fl-*" udp dport {port} drop
@@ -144,6 +152,19 @@ table inet flota {{
         ip6 saddr {UPLINK_RANGE_IPV6} masquerade
     }}
 }}
+"""
+
+
+def checksum_removal(port: int) -> str:
+    """Return the rules for a node that receives VXLAN through IPv4 tunnels between nodes.
+
+    Masquerading corrupts VXLAN's UDP checksum when the inner checksum is offloaded, so the receiver clears the
+    checksum; WireGuard already authenticates the packet. (IPv6 requires a checksum: see wan/links.py.)
+    """
+    return f"""
+table inet flota {{ chain checksums {{ type filter hook prerouting priority raw; policy accept; }}; }}
+flush chain inet flota checksums
+add rule inet flota checksums iifname "{WAN_PREFIX}*" meta nfproto ipv4 udp dport {port} udp checksum set 0
 """
 
 
@@ -183,6 +204,8 @@ table inet {GATE} {{
     set outside {{ type ifname; {elements}; }}
     chain forward {{
         type filter hook forward priority filter; policy accept;
+        iifname "fl-*" accept
+        oifname "fl-*" accept
         meta nfproto {{ {protocols} }} iifname @outside oifname @outside drop
     }}
 }}
@@ -202,7 +225,7 @@ add rule inet flota routed meta mark set 0
 """
 
 
-def network_rules() -> str:
+def network_rules(*, ingress: bool) -> str:
     """Return the rules for a network's namespace. Outgoing packets are masqueraded with the uplink's address.
 
     On the ingress network, connections may arrive over VXLAN from other nodes. The map `entries` marks such a
@@ -217,23 +240,12 @@ table inet flota {
     map published { type inet_proto . inet_service : verdict; }
     map entries { type ether_addr : mark; }
     map zones { typeof ether saddr : ct zone; }
-    chain zones { type filter hook prerouting priority raw; policy accept; }
-    chain marks { type filter hook prerouting priority mangle; policy accept; }
     chain prerouting { type nat hook prerouting priority dstnat; policy accept; }
     chain postrouting { type nat hook postrouting priority srcnat; policy accept; }
 }
-flush chain inet flota zones
-flush chain inet flota marks
 flush chain inet flota prerouting
 flush chain inet flota postrouting
 table inet flota {
-    chain zones {
-        iifname "br0" ct original zone set ether saddr map @zones
-    }
-    chain marks {
-        iifname "br0" ct state new ct mark set ether saddr map @entries
-        iifname "br0" ct direction reply ct mark != 0 meta mark set ct mark
-    }
     chain prerouting {
         iifname "out0" meta l4proto . th dport vmap @published
     }
@@ -242,7 +254,24 @@ table inet flota {
     }
 }
 """
-    return rules + mark_removal()
+    entry_nodes = """
+table inet flota {
+    chain zones { type filter hook prerouting priority raw; policy accept; }
+    chain marks { type filter hook prerouting priority mangle; policy accept; }
+}
+flush chain inet flota zones
+flush chain inet flota marks
+table inet flota {
+    chain zones {
+        iifname "br0" ct original zone set ether saddr map @zones
+    }
+    chain marks {
+        ct state new iifname "br0" ct mark set ether saddr map @entries
+        ct mark != 0 ct direction reply iifname "br0" meta mark set ct mark
+    }
+}
+"""
+    return rules + (entry_nodes + mark_removal() if ingress else "")
 
 
 def inner_rules(near: str, near_ipv6: str = "") -> str:

@@ -48,6 +48,7 @@ def _mac(data: bytes) -> str:
 
 
 _U8, _U16, _U32, _BE16 = _number("=B"), _number("=H"), _number("=I"), _number(">H")
+_PORT_RANGE = _Codec(lambda ports: struct.pack(">HH", *ports), lambda data: struct.unpack(">HH", data))
 _TEXT = _Codec(lambda text: text.encode() + b"\0", lambda data: data.rstrip(b"\0").decode())
 _MAC = _Codec(lambda text: bytes.fromhex(text.replace(":", "")), _mac)
 _IP = _Codec(
@@ -72,6 +73,7 @@ _VXLAN: _Table = {
     "IFLA_VXLAN_ID": (1, _U32),
     "IFLA_VXLAN_LOCAL": (4, _IP),
     "IFLA_VXLAN_LEARNING": (7, _U8),
+    "IFLA_VXLAN_PORT_RANGE": (10, _PORT_RANGE),
     "IFLA_VXLAN_PORT": (15, _BE16),
     "IFLA_VXLAN_LOCAL6": (17, _IP),
     "IFLA_VXLAN_UDP_ZERO_CSUM6_TX": (19, _U8),

@@ -66,6 +66,9 @@ from flota.v1.network_options import is_local
 from flota.v1.objects_pb2 import Network
 
 _log = structlog.get_logger("overlay")
+# The kernel hashes each inner flow to one of these ports, and both nodes track each port as a connection. With few
+# ports, new flows find existing conntrack entries, and still spread over receive queues and links (RFC 7348, 5).
+_SOURCE_PORTS = (49152, 49152 + 256)
 
 
 class Segment:
@@ -330,7 +333,7 @@ class Segment:
                     # A release before 0.3.0 created the network.
                     libnftables.load(firewall.mark_removal())
                 return not had_uplink
-            libnftables.load(firewall.network_rules())
+            libnftables.load(firewall.network_rules(ingress=network.spec.ingress))
         self._entries.mark()
         return True
 
@@ -362,7 +365,8 @@ class Segment:
         self._limit_segment_size(network, is_new=True)
         if not network.spec.internal:
             self.add_gateways(network)
-            libnftables.load(firewall.network_rules() + (ingress_isolation.rules() if network.spec.ingress else ""))
+            isolation = ingress_isolation.rules() if network.spec.ingress else ""
+            libnftables.load(firewall.network_rules(ingress=network.spec.ingress) + isolation)
 
     def _limit_segment_size(self, network: Network, *, is_new: bool = False) -> None:
         """Clamp the TCP MSS of a `keeps_ipv6` network to avoid fragmentation. Call it in the network's namespace.
@@ -422,9 +426,10 @@ class Segment:
 
     def _join_underlay(self, network: Network, tunnels: Path | None) -> None:
         """Create the VXLAN device as a bridge port. Its socket stays in the node's namespace, or in `tunnels`."""
-        data: list[tuple[str, int | str]] = [
+        data: list[Attribute] = [
             ("IFLA_VXLAN_ID", network.vni),
             ("IFLA_VXLAN_PORT", self._underlay.port),
+            ("IFLA_VXLAN_PORT_RANGE", _SOURCE_PORTS),
             ("IFLA_VXLAN_LEARNING", 0),
         ]
         if tunnels is None:

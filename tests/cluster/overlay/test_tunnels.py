@@ -12,6 +12,17 @@ from tests.cluster.overlay.tunnels import A, B, connect, machines, passes, reach
 __all__ = ["machines"]
 
 CLOSED = "iptables-nft -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT; iptables-nft -P INPUT DROP"
+# Enough flows to use every source port of VXLAN.
+MANY_FLOWS = """
+import socket
+s = socket.socket(type=socket.SOCK_DGRAM)
+for port in range(1, 3000): s.sendto(b"", ("10.90.1.2", port))
+"""
+REFUSALS = """
+import errno, socket
+socket.setdefaulttimeout(10)
+print(all(socket.socket().connect_ex(("10.90.1.2", 9)) == errno.ECONNREFUSED for _ in range(20)))
+"""
 
 
 def answer_to_connection(node: Node, address: str, port: int) -> str:
@@ -24,7 +35,7 @@ def test_tunnels_work_through_a_firewall_and_a_relay_whose_worker_has_stopped(ma
     here, there, relay = machines.nodes
     relay.sh("echo 0 >/proc/sys/net/ipv4/ip_forward")
     there.sh(CLOSED)
-    connect(machines, are_open=False)
+    nodes = connect(machines, are_open=False)
     passes(here, A, "10.90.1.3", 1370)
     assert "refused" in answer_to_connection(here, tunnel_address_of(there.node_id), 7946)
 
@@ -32,6 +43,15 @@ def test_tunnels_work_through_a_firewall_and_a_relay_whose_worker_has_stopped(ma
     passes(here, A, "10.90.1.3", 1370)
     assert "timed out" in answer_to_connection(here, tunnel_address_of(relay.node_id), 22)
 
+    # The other firewall tracks the flows that begin while flota's rules are missing.
+    there.crash()
+    there.sh("nft delete table inet flota")
+    there.python(B, MANY_FLOWS)
+    there.start()
+    there.call("adopt", tasks=[B.id])
+    assert there.python(B, REFUSALS) == "True\n"
+
+    there.apply(*nodes, complete=True)
     there.detach(B)
     there.stop()
     assert "fl-wg_" not in there.sh("ip link")
