@@ -47,7 +47,7 @@ def _task(manager: DockerNode, node: DockerNode) -> tuple[str, str]:
     template = types.TaskTemplate(
         types.ContainerSpec(image, command=list(COMMAND)), placement=[f"node.hostname=={node.name}"], networks=["bench"]
     )
-    endpoint = types.EndpointSpec("dnsrr", {PORT: (PORT, "tcp", "host")})
+    endpoint = {"Mode": "dnsrr", "Ports": [{"PublishedPort": PORT, "TargetPort": PORT, "PublishMode": "host"}]}
     manager.api.create_service(template, name=node.name, endpoint_spec=endpoint)
     if until(lambda: bool(node.api.containers()), 60) is None:
         raise RuntimeError(f"Docker's task did not start: {[one['Status'] for one in manager.api.tasks()]}")

@@ -70,14 +70,14 @@ COMMAND_LINE = (
 )
 
 
-def stock_tree(suite: str) -> Path:
-    """Return the cached files of a machine without flota."""
+def stock_tree(suite: str, *more: str) -> Path:
+    """Return the cached files of a machine without flota, and with the packages in `more`."""
     # Release 0.3.0 depends on busybox-static.
     options = (
         "--variant=standard", "--dpkgopt=force-unsafe-io", *(f"--dpkgopt=path-exclude={files}" for files in UNUSED),
         f"--essential-hook={TARGETED}", *pool_hooks([*dependencies(), *REPLACEABLE, "busybox-static"]),
     )  # fmt: skip
-    return minimal_tree(f"stock-{suite}", PACKAGES, suite, options)
+    return minimal_tree("-".join(["stock", suite, *more]), [*PACKAGES, *more], suite, options)
 
 
 def make_disks(tree: Path, package: Path | None, files: dict[str, str], where: Path) -> None:
