@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import stock_checks as checks
+import stock_shares
 from adding import bare_laptop, expect, readme_commands
 from debian import LATEST, ROOT, Transcript, Wrong, need, package, released_package, run
 from machines import NODES, Machines, Typing
@@ -30,7 +31,13 @@ def stock(transcript: Transcript) -> None:
         return package()
 
     with swarm_of_two(transcript, "trixie", checked_package) as swarm:
-        perform(swarm, checks.ALL)
+        perform(swarm, [*checks.ALL, stock_shares.layout])
+
+
+def shares(transcript: Transcript) -> None:
+    """Measure how two stacks share the processor and the disk."""
+    with swarm_of_two(transcript, "trixie") as swarm:
+        perform(swarm, [stock_shares.shares])
 
 
 def seeded_bug(transcript: Transcript) -> None:

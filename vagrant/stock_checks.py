@@ -22,6 +22,7 @@ chmod +x cgi-bin/stream; exec httpd -f"""
 WEB = (
     f"--name web --mode global --init --publish 8080:80 --route {HOST} --network private "
     "--env NODE={{.Node.Hostname}} --limit-memory 64m --reserve-memory 16m --limit-cpu 0.9 --limit-pids 100 "
+    "--reserve-cpu 0.25 "
     f"--health-cmd true --health-interval 10s --health-timeout 2m busybox sh -c {shlex.quote(SERVER)}"
 )
 # Allocates 900 MiB. Zeros would not do: since Linux 6.12, the kernel reclaims huge pages that hold only zeros.
