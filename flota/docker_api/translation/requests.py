@@ -166,5 +166,5 @@ def cluster_spec(given: Fields) -> specs.ClusterSpec:
         spec.ClearField("raft")
     spec.ca.signing_certificate = authority.text("SigningCACert").encode()
     spec.ca.signing_key = authority.text("SigningCAKey").encode()
-    spec.volume_move_rate = given.number("VolumeMoveRate", range(1 << 63))
+    spec.volume_move_rate = given.number("VolumeMoveRate", UINT64)
     return spec
