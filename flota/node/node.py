@@ -18,6 +18,7 @@ from typing import Any
 import structlog
 
 from flota.base.durable_files import sync_directory
+from flota.base.programs import run
 from flota.base.wall_time import wall_time
 from flota.manager.ca.join import IssuedIdentity
 from flota.manager.ca.self_renewal import sign_for_itself
@@ -42,6 +43,8 @@ from flota.v1.process_pb2 import ManagerConfig, NodeRecord, WorkerConfig
 from flota.v1.types_pb2 import NodeRole
 
 _log = structlog.get_logger("node")
+# Seconds for deleting the working trees of followed stacks.
+_DELETE_TIMEOUT = 300.0
 NO_SWARM = (
     'This node is not a swarm manager. Use "flota swarm init" or "flota swarm join" to connect this node to swarm and '
     "try again."
@@ -166,6 +169,7 @@ class Node:
             # Do not start the worker either: it would assume that the node has left, and remove its containers.
             self.record, self.trouble, self.locked = None, LOCKED, True
             await asyncio.to_thread(_remove_tree, self.paths.open_identity)
+            await _remove_checkouts(self.paths)
             _log.warning("this manager is locked: it waits for its unlock key", remedy="flota swarm unlock")
             return
         await self.resume(await asyncio.to_thread(self._keys_on_disk))
@@ -451,6 +455,7 @@ class Node:
             await self.manager.discard_spare()
             # If the node is promoted again, it joins as a new Raft member.
             await asyncio.to_thread(_remove_tree, self.paths.raft)
+            await _remove_checkouts(self.paths)
             self.keys, self.manager_problem = Keys(), ""
 
     async def run_outside_cluster(self) -> None:
@@ -479,6 +484,7 @@ class Node:
         """Remove the membership's files, except for the record."""
         for directory in (self.paths.identity, self.paths.open_identity, self.paths.raft):
             await asyncio.to_thread(_remove_tree, directory)
+        await _remove_checkouts(self.paths)
 
     # The worker's session.
 
@@ -500,6 +506,16 @@ class Node:
             )
         assert self.session is not None
         return self.session
+
+
+async def _remove_checkouts(paths: NodePaths) -> None:
+    """Remove the working trees that a crashed manager has left, when no manager process starts that would."""
+    if paths.checkouts.exists():
+        try:
+            # A commit can nest folders deeper than shutil.rmtree can recurse.
+            await run(["rm", "-rf", "--", str(paths.checkouts)], timeout=_DELETE_TIMEOUT, stderr=None)
+        except OSError as error:
+            _log.warning("cannot remove the working trees of followed stacks", reason=str(error))
 
 
 def _remove_tree(directory: Path) -> None:

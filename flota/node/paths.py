@@ -47,6 +47,11 @@ class NodePaths:
         return self.state / "raft"
 
     @property
+    def checkouts(self) -> Path:
+        """The leader's working trees of followed stacks."""
+        return self.state / "checkouts"
+
+    @property
     def dashboard(self) -> Path:
         """PEM files of the dashboard that managers serve."""
         return self.state / "dashboard"
