@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 
+from flota.base.wall_time import wall_time
 from flota.checkout.context_digests import ContextDigests
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
@@ -108,6 +109,9 @@ async def _build(
             text=text_of(one),
             on_output=own.add,
             check_paths=check,
+            # A commit can put an old file of the working tree in another's place, as with a new source in a COPY.
+            # With its old time, `make` would keep its earlier output, and a web server its ETag.
+            file_time=int(wall_time()),
         )
         check_architecture(image, options)
     except Exception:
@@ -166,7 +170,7 @@ def _check_fetched(one: Build, checkout: Checkout, context: str, paths: Collecti
 def _digest(one: Build, options: Options, top: Path, digest_of: Callable[[Path, Path | None], bytes]) -> str:
     """Hash all inputs of a build, including the images of other builds, but not the files' modification times.
 
-    A changed file gets the time of its checkout, so it is newer than any output that an earlier build made from it.
+    A changed file gets the time of its build, so it is newer than any output that an earlier build made from it.
     """
     architecture = architecture_in(options.platform) or normal_architecture(os.uname().machine)
     settings = repr((one, architecture, sorted(options.image_ids.items()), sorted(options.contexts.items())))

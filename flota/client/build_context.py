@@ -32,12 +32,13 @@ class Unchanged:
         # The files that were left out.
         self.files: list[_File] = []
 
-    def leave_out(self, files: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+    def leave_out(self, files: Iterable[tuple[str, str]], file_time: int | None) -> Iterator[tuple[str, str]]:
         """Yield the (path, name) of each file that the node lacks, and record the others. Raises OSError."""
         for path, name in files:
             is_file = self._kept and stat.S_ISREG((status := os.lstat(path)).st_mode)
             if is_file and (found := fingerprint(path, name, status)) in self._kept:
-                self.files.append(_File(name=os.fsencode(name), fingerprint=found, modified=int(status.st_mtime)))
+                modified = file_time or int(status.st_mtime)
+                self.files.append(_File(name=os.fsencode(name), fingerprint=found, modified=modified))
             else:
                 yield path, name
 
@@ -49,17 +50,19 @@ def tar_of(
     paths: Iterable[str] = (EVERYTHING,),
     *,
     unchanged: Unchanged | None = None,
+    file_time: int | None = None,
 ) -> Iterator[bytes]:
     """Yield a tar of `paths` in chunks.
 
     `dockerfile` is the Dockerfile's path in the directory, if the tar must include it. Otherwise `elsewhere` is the
-    Dockerfile's path, if it is a file. Files that `unchanged` reports are skipped. Raises ClientError.
+    Dockerfile's path, if it is a file. Files that `unchanged` reports are skipped. `file_time` replaces the files'
+    modification times. Raises ClientError.
     """
     with _as_client_errors(directory):
         # Each chunk costs a message and a thread switch, so small files are sent together.
         chunk = bytearray()
         files = _files(directory, dockerfile, elsewhere, paths)
-        for part in _entries(unchanged.leave_out(files) if unchanged else files):
+        for part in _entries(unchanged.leave_out(files, file_time) if unchanged else files, file_time):
             chunk += part
             if len(chunk) >= _PART:
                 yield bytes(chunk)
@@ -125,7 +128,7 @@ def _files(directory: Path, dockerfile: str, elsewhere: Path | None, paths: Iter
     return _chosen(directory, ignored, Selection(directory, paths, ignored), always)
 
 
-def _entries(files: Iterable[tuple[str, str]]) -> Iterator[bytes]:
+def _entries(files: Iterable[tuple[str, str]], file_time: int | None) -> Iterator[bytes]:
     with tarfile.open(fileobj=BytesIO(), mode="w") as describing:
         for path, name in files:
             entry = describing.gettarinfo(path, name)
@@ -134,7 +137,7 @@ def _entries(files: Iterable[tuple[str, str]]) -> Iterator[bytes]:
                 entry, status = tarfile.TarInfo(name), os.lstat(path)
                 entry.mode, entry.mtime = stat.S_IMODE(status.st_mode), status.st_mtime
             entry.uid = entry.gid = 0
-            entry.mtime = int(entry.mtime)
+            entry.mtime = file_time or int(entry.mtime)
             entry.uname = entry.gname = ""
             if capability := capability_of(path):
                 entry.pax_headers = {f"SCHILY.xattr.{CAPABILITY}": capability.decode("utf-8", "surrogateescape")}

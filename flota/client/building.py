@@ -43,6 +43,7 @@ async def build(
     keep_files: bool = False,
     on_other_node: bool = False,
     check_paths: Callable[[str, Collection[str]], None] | None = None,
+    file_time: int | None = None,
 ) -> Image:
     """Build an image and return it. The build's output goes to `on_output`.
 
@@ -50,7 +51,7 @@ async def build(
     `options.ssh_agents` means the current shell's SSH agent. With `keep_files`, the node caches the files, and the next
     build of this directory sends only changed files. With `on_other_node`, the leader chooses a node for
     `options.platform`. `check_paths` gets a context's name and the paths that the build asks for, and may raise to end
-    it. Raises ClientError.
+    it. `file_time` replaces the modification times of the contexts' files. Raises ClientError.
     """
     if on_other_node and options.ssh_agents:
         raise ClientError("a build on another node cannot reach an SSH agent of this one")
@@ -81,9 +82,9 @@ async def build(
     async def files(context: str, paths: Iterable[str], kept: bytes = b"") -> AsyncIterator[BuildImageRequest]:
         unchanged = Unchanged(kept)
         if context:
-            parts = tar_of(local[context], "", None, paths, unchanged=unchanged)
+            parts = tar_of(local[context], "", None, paths, unchanged=unchanged, file_time=file_time)
         else:
-            parts = tar_of(directory, options.dockerfile, dockerfile, paths, unchanged=unchanged)
+            parts = tar_of(directory, options.dockerfile, dockerfile, paths, unchanged=unchanged, file_time=file_time)
         while (part := await asyncio.to_thread(next, parts, None)) is not None:
             yield BuildImageRequest(data=part)
         for start in range(0, len(unchanged.files), _UNCHANGED_PER_MESSAGE):

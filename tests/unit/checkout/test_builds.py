@@ -1,20 +1,26 @@
 """Builds from a Git commit: forbidden options, and the digest that decides whether an image is reused."""
 
 import os
+import tarfile
+import time
 from contextlib import nullcontext
 from dataclasses import replace
+from io import BytesIO
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
-from flota.checkout.builds import _check, _check_fetched, _digest, _dockerfile, _with_commit
+from flota.base.fingerprints import fingerprint
+from flota.checkout.builds import _build, _check, _check_fetched, _digest, _dockerfile, _with_commit
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
 from flota.client.build_context import digest_of
 from flota.client.building import Options
 from flota.stacks.errors import ComposeError
 from flota.stacks.translation.builds import Build
+from flota.v1.local_pb2 import BuildImageMessage
 
 
 def build_of(folder: Path) -> Build:
@@ -68,6 +74,27 @@ def test_the_digest_does_not_depend_on_the_order_in_which_folders_are_listed(tmp
     before = digest_of(tmp_path, None)
     monkeypatch.setattr(os, "walk", reversed_walk)
     assert digest_of(tmp_path, None) == before
+
+
+async def test_old_files_of_a_working_tree_get_the_time_of_the_build(tmp_path: Path, monkeypatch) -> None:
+    async def node(call, requests):
+        kept = fingerprint(str(tmp_path / "kept"), "kept", (tmp_path / "kept").stat())
+        yield BuildImageMessage(question={"paths": ["."], "kept": kept})
+        while not (request := await anext(requests)).HasField("answer"):
+            times.update({file.name.decode(): file.modified for file in request.unchanged.files})
+            if request.data:
+                with tarfile.open(fileobj=BytesIO(request.data)) as tar:
+                    times.update({entry.name: entry.mtime for entry in tar})
+
+    for name in ("kept", "sent"):
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (5, 5))
+    monkeypatch.setattr("flota.client.building.exchange", node)
+    times, began, session = {}, int(time.time()), AsyncMock()
+    session.agent.Status.return_value.asks_for_build_files = True
+    one = replace(build_of(tmp_path), inline="FROM scratch")
+    await _build(session, "shop", one, Options(), Checkout(None, tmp_path), BuildOutput())
+    assert times["kept"] == times["sent"] >= began
 
 
 def test_the_output_of_a_build_is_bounded_plain_and_without_secrets() -> None:
