@@ -40,6 +40,8 @@ class NodeNamespace:
         self._lookalikes: Set[str] | None = None
         # The peers at tunnel addresses for which the rules are loaded.
         self._tunnelled: Set[str] = frozenset()
+        # Those of them that may still have conntrack entries from before the rules.
+        self._stale: Set[str] = frozenset()
         # flota's rules as the kernel lists them.
         self._listing = ""
 
@@ -85,6 +87,7 @@ class NodeNamespace:
         self._router.repair(links)
         if self._underlay.has_ipv6:
             node.send([loopback_rule()])
+        self._end_stale_flows()
 
     def repair_rules(self) -> bool:
         """Restore flota's nftables rules after any ruleset change. Raises KernelRefused.
@@ -111,10 +114,23 @@ class NodeNamespace:
         rules += firewall.known_peers(identifiers, peers) + firewall.lookalikes(self._lookalikes)
         libnftables.load(rules + (firewall.checksum_removal(port) if tunnelled else ""))
         self._listing = _listed()
-        if new := tunnelled - self._tunnelled:
-            # Flows that began while the rules were missing are not masqueraded, and traffic would keep them alive.
-            end_untranslated({(socket.IPPROTO_UDP, port)}, new)
+        self._stale |= tunnelled - self._tunnelled
         self._tunnelled = tunnelled
+        self._end_stale_flows()
+
+    def _end_stale_flows(self) -> None:
+        """End the flows that began while the rules were missing: they are not masqueraded, and traffic keeps them.
+
+        A failure is not raised, because the caller must still fill the maps of reloaded rules. `repair` retries.
+        """
+        if not self._stale:
+            return
+        try:
+            end_untranslated({(socket.IPPROTO_UDP, self._underlay.port)}, self._stale)
+        except (KernelRefused, OSError) as error:
+            _log.warning("cannot delete stale conntrack entries of VXLAN", reason=str(error))
+        else:
+            self._stale = frozenset()
 
 
 def _listed() -> str:
