@@ -56,7 +56,7 @@ def measure(address: str, port: int, seconds: float) -> dict[str, float]:
         round_trip, _ = _cost(lambda: (echo.send(_ECHO), echo.recv(1)), seconds)
     connection, connection_cpu = _cost(request, seconds)
     with connect(_UPLOAD) as stream:
-        sent, sent_cpu = _cost(lambda: stream.sendall(_BLOCK), seconds)
+        sent, sent_cpu = _cost(lambda: stream.sendall(_BLOCK), seconds, partial(_drain, stream))
     with connect(_DOWNLOAD) as stream:
         received, received_cpu = _cost(lambda: stream.recv_into(_BLOCK, 0, socket.MSG_WAITALL), seconds)
     return {
@@ -77,15 +77,25 @@ def _connect(address: str, port: int, kind: bytes) -> socket.socket:
     return one
 
 
-def _cost(operation: Callable[[], object], seconds: float) -> tuple[float, float]:
+def _drain(stream: socket.socket) -> None:
+    """Wait until the server has read everything."""
+    stream.shutdown(socket.SHUT_WR)
+    stream.recv(1)
+
+
+def _cost(
+    operation: Callable[[], object], seconds: float, finish: Callable[[], None] = lambda: None
+) -> tuple[float, float]:
     """Repeat an operation, and return its mean duration and CPU time.
 
     The CPU time is the whole machine's, because the kernel does part of its work on packets outside any process.
     """
     count, idle, begin = 0, _idle_seconds(), time.perf_counter()
-    while (passed := time.perf_counter() - begin) < seconds:
+    while time.perf_counter() - begin < seconds:
         operation()
         count += 1
+    finish()
+    passed = time.perf_counter() - begin
     busy = passed * (os.cpu_count() or 1) - (_idle_seconds() - idle)
     return passed / count, busy / count
 
