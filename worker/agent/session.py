@@ -201,7 +201,8 @@ class Session:
             images = self._description.images
             if images != held:
                 request.images.CopyFrom(images)
-            sent_at, started = wall_time(), loop.time()
+            started = loop.time()
+            sent_at = wall_time()
             answer = await self._reports.heartbeat(request, max(self._timeout.seconds, period))
             self._timeout.answered(loop.time() - started)
             if answer.HasField("leader_time"):
