@@ -370,7 +370,7 @@ class Proxy:
         (link := self.directory / "newest").unlink(missing_ok=True)
         link.symlink_to(admin.name)
         link.rename(self._admin)
-        self._program = version
+        self._program, self._hung_until = version, 0.0
 
     @property
     def _next(self) -> str:
