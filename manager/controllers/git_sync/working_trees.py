@@ -7,19 +7,22 @@ half updated is therefore never reused.
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from flota.base import programs
+import structlog
+
+from flota.base import deep_trees
 from flota.base.background import until_any_set
 from flota.base.disk_reserve import beyond_reserve
 from flota.manager.store import Store
 
+_log = structlog.get_logger("git_sync")
 # The limit for all kept trees together. A tree's size includes one block for each of its inodes.
 _MAX_BYTES, _BLOCK = 1 << 30, 4096
-# Seconds between checks of the kept trees, and the timeout for deleting one.
-_CHECK_INTERVAL, _DELETE_TIMEOUT = 5.0, 300.0
+# Seconds between checks of the kept trees, and between retries of a failed deletion.
+_CHECK_INTERVAL = 5.0
 
 
 @dataclass
@@ -46,6 +49,8 @@ class WorkingTrees:
         # By stack id, with the repository's URL. The least recently used tree comes first.
         self._kept: dict[str, tuple[str, WorkingTree]] = {}
         self._in_use: set[Path] = set()
+        # The folders whose deletion has failed. Each is logged once.
+        self._undeleted: set[Path] = set()
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
@@ -54,7 +59,7 @@ class WorkingTrees:
             while True:
                 self._changed.clear()
                 await self._prune()
-                await until_any_set(self._changed, limit=_CHECK_INTERVAL if self._kept else None)
+                await until_any_set(self._changed, limit=_CHECK_INTERVAL if self._kept or self._undeleted else None)
         finally:
             self._kept.clear()
             await self._prune()
@@ -73,7 +78,7 @@ class WorkingTrees:
                 if 0 < tree.size <= _MAX_BYTES:
                     self._kept[stack_id] = url, tree
                 else:
-                    await _delete(tree.folder)
+                    await self._delete(tree.folder)
             finally:
                 self._in_use.remove(tree.folder)
                 self._changed.set()
@@ -92,8 +97,18 @@ class WorkingTrees:
                 needed.add(tree.folder)
             else:
                 del self._kept[stack_id]
+        self._undeleted &= found
         for folder in found - needed:
-            await _delete(folder)
+            await self._delete(folder)
+
+    async def _delete(self, folder: Path) -> None:
+        try:
+            if not remove_if_empty(folder):
+                await deep_trees.delete(folder)
+        except OSError as error:
+            if folder not in self._undeleted:
+                self._undeleted.add(folder)
+                _log.warning("cannot delete a working tree that may hold secrets", path=str(folder), reason=str(error))
 
 
 def make_folder(parent: Path) -> Path:
@@ -109,10 +124,3 @@ def remove_if_empty(folder: Path) -> bool:
     except OSError:
         return False
     return True
-
-
-async def _delete(folder: Path) -> None:
-    if not remove_if_empty(folder):
-        # A commit can nest folders deeper than shutil.rmtree can recurse. The next `_prune` retries a failure.
-        with suppress(OSError):
-            await programs.run(["rm", "-rf", "--", str(folder)], timeout=_DELETE_TIMEOUT)

@@ -1,0 +1,21 @@
+"""Deletes folders that may be nested deeper than shutil.rmtree can recurse, such as those of a Git commit."""
+
+from pathlib import Path
+
+from flota.base import programs
+
+# Seconds for one deletion, and the bytes that are kept of its errors. rm prints a line for each file that remains.
+_TIMEOUT, _MAX_ERRORS = 300.0, 500
+
+
+async def delete(folder: Path) -> None:
+    """Delete a folder with its content, if it exists. Raises OSError."""
+    errors = bytearray()
+    try:
+        async with programs.spawn(["rm", "-rf", "--", str(folder)], timeout=_TIMEOUT, stderr=programs.PIPE) as child:
+            await child.stderr.keep_tail(errors, _MAX_ERRORS)
+            status = await child.wait()
+    except TimeoutError:
+        raise TimeoutError(f"rm did not finish within {_TIMEOUT:g} s") from None
+    if status:
+        raise OSError(errors.decode(errors="replace").strip().rpartition("\n")[2] or f"rm ended with status {status}")
