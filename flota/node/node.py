@@ -17,8 +17,8 @@ from typing import Any
 
 import structlog
 
+from flota.base import deep_trees
 from flota.base.durable_files import sync_directory
-from flota.base.programs import run
 from flota.base.wall_time import wall_time
 from flota.manager.ca.join import IssuedIdentity
 from flota.manager.ca.self_renewal import sign_for_itself
@@ -43,8 +43,6 @@ from flota.v1.process_pb2 import ManagerConfig, NodeRecord, WorkerConfig
 from flota.v1.types_pb2 import NodeRole
 
 _log = structlog.get_logger("node")
-# Seconds for deleting the working trees of followed stacks.
-_DELETE_TIMEOUT = 300.0
 NO_SWARM = (
     'This node is not a swarm manager. Use "flota swarm init" or "flota swarm join" to connect this node to swarm and '
     "try again."
@@ -201,6 +199,7 @@ class Node:
                 "run flota swarm leave --force and join again"
             )
             _log.error("cannot take part in the swarm", reason=self.trouble)
+            await _remove_checkouts(self.paths)
             return
         if self.record is not None:
             if reason := self.record.clone_reason or await clone.original_manager(self.identity, self.record):
@@ -248,6 +247,7 @@ class Node:
         self.clone, self.trouble = (self.identity, self.record), clone.problem(reason)
         self.record = self.identity = self.session = self.move = None
         await self.run_outside_cluster()
+        await _remove_checkouts(self.paths)
 
     async def stop(self) -> None:
         """Stop the child processes. Containers keep running."""
@@ -512,8 +512,7 @@ async def _remove_checkouts(paths: NodePaths) -> None:
     """Remove the working trees that a crashed manager has left, when no manager process starts that would."""
     if paths.checkouts.exists():
         try:
-            # A commit can nest folders deeper than shutil.rmtree can recurse.
-            await run(["rm", "-rf", "--", str(paths.checkouts)], timeout=_DELETE_TIMEOUT, stderr=None)
+            await deep_trees.delete(paths.checkouts)
         except OSError as error:
             _log.warning("cannot remove the working trees of followed stacks", reason=str(error))
 
