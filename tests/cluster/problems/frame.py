@@ -39,6 +39,8 @@ from tests.cluster.problems.printed import commands
 from tests.cluster.waiting import wait_until
 
 _TIMEOUT = 240
+# How many rows cause their problems at a time. Their commands run on m1, and dozens would starve its worker.
+_MAX_STARTING = 12
 
 
 @dataclass(frozen=True)
@@ -97,6 +99,7 @@ class Scene:
     def __init__(self, lab: Lab, folder: Path, messages: list[dict]):
         self.lab, self.nodes, self.folder, self.messages = lab, lab.nodes, folder, messages
         self._lock, self._listed, self._listed_at = threading.Lock(), [], 0.0
+        self._starting = threading.Semaphore(_MAX_STARTING)
 
     def flota(self, *words, input=None, check=True):
         return self.nodes["m1"].exec(["flota", *words], input=input, check=check).stdout
@@ -176,7 +179,8 @@ class Scene:
         """Run one row, from causing the problem until it has cleared."""
         began, steps = time.monotonic(), row.steps(self)
         try:
-            next(steps)
+            with self._starting:
+                next(steps)
             problem = self._wait_until_reported(row)
             print(f"{row.code}: {problem['What']}  → {problem['Advice']}")
             assert problem.commands, f"the printed fix has no command: {problem['Advice']}"

@@ -42,11 +42,12 @@ def missing_share(scene):
     share.mkdir()
 
 
-@row("backup-overdue", "services", "late", "the backup of volume late to slow is overdue", first="no backup hangs")
+# Not in the busiest lab: after an attempt that times out, the problem is backup-failed until a backup succeeds.
+@row("backup-overdue", "advice", "late", "the backup of volume late to slow is overdue", first="no backup hangs")
 def hanging_backup(scene):
     new_target(scene, "slow")
     plan = "to=slow,schedule=@every 30s,before=until [ -e /go ]; do sleep 1; done"
-    scene.service("late", "--mount", "source=late,target=/data", "--backup", plan)
+    scene.service("late", "--constraint", "node.hostname==m1", "--mount", "source=late,target=/data", "--backup", plan)
     yield
     scene.flota("exec", "late", "touch", "/go")
 
