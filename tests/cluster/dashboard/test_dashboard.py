@@ -70,8 +70,9 @@ def test_logs_of_all_nodes_are_streamed_and_searchable(page: Page) -> None:
     page.get_by_role("link", name="Logs").click()
     lines = page.locator("#lines li")
     expect(lines.first).to_contain_text("GET /cart")
+    # Playwright polls a bare expression with eval, which the page's content security policy forbids.
     page.wait_for_function(
-        "new Set([...document.querySelectorAll('#lines b')].map((who) => who.textContent)).size == 6"
+        "() => new Set([...document.querySelectorAll('#lines b')].map((who) => who.textContent)).size == 6"
     )
     page.get_by_label("Search in the logs").fill("cart 200")
     expect(page.locator("#lines mark").first).to_have_text("cart 200")
