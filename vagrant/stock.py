@@ -40,6 +40,12 @@ def shares(transcript: Transcript) -> None:
         perform(swarm, [stock_shares.shares])
 
 
+def routes(transcript: Transcript) -> None:
+    """Measure the nodes' memory before and after many changes of routes."""
+    with swarm_of_two(transcript, "trixie") as swarm:
+        perform(swarm, [checks.node_memory, checks.many_route_changes])
+
+
 def seeded_bug(transcript: Transcript) -> None:
     """Show that `stock` can fail."""
     with swarm_of_two(transcript, "trixie", files=BUG) as swarm:

@@ -157,24 +157,31 @@ def leaks(swarm: Swarm) -> None:
     swarm.flota("service rm limited leak")
 
 
-def route_changes(swarm: Swarm) -> None:
+def route_changes(swarm: Swarm, count: int = 3) -> None:
     """Changes of routes keep open connections. Every HAProxy has a memory limit, and is killed before the daemon."""
     node, visitors = swarm.manager, []
     with ExitStack() as stack:
-        for number in (1, 2, 3):
+        for number in range(1, count + 1):
             command = curl(f"http://{node.address}/cgi-bin/stream", limit=3 * LIMIT)
             visitors.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True)))
             stack.callback(visitors[-1].kill)
             same("the stream's first line", visitors[-1].stdout.readline(), "tick\n")
             # A route with a timeout needs a new process.
-            swarm.flota(f"service update --detach --route-add c{number}.{HOST},timeout=1{number}m web")
+            swarm.flota(f"service update --detach --route-add c{number}.{HOST},timeout={10 + number}m web")
             until("the new route answers", partial(fetch, f"http://{node.address}/", host=f"c{number}.{HOST}"))
+        # A node ends its oldest replaced processes.
+        visitors = visitors[-3:]
         show = f"echo $(cat {GROUP_OF.format('$pid')}/memory.max /proc/$pid/oom_score_adj)"
         proxies = [line.split() for line in node.sh(f"for pid in $(pgrep -x haproxy); do {show}; done").splitlines()]
         if len(proxies) <= len(visitors) or any(limit == "max" or int(score) < 0 for limit, score in proxies):
             raise Wrong(f"the HAProxy processes have these limits and OOM scores: {proxies}")
         same("connections that have ended", [one.args for one in visitors if one.poll() is not None], [])
         node_memory(swarm)
+
+
+def many_route_changes(swarm: Swarm) -> None:
+    """After 100 changes of routes, each under a new open connection, the nodes still fit into their reserves."""
+    route_changes(swarm, 100)
 
 
 def node_memory(swarm: Swarm) -> None:
