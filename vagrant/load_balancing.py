@@ -45,10 +45,6 @@ def load_balancing(transcript: Transcript) -> None:
             start_flota(*ours, machines.where)
             start_docker(*theirs)
             flota, docker = paths(*ours), paths(*theirs)
-        # Emulation multiplies the cost of the daemons' periodic work, and neither data path needs its daemon.
-        for nodes, units in ((ours, "flota"), (theirs, "docker containerd")):
-            for node in nodes:
-                node.sh(f"systemctl freeze {units}")
         with step(transcript, f"flota relative to {theirs[0].sh('dockerd --version')}, on emulated machines."):
             compare(transcript, flota, docker)
 
