@@ -204,7 +204,7 @@ def write_pid_file(path: Path, pid: int) -> None:
 
 async def until_predecessor_ended(name: str, path: Path) -> None:
     """Wait for a former daemon's child to exit, and kill it after a timeout."""
-    pid, started = _read_pid_file(path)
+    pid, started = read_pid_file(path)
     try:
         handle = os.pidfd_open(pid) if pid else -1
     except OSError:
@@ -222,7 +222,7 @@ async def until_predecessor_ended(name: str, path: Path) -> None:
         os.close(handle)
 
 
-def _read_pid_file(path: Path) -> tuple[int, int]:
+def read_pid_file(path: Path) -> tuple[int, int]:
     """Return the process id and start time in a pid file, or zeros if it is missing or invalid."""
     try:
         pid, started = path.read_text().split()

@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc.aio
 
+from flota.node.process import read_pid_file
 from flota.rpc.channels import local_channel
 from flota.rpc.staleness import stale_reason
 from flota.v1.control_pb2 import GetJoinTokensRequest, GetNodeRequest, ListNodesRequest, UpdateNodeRequest
@@ -109,11 +110,12 @@ class Daemon:
 
     def child(self, name: str) -> int:
         """The process id of a child; 0 when it does not run."""
-        file = self.run / f"{name}.pid"
-        return int(file.read_text().split()[0]) if file.exists() else 0
+        return read_pid_file(self.run / f"{name}.pid")[0]
 
     def kill_child(self, name: str) -> None:
-        os.kill(self.child(name), signal.SIGKILL)
+        pid = self.child(name)
+        assert pid, f"the {name} is not running"
+        os.kill(pid, signal.SIGKILL)
 
     @property
     def log(self) -> str:

@@ -87,9 +87,9 @@ async def test_a_killed_child_is_restarted(one: Daemon) -> None:
             return one.child(name) not in (0, before) and is_ready((await one.nodes())[begun.node_id])
 
         await eventually(is_back)
+        # The pid file is written before the child is ready.
+        await eventually(lambda: active(one))
         assert (await one.info()).error == ""
-    # The worker has a session again, and the daemon reports it.
-    await eventually(lambda: active(one))
 
 
 async def test_a_killed_daemon_leaves_no_children_and_restarts(daemons: list[Daemon]) -> None:

@@ -12,6 +12,7 @@ from docker.types import IPAMConfig, IPAMPool
 
 from flota.lab import Lab, LabNode
 from flota.lab.layout import ipv6_of
+from flota.node.process import read_pid_file
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
 from tests.cluster.mesh.web import PROGRAM, answers
 from tests.cluster.swarm import Swarm
@@ -98,7 +99,7 @@ def test_services_and_containers_have_their_own_addresses_in_the_lan(make_lab: C
             pid, running = worker.read_text().split()[0], (task_of("web"), task_of("other"))
             w1.exec(["kill", signal, pid])
             assert reaches(m1, fixed)
-            wait_until(lambda pid=pid: worker.exists() and worker.read_text().split()[0] != pid, "another worker", 60)
+            wait_until(lambda pid=pid: read_pid_file(worker)[0] not in (0, int(pid)), "another worker", 60)
             wait_until(lambda: swarm.ready() == {"m1", "w1"}, "it is in the swarm", 60)
             assert (task_of("web"), task_of("other")) == running
             assert reaches(m1, fixed)
