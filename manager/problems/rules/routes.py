@@ -131,8 +131,10 @@ async def routes(view: View) -> AsyncFindings:
                 yield finding
     faults: dict[str, list[str]] = {}
     for what, why in sorted({fault for node in ready for fault in node.description.door_faults.items()}):
-        service_id, _, title = what.partition(" ")
-        faults.setdefault(service_id, []).append(f"route {title} is left out (503): {why}")
+        # An unreachable dashboard is reported as proxy-down. Its route needs no correction.
+        if what != DASHBOARD:
+            service_id, _, title = what.partition(" ")
+            faults.setdefault(service_id, []).append(f"route {title} is left out (503): {why}")
     outdated = [node for node in ready if not features.supports(node, features.ROUTERS)]
     # Only labels and single sign-on refer to other objects, and the catalog is expensive to build.
     referring = labelled.keys() | {one.id async for one in each(routed) if _has_router_or_auth(one)}

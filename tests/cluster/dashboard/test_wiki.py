@@ -164,11 +164,13 @@ def test_doctor_and_status_say_why_the_route_does_not_answer(lab: Lab, root: str
     def nft(rules: str) -> None:
         subprocess.run(["nsenter", f"--target={m1.pid}", "--net", "nft", rules], check=True)
 
-    assert "dashboard" not in m1.flota("status")
+    # A request that arrived while the dashboard was starting is reported until the node's next probe.
+    wait_until(lambda: "dashboard" not in m1.flota("status", check=False), "the dashboard has no problem")
     rule = f"ip saddr {lab.nodes['w1'].address} tcp dport 8443-8444 reject with tcp reset"
     nft(f"table inet wall {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}")
     wait_until(lambda: team.ask(lab, root, team.HOST) == 503, "w1 reaches no manager")
     wait_until(lambda: both_say(f"https://{team.HOST} answers 503 on w1"), "that is reported")
+    assert "route-misconfigured" not in m1.flota("status", check=False)
     nft("delete table inet wall")
     wait_until(lambda: "dashboard" not in m1.flota("status", check=False), "the report ends without a visitor")
 
