@@ -1,7 +1,6 @@
 """Updates with optimistic locking: when the object has changed in the meantime, read it again and retry.
 
-Only for changes that can be applied again to the new state (a role, a label, a token); for a whole new service spec the
-user must decide.
+Use this only for changes that can be applied again to the new state, such as a role, a label or a token.
 """
 
 from __future__ import annotations
@@ -13,14 +12,16 @@ T = TypeVar("T")
 _ATTEMPTS = 5
 
 
-async def retry_on_conflict(once: Callable[[], Awaitable[T]]) -> T:
-    """Run `once` (read, change, write), retrying on a version conflict. Raises the last conflict if all fail."""
+async def retry_on_conflict(
+    once: Callable[[], Awaitable[T]], may_retry: Callable[[], Awaitable[bool]] | None = None
+) -> T:
+    """Run `once` (read, change, write), retrying on a version conflict while `may_retry`. Raises the last conflict."""
     import grpc
 
     for _ in range(_ATTEMPTS - 1):
         try:
             return await once()
         except grpc.aio.AioRpcError as error:
-            if error.code() != grpc.StatusCode.ABORTED:
+            if error.code() != grpc.StatusCode.ABORTED or (may_retry is not None and not await may_retry()):
                 raise
     return await once()

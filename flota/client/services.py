@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, TypeVar
 
 from flota.client import lookup
 from flota.client.errors import ClientError, InvalidInput
@@ -11,8 +11,11 @@ from flota.client.retry import retry_on_conflict
 
 if TYPE_CHECKING:
     from flota.client.session import Session
+    from flota.v1.control_pb2 import UpdateServiceRequest, UpdateServiceResponse
     from flota.v1.objects_pb2 import Service, ServiceRevision
     from flota.v1.specs_pb2 import ServiceSpec
+
+T = TypeVar("T")
 
 
 async def create(session: Session, spec: ServiceSpec) -> Service:
@@ -42,6 +45,40 @@ async def change(session: Session, wanted: str, apply: Callable[[ServiceSpec], b
 
     with session.typed_errors():
         return await retry_on_conflict(once)
+
+
+async def send_update(session: Session, read: Service, request: UpdateServiceRequest) -> UpdateServiceResponse:
+    """Send an update of the service `read`. It is refused if the spec has changed since that read."""
+    return await _on_same_spec(session, read, request, session.control.UpdateService)
+
+
+async def check_update(session: Session, read: Service, request: UpdateServiceRequest) -> None:
+    """Raise the error that `send_update` would raise, and change nothing."""
+    from flota.v1.control_pb2 import CheckChangesRequest
+
+    async def check(update: UpdateServiceRequest) -> None:
+        change = CheckChangesRequest.Change(update_service=update)
+        await session.control.CheckChanges(CheckChangesRequest(changes=[change]))
+
+    await _on_same_spec(session, read, request, check)
+
+
+async def _on_same_spec(
+    session: Session, read: Service, request: UpdateServiceRequest, send: Callable[[UpdateServiceRequest], Awaitable[T]]
+) -> T:
+    """Set the request's service and version, and send it. Retry while only the service's status has changed.
+
+    The version also rises when the managers record progress, which is no reason to refuse a user's change.
+    """
+
+    async def is_same_spec() -> bool:
+        current = await lookup.service(session, read.id)
+        request.version.CopyFrom(current.meta.version)
+        return (current.spec_version, current.previous_spec_version) == (read.spec_version, read.previous_spec_version)
+
+    request.service_id = read.id
+    request.version.CopyFrom(read.meta.version)
+    return await retry_on_conflict(lambda: send(request), is_same_spec)
 
 
 async def remove(session: Session, wanted: str) -> None:

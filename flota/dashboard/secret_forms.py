@@ -7,8 +7,9 @@ from typing import Any
 
 from aiohttp import web
 
-from flota.client import services
+from flota.client import lookup, services
 from flota.client.errors import ClientError
+from flota.client.retry import retry_on_conflict
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.pages import CLUSTER, session_of
 from flota.dashboard.resources import things
@@ -91,7 +92,12 @@ async def rotate(request: web.Request) -> web.StreamResponse:
     spec.annotations.labels[versions.OBJECT] = versions.name_of(old)
     spec.data = await _content(request)
     users = [one for one in tables.services.values() if one.spec.annotations.name in row.users]
-    await session.control.CheckChanges(_trial(spec, former, users))
+
+    async def check() -> None:
+        current = [await lookup.service(session, one.id) for one in users]
+        await session.control.CheckChanges(_trial(spec, former, current))
+
+    await retry_on_conflict(check)
     new_id = await _create(request, spec)
     for service in users:
         try:

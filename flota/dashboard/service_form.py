@@ -15,6 +15,7 @@ from flota.client import lookup
 from flota.client.errors import ClientError, InvalidInput
 from flota.client.formatting import capital
 from flota.client.image_pins import pin
+from flota.client.services import check_update, send_update
 from flota.dashboard.actions import done, field_of, reason_of
 from flota.dashboard.pages import CLUSTER, browser_session_of, require, session_of, show
 from flota.dashboard.services import find
@@ -22,7 +23,7 @@ from flota.specs.errors import BadValue
 from flota.specs.syntax.units import format_cpus, format_size, parse_cpus, parse_size
 from flota.stacks.editing import stale_digest, written_image
 from flota.stacks.plan import differences
-from flota.v1.control_pb2 import CheckChangesRequest, UpdateServiceRequest
+from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.specs_pb2 import ServiceSpec
 
 routes = web.RouteTableDef()
@@ -153,12 +154,11 @@ async def change(request: web.Request) -> web.StreamResponse:
         if spec.task.container.image != stored.task.container.image:
             warnings += await pin(session, spec)
         found = differences(stored, spec, {})
-        update = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=spec)
+        update = UpdateServiceRequest(spec=spec)
         if found and await field_of(request, "shown") == _digest(found):
-            await session.control.UpdateService(update)
+            await send_update(session, service, update)
             return await done(request, f"The update of {name} has begun", f"/services/{name}")
-        trial = CheckChangesRequest.Change(update_service=update)
-        await session.control.CheckChanges(CheckChangesRequest(changes=[trial]))
+        await check_update(session, service, update)
     except (ClientError, grpc.aio.AioRpcError) as error:
         return await _page(request, stored, form, before=before, error=capital(reason_of(request, error)))
     if await field_of(request, "shown"):

@@ -13,7 +13,15 @@ from flota.base.wall_time import wall_time
 from flota.client import lookup
 from flota.client.errors import ClientError
 from flota.client.formatting import natural, seconds_of, short_image
-from flota.client.services import change, restart_tasks, revisions_of, set_replicas, start_tasks, stop_tasks
+from flota.client.services import (
+    change,
+    restart_tasks,
+    revisions_of,
+    send_update,
+    set_replicas,
+    start_tasks,
+    stop_tasks,
+)
 from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.addresses import ADDRESSES
@@ -369,10 +377,7 @@ async def end_canary(request: web.Request) -> web.StreamResponse:
     if request.match_info["verb"] == "promote":
         await session.control.PromoteUpdate(PromoteUpdateRequest(service_id=service.id))
         return await done(request, f"The update of {name} begins")
-    back = UpdateServiceRequest.ROLLBACK_PREVIOUS
-    await session.control.UpdateService(
-        UpdateServiceRequest(service_id=service.id, version=service.meta.version, rollback=back)
-    )
+    await send_update(session, service, UpdateServiceRequest(rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS))
     return await done(request, f"{name} keeps its old version")
 
 
@@ -384,15 +389,8 @@ async def rollback(request: web.Request) -> web.StreamResponse:
         raise ClientError(f"invalid revision {number!r}: a number is needed")
     session = session_of(request)
     service = await lookup.service(session, name)
-    await session.control.UpdateService(
-        UpdateServiceRequest(
-            service_id=service.id,
-            version=service.meta.version,
-            spec=service.spec,
-            rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS,
-            rollback_to=int(number),
-        )
-    )
+    back = UpdateServiceRequest.ROLLBACK_PREVIOUS
+    await send_update(session, service, UpdateServiceRequest(spec=service.spec, rollback=back, rollback_to=int(number)))
     return await done(request, f"{name} goes back to revision {number}", f"/services/{name}")
 
 

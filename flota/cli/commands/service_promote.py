@@ -48,9 +48,6 @@ async def abort(session: Session, service: str, detach: bool, stall_timeout: flo
     found = await lookup.service(session, service)
     if not found.gate.stage and not updates.is_unfinished(found):
         raise CommandFailed(f"service {service} has no unfinished update; to go back: flota service rollback {service}")
-    request = UpdateServiceRequest(
-        service_id=found.id, version=found.meta.version, rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS
-    )
-    await change(
-        session, request, service, FollowOptions(detach, quiet, stall_timeout=stall_timeout), rollback_wanted=True
-    )
+    request = UpdateServiceRequest(rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS)
+    options = FollowOptions(detach, quiet, stall_timeout=stall_timeout)
+    await change(session, found, request, service, options, rollback_wanted=True)

@@ -24,14 +24,8 @@ async def go_back(session: Session, service: str, options: FollowOptions, to: in
         if found.HasField("update_status"):
             why = "it went back already, and --to goes to any that `flota service history` lists"
         raise CommandFailed(f"service {service} has no previous spec to go back to: {why}")
-    request = UpdateServiceRequest(
-        service_id=found.id,
-        version=found.meta.version,
-        spec=found.spec,
-        rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS,
-        rollback_to=to,
-    )
-    await change(session, request, service, options, rollback_wanted=True)
+    request = UpdateServiceRequest(spec=found.spec, rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS, rollback_to=to)
+    await change(session, found, request, service, options, rollback_wanted=True)
 
 
 @click.command(cls=Command, examples=["flota service rollback web", "flota service rollback --to 3 web"])

@@ -89,5 +89,4 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
         from flota.client import route_hosts
 
         warnings += await route_hosts.host_warnings(session, spec.routes, found.spec.routes, route_hosts.look_up)
-    request = UpdateServiceRequest(service_id=found.id, version=found.meta.version, spec=spec)
-    await change(session, request, service, options, warnings)
+    await change(session, found, UpdateServiceRequest(spec=spec), service, options, warnings)

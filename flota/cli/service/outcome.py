@@ -12,6 +12,7 @@ import click
 
 from flota.cli.failures import CommandFailed
 from flota.cli.session import Session
+from flota.client.services import send_update
 from flota.client.session import failure_of
 
 if TYPE_CHECKING:
@@ -87,6 +88,7 @@ class FollowOptions(NamedTuple):
 
 async def change(
     session: Session,
+    service: Service,
     request: UpdateServiceRequest,
     shown: str,
     options: FollowOptions,
@@ -97,10 +99,10 @@ async def change(
     if options.dry_run:
         from flota.cli.service.preview import preview
 
-        await preview(session, request, options.form, warnings)
+        await preview(session, service, request, options.form, warnings)
         return
-    history = await options.history(session, request.service_id)
-    answer = await session.control.UpdateService(request)
+    history = await options.history(session, service.id)
+    answer = await send_update(session, service, request)
     options.tell(answer.service, shown, [*warnings, *answer.warnings])
     # A rollback to a version that has not yet passed its gate counts as an update, and can itself be rolled back.
     await options.wait(session, [answer.service], history, rollback_wanted and not answer.service.gate.stage)
@@ -122,9 +124,8 @@ async def change_each(
     changed, failed = [], ""
     for service, shown in services:
         if apply(service):
-            request = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
             try:
-                answer = await session.control.UpdateService(request)
+                answer = await send_update(session, service, UpdateServiceRequest(spec=service.spec))
             except grpc.aio.AioRpcError as error:
                 failed = f"{service.spec.annotations.name}: {failure_of(error, session.host)}"
                 break

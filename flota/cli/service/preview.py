@@ -8,21 +8,18 @@ from flota.cli.output.colours import wanted
 from flota.cli.output.objects import print_object
 from flota.cli.session import Session
 from flota.cli.stack.planning import step_data, step_lines
-from flota.client import lookup
+from flota.client.services import check_update
 from flota.stacks.plan import plan_update
-from flota.v1.control_pb2 import (
-    CheckChangesRequest,
-    ListNetworksRequest,
-    ListServiceStatusesRequest,
-    UpdateServiceRequest,
-)
+from flota.v1.control_pb2 import ListNetworksRequest, ListServiceStatusesRequest, UpdateServiceRequest
+from flota.v1.objects_pb2 import Service
 
 
-async def preview(session: Session, request: UpdateServiceRequest, form: str | None, warnings: Iterable[str]) -> None:
+async def preview(
+    session: Session, service: Service, request: UpdateServiceRequest, form: str | None, warnings: Iterable[str]
+) -> None:
     """Print what the request would change. Raises the error with which the leader would refuse it."""
     control = session.control
-    service = await lookup.service(session, request.service_id)
-    await control.CheckChanges(CheckChangesRequest(changes=[CheckChangesRequest.Change(update_service=request)]))
+    await check_update(session, service, request)
     networks = (await control.ListNetworks(ListNetworksRequest())).networks
     statuses = (await control.ListServiceStatuses(ListServiceStatusesRequest(service_ids=[service.id]))).statuses
     step = plan_update(

@@ -1,6 +1,7 @@
 """`service create`, `update`, `scale`, `rollback` and `rm`, with the real control loops and simulated agents."""
 
 import asyncio
+import copy
 import json
 import re
 import signal
@@ -9,6 +10,7 @@ import sys
 
 import pytest
 
+from flota.client import lookup, services
 from flota.v1.control_pb2 import RemoveServiceRequest
 from flota.v1.objects_pb2 import Service
 from tests.unit.cli.conftest import Flota, Ran, on_terminal, with_defaults
@@ -34,6 +36,61 @@ def test_create_waits_until_the_tasks_are_stable(working: Daemon, flota: Flota) 
     assert done.lines[-1] == "verify: Service web converged"
     assert list(service.spec.task.container.args) == ["top"]
     assert flota("service", "ls", "--format", "{{.Replicas}}").out == "3/3\n"
+
+
+def after_the_next_read(monkeypatch, action) -> None:
+    """Run `action` once, between a command's read of a service and its update."""
+    read = lookup.service
+
+    async def read_then_act(session, wanted):
+        monkeypatch.setattr(lookup, "service", read)
+        found = await read(session, wanted)
+        await action(session)
+        return found
+
+    monkeypatch.setattr(lookup, "service", read_then_act)
+
+
+@pytest.mark.parametrize(
+    ("command", "replicas"),
+    [
+        (["update", "--replicas=3", "web"], 3),
+        (["update", "--dry-run", "--replicas=3", "web"], 2),
+        (["scale", "web=3"], 3),
+        (["rollback", "web"], 1),
+    ],
+)
+class TestAConcurrentChange:
+    @pytest.fixture(autouse=True)
+    def web(self, working: Daemon, flota: Flota) -> None:
+        create(flota, "--name", "web", "busybox")
+        flota("service", "update", "--replicas=2", "web")
+
+    def test_of_the_status_does_not_fail_a_command(self, working, flota, monkeypatch, command, replicas) -> None:
+        before = spec_of(working, "web")
+
+        def record_a_decision(tx) -> None:
+            service = copy.deepcopy(tx.services.get(before.id))
+            service.decisions.add()
+            tx.update(service)
+
+        async def change_status(session) -> None:
+            working.run(working.cluster.store.update(record_a_decision))
+
+        after_the_next_read(monkeypatch, change_status)
+        done = flota("service", *command)
+        assert done.status == 0, done.err
+        assert spec_of(working, "web").meta.version != before.meta.version
+        assert spec_of(working, "web").spec.replicated.replicas == replicas
+
+    def test_of_the_spec_is_not_overwritten(self, working, flota, monkeypatch, command, replicas) -> None:
+        async def scale(session) -> None:
+            await services.change(session, "web", lambda spec: services.set_replicas(spec, 5))
+
+        after_the_next_read(monkeypatch, scale)
+        done = flota("service", *command)
+        assert (done.status, "update out of sequence" in done.err) == (1, True)
+        assert spec_of(working, "web").spec.replicated.replicas == 5
 
 
 def test_quiet_and_formatted_output_have_no_progress(working: Daemon, flota: Flota) -> None:
