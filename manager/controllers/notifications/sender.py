@@ -4,6 +4,7 @@ It reads one JSON object from standard input, which keeps the URL out of process
 Apprise runs outside the manager because it blocks and takes tens of megabytes.
 """
 
+import gc
 import json
 import logging
 import re
@@ -63,8 +64,11 @@ def answer(job: dict[str, str]) -> str:
 def main() -> None:
     # Exit eventually even if the manager has died.
     signal.alarm(_MAX_LIFE)
+    # Apprise imports all its plugins. This short process need not scan their objects, neither now nor at its exit.
+    gc.disable()
     job = json.load(sys.stdin)
     print(json.dumps({"error": without_secrets(answer(job), job["url"])[:1000]}))
+    gc.freeze()
 
 
 if __name__ == "__main__":
