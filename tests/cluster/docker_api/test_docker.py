@@ -77,6 +77,7 @@ def test_docker_py_runs_services(client: Any) -> None:
 
     wait_until(lambda: len(running()) == 2, "two tasks")
     wait_until(lambda: b"".join(service.logs(stdout=True)).count(b"hello") == 2, "two lines")
+    service.reload()
     assert service.scale(3)
     wait_until(lambda: len(running()) == 3, "three tasks")
     service.reload()

@@ -23,6 +23,19 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("gateway")]
 SLEEP = ["sleep", "1000"]
 
 
+def post_update(api: Any, url: str, spec: Any, query: str = "", **options: Any) -> Any:
+    """Update the service at `url`. As in Docker, a change of its status between the two calls causes a conflict."""
+
+    def attempt() -> list[Any]:
+        version = api.get(url).json()["Version"]["Index"]
+        answer = api.post(f"{url}/update?version={version}{query}", json=spec, **options)
+        return [] if "update out of sequence" in answer.text else [answer]
+
+    [answer] = wait_until(attempt, "the update has the current version")
+    answer.raise_for_status()
+    return answer.json()
+
+
 @pytest.fixture
 def run(client: Any) -> Iterator[Callable[..., Any]]:
     """A function that starts containers. All containers and new networks are removed after the test."""
@@ -134,9 +147,7 @@ def test_a_service_created_without_networks_shows_none(client: Any, agent: str) 
     def update(*targets: str) -> Any:
         shown = api.get(url, headers=headers).json()
         shown["Spec"]["TaskTemplate"]["Networks"] = [{"Target": one} for one in targets]
-        answer = api.post(f"{url}/update?version={shown['Version']['Index']}", json=shown["Spec"], headers=headers)
-        answer.raise_for_status()
-        return answer.json()["Warnings"]
+        return post_update(api, url, shown["Spec"], headers=headers)["Warnings"]
 
     assert networks() == networks("?insertDefaults=true") == []
     assert not update()
@@ -162,8 +173,7 @@ def test_a_service_is_shown_as_given_and_every_update_leaves_a_previous_spec(cli
     assert "RollbackConfig" in api.inspect_service("given", insert_defaults=True)["Spec"]
 
     def update(query: str = "", **more: Any) -> Any:
-        version = api.inspect_service("given")["Version"]["Index"]
-        api.post(f"{api.base_url}/services/given/update?version={version}{query}", json=spec | more).raise_for_status()
+        post_update(api, f"{api.base_url}/services/given", spec | more, query)
         return api.inspect_service("given")
 
     assert update(Labels={"v": "2"})["PreviousSpec"] == spec
@@ -172,8 +182,8 @@ def test_a_service_is_shown_as_given_and_every_update_leaves_a_previous_spec(cli
     assert update("&rollback=previous")["Spec"] == spec
 
     confined = {"Image": "busybox:latest", "Privileges": {"NoNewPrivileges": True}}
-    version = update(TaskTemplate={"ContainerSpec": confined})["Version"]["Index"]
-    api.post(f"{api.base_url}/v1.41/services/given/update?version={version}", json=spec).raise_for_status()
+    update(TaskTemplate={"ContainerSpec": confined})
+    post_update(api, f"{api.base_url}/v1.41/services/given", spec)
     assert api.inspect_service("given")["Spec"]["TaskTemplate"]["ContainerSpec"]["Privileges"]["NoNewPrivileges"]
 
 

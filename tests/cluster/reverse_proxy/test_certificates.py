@@ -35,7 +35,9 @@ def record(swarm: Swarm, tmp_path: Path) -> Iterator[Path]:
                 with suppress(TimeoutError):
                     asked, client = server.recvfrom(512)
                     end = asked.index(b"\0", 12) + 5
-                    text = path.read_bytes().strip() if path.exists() and asked[end - 4 : end - 2] == b"\0\x10" else b""
+                    text = b""
+                    with suppress(FileNotFoundError):
+                        text = path.read_bytes().strip() if asked[end - 4 : end - 2] == b"\0\x10" else b""
                     answer = b"\xc0\x0c" + struct.pack("!HHIHB", 16, 1, 1, len(text) + 1, len(text)) + text
                     head = struct.pack("!2sHHHHH", asked[:2], 0x8580, 1, bool(text), 0, 0)
                     server.sendto(head + asked[12:end] + (answer if text else b""), client)

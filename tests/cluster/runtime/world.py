@@ -10,7 +10,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -172,7 +172,10 @@ class World:
         for group in self.groups():
             if group.name == container.id:
                 pids |= set((group / "cgroup.procs").read_text().split())
-        lines = [Path(f"/proc/{pid}/cmdline").read_bytes() for pid in pids if Path(f"/proc/{pid}").exists()]
+        lines = []
+        for pid in pids:
+            with suppress(FileNotFoundError, ProcessLookupError):
+                lines.append(Path(f"/proc/{pid}/cmdline").read_bytes())
         return sorted(line.replace(b"\0", b" ").decode().strip() for line in lines if line)
 
     @contextmanager
