@@ -48,8 +48,8 @@ async def change(session: Session, wanted: str, apply: Callable[[ServiceSpec], b
 
 
 async def send_update(session: Session, read: Service, request: UpdateServiceRequest) -> UpdateServiceResponse:
-    """Send an update of the service `read`. It is refused if the spec has changed since that read."""
-    return await _on_same_spec(session, read, request, session.control.UpdateService)
+    """Send an update of the service `read`. It is refused if its preconditions have changed since that read."""
+    return await _send(session, read, request, session.control.UpdateService)
 
 
 async def check_update(session: Session, read: Service, request: UpdateServiceRequest) -> None:
@@ -60,25 +60,38 @@ async def check_update(session: Session, read: Service, request: UpdateServiceRe
         change = CheckChangesRequest.Change(update_service=update)
         await session.control.CheckChanges(CheckChangesRequest(changes=[change]))
 
-    await _on_same_spec(session, read, request, check)
+    await _send(session, read, request, check)
 
 
-async def _on_same_spec(
+async def _send(
     session: Session, read: Service, request: UpdateServiceRequest, send: Callable[[UpdateServiceRequest], Awaitable[T]]
 ) -> T:
-    """Set the request's service and version, and send it. Retry while only the service's status has changed.
+    """Set the request's service and version, and send it. Retry a conflict while the preconditions hold.
 
     The version also rises when the managers record progress, which is no reason to refuse a user's change.
     """
 
-    async def is_same_spec() -> bool:
+    async def preconditions_hold() -> bool:
         current = await lookup.service(session, read.id)
         request.version.CopyFrom(current.meta.version)
-        return (current.spec_version, current.previous_spec_version) == (read.spec_version, read.previous_spec_version)
+        return _preconditions(current, request) == _preconditions(read, request)
 
     request.service_id = read.id
     request.version.CopyFrom(read.meta.version)
-    return await retry_on_conflict(lambda: send(request), is_same_spec)
+    return await retry_on_conflict(lambda: send(request), preconditions_hold)
+
+
+def _preconditions(service: Service, request: UpdateServiceRequest) -> tuple[object, ...]:
+    """Return the parts of a service that determine the request's effect."""
+    from flota.specs.rollout import updates
+    from flota.specs.services.replicas import replicas_of
+
+    # An update can resume a paused rollout, and fix the replica count that the autoscaler has chosen.
+    common = service.spec, service.previous_spec, updates.is_paused(service), replicas_of(service)
+    if not request.rollback:
+        return common
+    # An abort must not undo a version that has been promoted or completed meanwhile.
+    return *common, service.gate.stage, service.gate.attempt, updates.is_unfinished(service)
 
 
 async def remove(session: Session, wanted: str) -> None:

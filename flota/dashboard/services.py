@@ -121,19 +121,22 @@ class Editable:
         if rights.admin or service is None or not rights.change(service.spec.annotations.labels.get(STACK, "")):
             return rights.admin
         if (key := (service.id, service.spec_version.index)) not in self._answers:
-            self._answers[key] = await _may_update(self._request, service)
+            if (answer := await _may_update(self._request, service)) is None:
+                # Show the controls, and ask again next time. The managers check every action anyway.
+                return True
+            self._answers[key] = answer
         return self._answers[key]
 
 
-async def _may_update(request: web.Request, service: Service) -> bool:
-    """Ask the managers with a dry run. Only they know whether the service has privileged settings."""
+async def _may_update(request: web.Request, service: Service) -> bool | None:
+    """Ask the managers, which know the privileged settings, with a dry run. Returns None if `service` is outdated."""
     trial = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
     trial.spec.task.container.labels["dry-run"] = service.id
     try:
         check = CheckChangesRequest(changes=[CheckChangesRequest.Change(update_service=trial)], only_asks=True)
         return not (await session_of(request).control.CheckChanges(check, timeout=_CHECK_SECONDS)).denied
     except grpc.aio.AioRpcError as error:
-        return error.code() != grpc.StatusCode.PERMISSION_DENIED
+        return None if error.code() == grpc.StatusCode.ABORTED else error.code() != grpc.StatusCode.PERMISSION_DENIED
 
 
 class Run(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -23,8 +24,11 @@ async def _change_each(
     session: Session, names: tuple[str, ...], apply: Callable[[ServiceSpec], bool], options: FollowOptions
 ) -> None:
     found = await lookup.every(session, lookup.service, names)
-    services = list(zip(found, names, strict=True))
-    await change_each(session, services, options, lambda service: apply(service.spec))
+    changes = []
+    for service, name in zip(found, names, strict=True):
+        spec = copy.deepcopy(service.spec)
+        changes.append((service, spec if apply(spec) else None, name))
+    await change_each(session, changes, options)
 
 
 _services = click.argument(

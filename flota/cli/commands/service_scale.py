@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import click
 
 from flota.cli import completion
@@ -71,18 +73,19 @@ async def scale(
 
     wanted = [_scale(text) for text in scales]
     found = await lookup.every(session, lookup.service, [name for name, _ in wanted])
-    services = []
+    changes = []
     for (name, replicas), service in zip(wanted, found, strict=True):
+        spec = copy.deepcopy(service.spec)
         try:
             if service.spec.autoscale.max_replicas:
                 # Refuse here: the managers would treat the spec's or the current replica count as no change.
                 raise InvalidInput(scale_refusal(service))
-            set_replicas(service.spec, replicas)
+            set_replicas(spec, replicas)
         except InvalidInput as error:
             raise CommandFailed(f"{name}: {error}") from None
-        services.append((service, f"{name} scaled to {replicas}"))
+        changes.append((service, spec, f"{name} scaled to {replicas}"))
     options = FollowOptions(detach, quiet, form, stall_timeout)
-    await change_each(session, services, options, lambda service: True)
+    await change_each(session, changes, options)
 
 
 def _scale(text: str) -> tuple[str, int]:

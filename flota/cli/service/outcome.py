@@ -5,7 +5,7 @@ Shared by the commands that change services.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import click
@@ -18,6 +18,7 @@ from flota.client.session import failure_of
 if TYPE_CHECKING:
     from flota.v1.control_pb2 import UpdateServiceRequest
     from flota.v1.objects_pb2 import Service, Task
+    from flota.v1.specs_pb2 import ServiceSpec
 
 
 class FollowOptions(NamedTuple):
@@ -109,27 +110,27 @@ async def change(
 
 
 async def change_each(
-    session: Session, services: Sequence[tuple[Service, str]], options: FollowOptions, apply: Callable[[Service], bool]
+    session: Session, changes: Sequence[tuple[Service, ServiceSpec | None, str]], options: FollowOptions
 ) -> None:
     """Change services one after the other, print a line for each, then wait for all.
 
-    `apply` changes a service's spec and returns whether it did. Raises CommandFailed for the first refused change,
+    A change is a service, its new spec or None, and the line. Raises CommandFailed for the first refused change,
     after waiting for the others.
     """
     import grpc
 
     from flota.v1.control_pb2 import UpdateServiceRequest
 
-    history = await options.history(session, *(service.id for service, _ in services))
+    history = await options.history(session, *(service.id for service, _, _ in changes))
     changed, failed = [], ""
-    for service, shown in services:
-        if apply(service):
+    for service, spec, shown in changes:
+        if spec is not None:
             try:
-                answer = await send_update(session, service, UpdateServiceRequest(spec=service.spec))
+                service = (await send_update(session, service, UpdateServiceRequest(spec=spec))).service
             except grpc.aio.AioRpcError as error:
                 failed = f"{service.spec.annotations.name}: {failure_of(error, session.host)}"
                 break
-            changed.append(answer.service)
+            changed.append(service)
         options.tell(service, shown)
     await options.wait(session, changed, history)
     if failed:

@@ -51,6 +51,46 @@ def after_the_next_read(monkeypatch, action) -> None:
     monkeypatch.setattr(lookup, "service", read_then_act)
 
 
+def merge_into_web(daemon: Daemon, **fields) -> None:
+    """Write to the store as a controller does, without a new spec version."""
+
+    def merge(tx) -> None:
+        service = copy.deepcopy(tx.services.by_name("web"))
+        service.MergeFrom(Service(**fields))
+        tx.update(service)
+
+    daemon.run(daemon.cluster.store.update(merge))
+
+
+def merge_after_the_next_read(monkeypatch, daemon: Daemon, **fields) -> None:
+    async def merge(session) -> None:
+        merge_into_web(daemon, **fields)
+
+    after_the_next_read(monkeypatch, merge)
+
+
+@pytest.mark.parametrize(
+    ("command", "written"),
+    [
+        (["update", "--label-add=a=b"], {"update_status": {"state": "STATE_PAUSED"}}),
+        (["abort"], {"update_status": {"state": "STATE_COMPLETED"}}),
+        (["update", "--label-add=a=b"], {"scale": {"replicas": 4}}),
+        (["stop"], {"spec": {"task": {"placement": {"constraints": ["node.hostname==new"]}}}}),
+    ],
+)
+def test_a_command_is_refused_if_a_controller_changes_its_effect(swarm, flota, monkeypatch, command, written) -> None:
+    create(flota, "-d", "--name", "web", "--limit-cpu=1", "busybox:1")
+    flota("service", "update", "-d", "--env-add=A=1", "web")
+    merge_into_web(swarm, update_status={"state": "STATE_UPDATING"})
+    if "scale" in written:
+        merge_into_web(swarm, spec={"autoscale": {"min_replicas": 1, "max_replicas": 5, "target_cpu": 50}})
+    before = spec_of(swarm, "web").spec_version
+    merge_after_the_next_read(monkeypatch, swarm, **written)
+    done = flota("service", *command, "-d", "web")
+    assert "update out of sequence" in done.err
+    assert (done.status, spec_of(swarm, "web").spec_version) == (1, before)
+
+
 @pytest.mark.parametrize(
     ("command", "replicas"),
     [
@@ -68,16 +108,7 @@ class TestAConcurrentChange:
 
     def test_of_the_status_does_not_fail_a_command(self, working, flota, monkeypatch, command, replicas) -> None:
         before = spec_of(working, "web")
-
-        def record_a_decision(tx) -> None:
-            service = copy.deepcopy(tx.services.get(before.id))
-            service.decisions.add()
-            tx.update(service)
-
-        async def change_status(session) -> None:
-            working.run(working.cluster.store.update(record_a_decision))
-
-        after_the_next_read(monkeypatch, change_status)
+        merge_after_the_next_read(monkeypatch, working, decisions=[{}])
         done = flota("service", *command)
         assert done.status == 0, done.err
         assert spec_of(working, "web").meta.version != before.meta.version
