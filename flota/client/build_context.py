@@ -25,7 +25,7 @@ _File = BuildImageRequest.UnchangedFiles.File
 
 
 class Unchanged:
-    """Finds the files that the node still has from an earlier build. `kept` holds the fingerprints that it sent."""
+    """Finds the files that the node still has from an earlier build. `kept` holds those files' fingerprints."""
 
     def __init__(self, kept: bytes) -> None:
         self._kept = {kept[at : at + FINGERPRINT_BYTES] for at in range(0, len(kept), FINGERPRINT_BYTES)}

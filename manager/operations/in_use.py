@@ -145,7 +145,7 @@ def _of_middlewares(tx: Transaction, thing: Secret | Config) -> list[Use]:
 
 
 def _of_certificate(tx: Transaction, secret: Secret) -> list[Use]:
-    """The routes for which no other certificate is valid."""
+    """Return the route hosts that only the certificate in `secret` covers."""
     names = _host_names(secret)
     services = (service for name in names for service in tx.services.by(INDEX, (HOST, name)))
     hosts = {route.host for service in services for route in service.spec.routes} | set(map(host_of, tx.clusters))

@@ -237,7 +237,7 @@ class Storage:
         try:
             writer.discard_failed_append()
         except OSError:
-            # Harmless: readers ignore any record here whose number belongs to the next segment.
+            # Leftover records are harmless: the next segment reuses their numbers, so readers skip them.
             pass
         finally:
             writer.close()

@@ -50,7 +50,7 @@ class Version:
 
 @dataclass
 class Step:
-    """From `began` on the requests need this many replicas."""
+    """A load level that starts at `began` and needs `replicas` replicas."""
 
     replicas: int
     began: float

@@ -48,7 +48,7 @@ class Workload:
         ]
 
     def update_flags(self):
-        # Without a health check only the report of an exit fails an update, and a busy node is seconds late with it.
+        # Without a health check, only a reported exit fails an update. A busy node reports exits seconds late.
         monitor = 3 if "--health-cmd" in self.flags else 8
         return [f"--{kind}-order={self.order}" for kind in ("update", "rollback")] + [
             "--update-failure-action=rollback",

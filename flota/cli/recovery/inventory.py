@@ -178,7 +178,7 @@ def _trace(lost: LostVolume, state: State) -> None:
         lost.min_copy_epoch = home.promoted.epoch + 1
     for swap in (one for one in home.restore.swaps if one.name == home.name and not home.restore.error):
         lost.min_copy_epoch = home.epoch
-        # Only the names of a restore's volumes have its backup and its time, which is rounded down to a second.
+        # Only the volume names record a restore's backup id and start time. The time is rounded down to a second.
         lost.restored_from = swap.restored.partition(f"{home.name}.restored-")[2]
         if began := re.search(r"(\d{8}-\d{6})-\w+$", swap.kept):
             lost.restored_at.FromDatetime(datetime.strptime(f"{began[1]}Z", "%Y%m%d-%H%M%S%z") + timedelta(seconds=1))

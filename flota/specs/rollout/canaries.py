@@ -20,8 +20,8 @@ _MIN_ERRORS_AT_END, _MIN_ERRORS_EARLY = 3, 5
 _NOTICEABLE = 0.05
 # Before the end of a step, latency is judged only with this many times the minimum number of requests.
 _EARLY_REQUESTS_FACTOR = 10
-# The old version's latency quantile at which the tail begins, and the extra share of canary requests that may far
-# exceed it.
+# A request is slow if it exceeds the old version's _TAIL quantile times the allowed factor. The canary's share of slow
+# requests may exceed the old version's by _MAX_EXTRA_IN_TAIL.
 _TAIL, _MAX_EXTRA_IN_TAIL = 0.95, 0.05
 # Latency is ignored while caches warm up: for this fraction of a step, up to this many seconds.
 _WARM_UP_SHARE, _MAX_WARM_UP = 0.2, 30.0

@@ -116,7 +116,7 @@ def is_only_writer(spec: ServiceSpec, mount: Mount) -> bool:
 
 
 def written_alone(spec: ServiceSpec) -> list[Mount]:
-    """The mounts of volumes, local or on shared storage, of which a task of the service is the only writer."""
+    """Return the volume mounts, local or shared, that only one task writes to."""
     return [mount for mount in lasting_volumes(spec.task.container.mounts) if is_only_writer(spec, mount)]
 
 

@@ -48,7 +48,7 @@ class Promises(promises.Promises):
         self._permitted = set()
 
     def check(self):
-        """The order of promotions is not checked: here a user chooses."""
+        """Skip the check of the promotion order, because a user chooses the data in these scenarios."""
 
     def permit(self, name):
         """A user has chosen the data with which the service's next task starts."""

@@ -81,7 +81,7 @@ def _until_the_end(changes):
 
 
 class Sessions:
-    """worker/volumes/transfer/sessions.py. An identity is a machine."""
+    """A fake of worker/volumes/transfer/sessions.py. Its methods take a simulated machine as the node identity."""
 
     def __init__(self):
         self._receivers = {}
