@@ -15,7 +15,7 @@ from itertools import count
 from pathlib import Path
 
 from flota.base import small_files
-from flota.base.stored import message_bytes, parse_message
+from flota.base.format_versions import message_bytes, parse_message
 from flota.overlay import lan
 from flota.overlay.addresses import interface, task_namespace, version_of
 from flota.overlay.dns.server import Sockets, open_sockets

@@ -8,8 +8,8 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from flota.base.format_versions import release
 from flota.base.metric_aliases import MetricAliases
-from flota.base.stored import release
 from flota.rpc.auth.identity import Identity
 from flota.worker.metrics import START
 

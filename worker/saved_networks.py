@@ -11,7 +11,7 @@ from pathlib import Path
 
 import structlog
 
-from flota.base.stored import Unreadable, message_bytes, parse_message
+from flota.base.format_versions import Unreadable, message_bytes, parse_message
 from flota.v1.dispatcher_pb2 import AssignmentChange, AssignmentsMessage
 
 _log = structlog.get_logger("worker")

@@ -14,8 +14,8 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from flota.base.format_versions import release
 from flota.base.own_memory import limit_heap, set_command_line
-from flota.base.stored import release
 from flota.node.process import ENVIRONMENT, MAX_LINE, Process, execute, program
 from flota.rpc.auth.tokens import DIGEST_LENGTH, SECRET_LENGTH, JoinToken, joiner_certificate
 from flota.rpc.contract import methods

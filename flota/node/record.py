@@ -1,8 +1,10 @@
 """Reads, atomically replaces and removes STATE/node.json (NodeRecord in process.proto).
 
-Fields that another release has written are preserved (base/stored.py). The first release rejects a record with unknown
-fields, and a node may be downgraded to it. Later fields are therefore stored in node.later, together with the addresses
-that they belong to. During a join the record is named node.joining, until the membership is certain.
+Fields that another release has written are preserved (base/format_versions.py). The first release rejects a record
+with unknown fields, and a node may be downgraded to it. Later fields are therefore stored in node.later, together with
+the addresses that they belong to.
+
+During a join the record is named node.joining, until the membership is certain.
 """
 
 from pathlib import Path
@@ -10,7 +12,7 @@ from pathlib import Path
 from google.protobuf import json_format
 
 from flota.base.durable_files import sync_directory, write_durably
-from flota.base.stored import Unreadable, existing, json_text, read_json
+from flota.base.format_versions import Unreadable, existing, json_text, read_json
 from flota.node.paths import CannotStart
 from flota.v1.process_pb2 import NodeRecord
 

@@ -22,7 +22,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from flota.base.durable_files import write_durably
-from flota.base.stored import Unreadable, existing, json_text, parse_json
+from flota.base.format_versions import Unreadable, existing, json_text, parse_json
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 
 _NONCE = 12

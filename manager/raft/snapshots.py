@@ -13,8 +13,8 @@ from pathlib import Path
 from cryptography.exceptions import InvalidTag
 
 from flota.base.durable_files import sync_directory
+from flota.base.format_versions import release
 from flota.base.small_files import write_all
-from flota.base.stored import release
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt
 from flota.manager.raft.segment import CURE, VERSION, checked_key, encode_record, read_record

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from flota.base.durable_files import sync_directory, write_durably
-from flota.base.stored import Unreadable, existing, json_text, read_json
+from flota.base.format_versions import Unreadable, existing, json_text, read_json
 from flota.manager.raft import disk_reserve
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.files import settle

@@ -24,7 +24,7 @@ from flota.manager.store.schema import KINDS, Kind, StoreObject, word_for, wrap
 from flota.manager.store.streaming_decoder import whole_fields
 from flota.manager.store.tables import Table
 from flota.manager.store.transaction import M, Transaction
-from flota.manager.store.unknown import closed, opened
+from flota.manager.store.unknown_kinds import closed, opened
 from flota.manager.store.watch import Event, Watcher, WatchHub
 from flota.v1 import features
 from flota.v1.audit_pb2 import AuditPage
@@ -112,7 +112,7 @@ class Store:
 
     def _use_tables(self, tables: dict[str, Table[Any]], unknown: dict[str, Table[Any]] | None = None) -> None:
         self._tables = tables
-        # The tables for kinds that this release does not know (unknown.py).
+        # The tables for kinds that this release does not know (unknown_kinds.py).
         self._unknown = unknown or {}
         self.nodes: Table[Node] = self._tables["node"]
         self.services: Table[Service] = self._tables["service"]

@@ -1,7 +1,7 @@
 """Replaces a project's relative bind mounts: its files become image mounts, and its data folders named volumes.
 
-See docs/reference/project-files.md. The result depends only on the project; stacks/left_data.py compares it with the
-deployed stack.
+See docs/reference/project-files.md. The result depends only on the project; stacks/orphaned_data.py compares it with
+the deployed stack.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Compatibility of every file that flota stores (base/stored.py).
+"""Compatibility of every file that flota stores (base/format_versions.py).
 
 Unknown fields are preserved. A newer format version is refused with an error that names both releases. An unreadable
 file is never treated as missing.
@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from flota.base.stored import Unreadable, parse_message, release
+from flota.base.format_versions import Unreadable, parse_message, release
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt
 from flota.manager.raft.segment import SegmentWriter, decode_record, encode_record, read_segment

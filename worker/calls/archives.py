@@ -1,4 +1,4 @@
-"""Runs archive.py in a container's root, and connects its input and output to the caller."""
+"""Runs archive_program.py in a container's root, and connects its input and output to the caller."""
 
 import asyncio
 import sys
@@ -9,9 +9,9 @@ from pathlib import Path
 from flota.base.programs import PIPE, Child, spawn
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.v1.containers_pb2 import ReadArchiveMessage
-from flota.worker.calls.archive import MISSING
+from flota.worker.calls.archive_program import MISSING
 
-_PROGRAM = "flota.worker.calls.archive"
+_PROGRAM = "flota.worker.calls.archive_program"
 # Seconds for an interrupted copy to remove its partial file, before it is killed.
 _CLEANUP_TIMEOUT = 3.0
 

@@ -1,4 +1,4 @@
-"""Tasks.Copy on the task's node: `flota cp`, through the same program as `docker cp` (archive.py)."""
+"""Tasks.Copy on the task's node: `flota cp`, through the same program as `docker cp` (archive_program.py)."""
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
@@ -7,7 +7,7 @@ from pathlib import Path
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.v1.tasks_pb2 import CopyRequest, CopyResponse, CopyStart, CopyStarted
 from flota.worker.calls import archives
-from flota.worker.calls.archive import DIRECTORY
+from flota.worker.calls.archive_program import DIRECTORY
 
 
 async def copy(

@@ -22,7 +22,7 @@ from asyncinotify import Mask
 from flota.base import conditions, small_files
 from flota.base.background import cancel, lasting
 from flota.base.conditions import RETRY_TTL, Code
-from flota.base.stored import json_text, read_json, to_dataclass
+from flota.base.format_versions import json_text, read_json, to_dataclass
 from flota.worker.logs import chain
 from flota.worker.logs.changes import Changes
 

@@ -19,7 +19,7 @@ from typing import Any
 
 from flota.base import programs, small_files
 from flota.base.background import to_the_end
-from flota.base.stored import json_text, read_json, to_dataclass
+from flota.base.format_versions import json_text, read_json, to_dataclass
 from flota.worker.runtime import processes
 from flota.worker.runtime.container import ContainerError, Exit, Log
 from flota.worker.runtime.oci import Program, error_from

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 import structlog
 from google.protobuf.message import Message
 
-from flota.base.stored import Unreadable, message_bytes, parse_message
+from flota.base.format_versions import Unreadable, message_bytes, parse_message
 
 _log = structlog.get_logger("containers")
 M = TypeVar("M", bound=Message)

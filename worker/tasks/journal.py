@@ -19,7 +19,7 @@ import structlog
 
 from flota.base import conditions
 from flota.base.conditions import Code
-from flota.base.stored import message_bytes, parse_message
+from flota.base.format_versions import message_bytes, parse_message
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask, TaskRecord
 from flota.v1.types_pb2 import TaskStatus

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from flota.base.durable_files import write_durably
-from flota.base.stored import Unreadable, parse_message
+from flota.base.format_versions import Unreadable, parse_message
 from flota.specs.volumes.lineage import difference, is_removed
 from flota.specs.volumes.writers import may_be_local
 from flota.v1 import types_pb2 as types

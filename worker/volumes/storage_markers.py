@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from flota.base.durable_files import write_durably
-from flota.base.stored import Unreadable, existing, json_text, to_dataclass
+from flota.base.format_versions import Unreadable, existing, json_text, to_dataclass
 from flota.worker.volumes.copy_up import has_data
 
 # Only root may use the trusted namespace (xattr(7)).

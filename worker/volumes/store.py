@@ -24,7 +24,7 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from flota.base.durable_files import write_durably
-from flota.base.stored import Unreadable, json_text, read_json, to_dataclass
+from flota.base.format_versions import Unreadable, json_text, read_json, to_dataclass
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from flota.specs.rules.mounts import fault_of_options
 from flota.v1.objects_pb2 import Task

@@ -24,9 +24,9 @@ _LAZY = {
     "diff": Lazy("flota.cli.commands.service_history", "diff", "Compare two revisions of a service"),
     "run": Lazy("flota.cli.commands.service_runs", "run", "Run a scheduled job now"),
     "runs": Lazy("flota.cli.commands.service_runs", "runs", "List the runs of a scheduled job, or show their logs"),
-    "restart": Lazy("flota.cli.commands.service_running", "restart", "Replace all tasks of services"),
-    "stop": Lazy("flota.cli.commands.service_running", "stop", "Stop services without removing them"),
-    "start": Lazy("flota.cli.commands.service_running", "start", "Start stopped services"),
+    "restart": Lazy("flota.cli.commands.service_start_stop", "restart", "Replace all tasks of services"),
+    "stop": Lazy("flota.cli.commands.service_start_stop", "stop", "Stop services without removing them"),
+    "start": Lazy("flota.cli.commands.service_start_stop", "start", "Start stopped services"),
     "rebalance": Lazy("flota.cli.commands.service_rebalance", "rebalance", "Spread tasks evenly over the nodes again"),
     "rm": Lazy("flota.cli.commands.service_rm", "rm", "Remove services"),
 }

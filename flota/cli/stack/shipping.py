@@ -16,7 +16,7 @@ from flota.cli.failures import CommandFailed
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.shipping import ship, use_shipped
 from flota.specs.services.task_images import images_of
-from flota.stacks.left_data import how_to_fill
+from flota.stacks.orphaned_data import how_to_fill
 from flota.stacks.project_files import entries, has_content, is_placeholder
 from flota.v1 import features
 from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
 
+from flota.specs.incremental import Steps, at_once
 from flota.specs.node_availability import availability
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
@@ -26,7 +27,6 @@ from flota.specs.services.service_tasks import (
 )
 from flota.specs.services.task_images import may_run_on
 from flota.specs.sort_keys import slot_order
-from flota.specs.steps import Steps, at_once
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, short_name

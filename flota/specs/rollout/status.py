@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.specs.incremental import Steps, at_once, first, select
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
 from flota.specs.rollout.slots import (
@@ -25,7 +26,6 @@ from flota.specs.rollout.slots import (
 )
 from flota.specs.services.service_tasks import is_idle, is_job, is_outdated, is_scheduled
 from flota.specs.services.task_images import may_run_on
-from flota.specs.steps import Steps, at_once, first, select
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.rollouts_pb2 import Rollout

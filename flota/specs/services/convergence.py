@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
+from flota.specs.incremental import Steps, at_once
 from flota.specs.rollout import status, updates
 from flota.specs.rollout.slots import Goal as Goal
 from flota.specs.rollout.slots import Nodes, Slot, Survey, count_at, describe, host_of, is_met, is_ready, state_word
 from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled, reason
-from flota.specs.steps import Steps, at_once
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.task_states import is_terminal

@@ -7,9 +7,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol
 
+from flota.specs.incremental import Steps, at_once
 from flota.specs.rollout import status
 from flota.specs.services.convergence import Convergence, Progress
-from flota.specs.steps import Steps, at_once
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.rollouts_pb2 import Rollout
 

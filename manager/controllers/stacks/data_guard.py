@@ -1,11 +1,11 @@
-"""Refuses a deploy that would take a service away from the data of a relative bind mount (stacks/left_data.py)."""
+"""Refuses a deploy that would take a service away from the data of a relative bind mount (stacks/orphaned_data.py)."""
 
 import asyncio
 
 from flota.manager.store import Store
 from flota.rpc.errors import FailedPrecondition
-from flota.stacks.left_data import left_data
 from flota.stacks.model import StackState
+from flota.stacks.orphaned_data import orphaned_data
 from flota.stacks.plan import Plan
 from flota.stacks.records import CONVERGED
 from flota.v1.specs_pb2 import ServiceSpec
@@ -28,7 +28,7 @@ async def check_data_kept(store: Store, plan: Plan, state: StackState, *, is_rol
         after = (live.get(step.name) if step.untouched else step.spec for step in plan.steps)
         wanted = [spec for spec in after if isinstance(spec, ServiceSpec)]
         volumes = {volume.name for node in nodes for volume in node.description.volumes}
-        found = list(left_data(plan.stack, wanted, live, volumes, set(filter(never_ran, live))))
+        found = list(orphaned_data(plan.stack, wanted, live, volumes, set(filter(never_ran, live))))
         for one in found:
             if one.remedy and not is_rollback:
                 raise FailedPrecondition(f"{one.change}: {one.remedy}; nothing of stack {plan.stack} was changed")

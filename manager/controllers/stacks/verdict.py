@@ -9,12 +9,12 @@ from flota.manager.controllers.stacks.running_jobs import is_under_way
 from flota.manager.orchestrator.dependencies import stopped_dependency
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.store import ReadTables
+from flota.specs.incremental import Steps
 from flota.specs.rollout import updates
 from flota.specs.services.convergence import Convergence, Goal
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.services.stability import Stability, Stuck, failure_of
 from flota.specs.stack_releases import Event
-from flota.specs.steps import Steps
 from flota.v1.releases_pb2 import Gate
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import Release

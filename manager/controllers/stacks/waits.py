@@ -129,7 +129,7 @@ async def until_retried(store: Store, run: StackRun) -> None:
 async def until_redirected(store: Store, run: StackRun) -> None:
     """Return when a user or another run has ended, aborted, promoted or superseded the run."""
 
-    def course(one: StackRun | None) -> object:
+    def control_state(one: StackRun | None) -> object:
         return one and (
             list(one.batch_ids),
             one.release.has_failed,
@@ -137,7 +137,7 @@ async def until_redirected(store: Store, run: StackRun) -> None:
             is_active(one.release),
         )
 
-    await _until(store, lambda: course(store.stack_runs.get(run.id)) != course(run), "stack_run")
+    await _until(store, lambda: control_state(store.stack_runs.get(run.id)) != control_state(run), "stack_run")
 
 
 async def _until(store: Store, condition: Callable[[], bool], *kinds: str) -> None:

@@ -12,9 +12,9 @@ from flota.manager.time_slicing import result_of
 from flota.manager.volumes.homes import homes_of
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
+from flota.specs.incremental import Steps, at_once
 from flota.specs.rollout.slots import is_global
 from flota.specs.rollout.status import Evaluation, evaluate_in_steps, is_about
-from flota.specs.steps import Steps, at_once
 from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout

@@ -14,7 +14,7 @@ import pytest
 from docker.errors import APIError, BuildError
 
 from flota.lab import Lab
-from tests.cluster.docker_api.course import DEBIAN, ROOT
+from tests.cluster.docker_api.transcripts import DEBIAN, ROOT
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS, require
 

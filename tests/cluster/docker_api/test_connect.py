@@ -14,7 +14,7 @@ import pytest
 from docker.errors import APIError, NotFound
 
 from flota.lab import Lab
-from tests.cluster.docker_api.course import CONNECT, DEBIAN, Machines, play
+from tests.cluster.docker_api.transcripts import CONNECT, DEBIAN, Machines, play
 from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
 

@@ -14,8 +14,8 @@ import pytest
 from docker.errors import APIError, NotFound
 
 from flota.lab import Lab
-from tests.cluster.docker_api.course import DEBIAN, Machines, play
 from tests.cluster.docker_api.questions import ask_about, ask_all, asked, portainer_snapshot, traefik_sees
+from tests.cluster.docker_api.transcripts import DEBIAN, Machines, play
 from tests.cluster.images.registry import Registry
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab, LabNode
-from tests.cluster.docker_api.course import real_docker
+from tests.cluster.docker_api.transcripts import real_docker
 from tests.cluster.waiting import wait_until
 
 DB = (

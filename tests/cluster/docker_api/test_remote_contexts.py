@@ -12,7 +12,7 @@ import pytest
 from flota.lab import Lab, machine
 from flota.lab.busybox import write_archive
 from tests.cluster.docker_api.certificates import write_certificates
-from tests.cluster.docker_api.course import DEBIAN, Machines
+from tests.cluster.docker_api.transcripts import DEBIAN, Machines
 from tests.cluster.waiting import wait_until
 
 SSHD = DEBIAN.parents[1] / "ssh/sshd"

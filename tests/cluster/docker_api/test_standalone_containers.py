@@ -17,7 +17,7 @@ import pytest
 from docker.errors import APIError, ContainerError, ImageNotFound, NotFound
 
 from flota.lab import Lab
-from tests.cluster.docker_api.course import ASKED, DEBIAN, ENGINE, HABITS, PLAIN, Machines, play
+from tests.cluster.docker_api.transcripts import ASKED, DEBIAN, ENGINE, HABITS, PLAIN, Machines, play
 from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
 

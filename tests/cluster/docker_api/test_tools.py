@@ -11,7 +11,7 @@ import docker
 import pytest
 from python_on_whales import DockerClient
 
-from tests.cluster.docker_api.course import DEBIAN
+from tests.cluster.docker_api.transcripts import DEBIAN
 from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS, require

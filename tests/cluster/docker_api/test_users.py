@@ -7,7 +7,7 @@ import pytest
 
 from flota.lab import Lab, LabNode
 from flota.lab.busybox import write_archive
-from tests.cluster.docker_api.course import DEBIAN, Machines
+from tests.cluster.docker_api.transcripts import DEBIAN, Machines
 from tests.cluster.mesh.web import HEALTH, PROGRAM, answers
 from tests.cluster.waiting import wait_until
 

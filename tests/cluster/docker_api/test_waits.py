@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.cluster.docker_api.course import DEBIAN
+from tests.cluster.docker_api.transcripts import DEBIAN
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.needs("docker"), pytest.mark.xdist_group("gateway")]

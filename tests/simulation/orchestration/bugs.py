@@ -87,7 +87,7 @@ BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
 
 
 # Bugs that appear only with unreachable nodes (promises.py).
-WEATHER: dict[str, Callable[[], list[Replacement]]] = {
+NODE_FAULT_BUGS: dict[str, Callable[[], list[Replacement]]] = {
     "StopsWhatIsSilent": lambda: [(replacing, "set_aside", lambda *_: None)],
     "ForgetsLostAfter": lambda: [(replacing, "lost_after", lambda *_: 0.0)],
     "SendsTrafficToSilentNodes": lambda: [(Assignments, "_gets_traffic", lambda self, task: is_ready(task))],

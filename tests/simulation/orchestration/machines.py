@@ -33,7 +33,7 @@ from flota.worker.tasks.tasks import Tasks
 from tests.unit.worker.node import FakeImage, Node
 
 if TYPE_CHECKING:
-    from tests.simulation.orchestration.weather import Weather
+    from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 
 # A worker's RPC timeout, and its maximum delay between attempts to open a session, in seconds.
 _TIMEOUT, _RETRY = 1.0, 2.0
@@ -153,7 +153,7 @@ class Machine:
 
     kernel_kind = Kernel
 
-    def __init__(self, world: Weather, node_id: str) -> None:
+    def __init__(self, world: FaultySwarm, node_id: str) -> None:
         self.world, self.id = world, node_id
         self.sends = self.receives = True
         self.stalled = False

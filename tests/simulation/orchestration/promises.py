@@ -36,8 +36,8 @@ from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.update_rules import UpdateRules
 
 if TYPE_CHECKING:
+    from tests.simulation.orchestration.faulty_swarm import FaultySwarm
     from tests.simulation.orchestration.machines import Machine, Program
-    from tests.simulation.orchestration.weather import Weather
 
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 # Seconds: three heartbeats with jitter, plus propagation to the other nodes.
@@ -51,7 +51,7 @@ _DECIDED_WITHIN = 3.0
 class Promises:
     """Checks the guarantees. `check` and `watch` raise BrokenRule on a violation."""
 
-    def __init__(self, world: Weather) -> None:
+    def __init__(self, world: FaultySwarm) -> None:
         self._world = world
         self.programs: list[Program] = []
         self._in_slot: defaultdict[tuple, list[Program]] = defaultdict(list)

@@ -13,7 +13,7 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.load_pb2 import ReportLoadRequest
 from flota.v1.objects_pb2 import Service
 from flota.v1.task_states import is_canary, is_release, is_replica
-from tests.simulation.orchestration.weather import Weather
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 
 RELEASE_SECONDS = 20.0
 
@@ -21,7 +21,7 @@ RELEASE_SECONDS = 20.0
 class Releases:
     """One service, `web`, that receives `rate` requests a second. Its error rate depends on the image name."""
 
-    def __init__(self, world: Weather) -> None:
+    def __init__(self, world: FaultySwarm) -> None:
         self.world, self.id = world, ""
         self.rate, self.cpus = 100.0, 0.0
         # The node whose reverse proxy receives all requests.

@@ -4,8 +4,8 @@ import asyncio
 
 from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import UpdateStatus
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.releases import Releases
-from tests.simulation.orchestration.weather import Weather
 
 
 def versions_of_replicas(web: Releases) -> set[str]:
@@ -16,7 +16,7 @@ UPDATING, PAUSED = UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED
 COMPLETED, ROLLED_BACK = UpdateStatus.STATE_COMPLETED, UpdateStatus.STATE_ROLLBACK_COMPLETED
 
 
-async def running(world: Weather, replicas=3, **flags) -> Releases:
+async def running(world: FaultySwarm, replicas=3, **flags) -> Releases:
     web = Releases(world)
     await web.create(replicas, **flags)
     await asyncio.sleep(30 if "release_command" in flags else 5)

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable
 from contextlib import asynccontextmanager
 
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.machines import Machine
-from tests.simulation.orchestration.weather import Weather
 from tests.simulation.scenes import in_scene
 
 
@@ -14,7 +14,7 @@ def story(nodes: int) -> Callable:
 
     @asynccontextmanager
     async def scene():
-        async with Weather(1).alive(nodes) as world:
+        async with FaultySwarm(1).alive(nodes) as world:
             yield (world,)
             await asyncio.sleep(0.5)
 
@@ -31,11 +31,11 @@ async def away(seconds: float, *machines: Machine) -> None:
     await asyncio.sleep(6)
 
 
-def another(world: Weather, machine: Machine) -> Machine:
+def another(world: FaultySwarm, machine: Machine) -> Machine:
     return next(one for one in world.machines if one is not machine)
 
 
-async def seconds_to_replacement_task(world: Weather, service_id: str, within: float = 200) -> float:
+async def seconds_to_replacement_task(world: FaultySwarm, service_id: str, within: float = 200) -> float:
     began, runs = world.clock.now(), len(world.runs(service_id))
     await world.until(lambda: len(world.runs(service_id)) > runs, within)
     return world.runs(service_id)[runs].started - began

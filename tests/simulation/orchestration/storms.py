@@ -8,8 +8,8 @@ from flota.manager.orchestrator.update import update_status
 from flota.specs.services.service_tasks import is_job, place_of
 from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy, TaskState, UpdateConfig
 from tests.simulation.orchestration.clocks import step_workers_clocks
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.machines import Machine
-from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.world import Faults
 
 _ACTIVE, _DRAIN = NodeAvailability.NODE_AVAILABILITY_ACTIVE, NodeAvailability.NODE_AVAILABILITY_DRAIN
@@ -18,7 +18,7 @@ _ACTIVE, _DRAIN = NodeAvailability.NODE_AVAILABILITY_ACTIVE, NodeAvailability.NO
 class Storm:
     """Injects random temporary faults, at most one at a time for each machine."""
 
-    def __init__(self, world: Weather) -> None:
+    def __init__(self, world: FaultySwarm) -> None:
         self.world = world
         self.rng = Random(world.seed * 7919 + 2)
         self.services: list[str] = []
@@ -135,7 +135,7 @@ class Storm:
         await self.world.set_availability(machine.id, _ACTIVE)
 
 
-def is_calm(world: Weather) -> bool:
+def is_calm(world: FaultySwarm) -> bool:
     for service in world.store.services:
         programs = world.programs(service.id)
         if is_job(service):
@@ -155,8 +155,8 @@ def is_calm(world: Weather) -> bool:
     return all(machine.balanced == running for machine in world.machines)
 
 
-async def weather(seed: int, clock_steps: bool = False) -> Weather:
-    world = Weather(seed, Faults(stop=(0.01, 5.0), crash_after=300.0 if seed % 3 == 2 else 0.0))
+async def random_faults(seed: int, clock_steps: bool = False) -> FaultySwarm:
+    world = FaultySwarm(seed, Faults(stop=(0.01, 5.0), crash_after=300.0 if seed % 3 == 2 else 0.0))
     world.ledger.latency, world.ledger.fails = (0.001, 0.02), 0.02
     async with world.alive(4):
         storm = Storm(world)

@@ -12,13 +12,13 @@ from flota.manager.controllers import autoscaling
 from flota.manager.operations import services
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service, Task
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.releases import Releases
 from tests.simulation.orchestration.stories import story
-from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.web import REQUESTS
 
 
-async def running(world: Weather, **flags) -> Releases:
+async def running(world: FaultySwarm, **flags) -> Releases:
     web = Releases(world)
     await web.create(1, **flags)
     await asyncio.sleep(15)
@@ -27,7 +27,7 @@ async def running(world: Weather, **flags) -> Releases:
 
 
 @story(3)
-async def test_a_service_scales_up_in_seconds_and_down_in_steps_after_minutes(world: Weather) -> None:
+async def test_a_service_scales_up_in_seconds_and_down_in_steps_after_minutes(world: FaultySwarm) -> None:
     web = await running(world, **REQUESTS)
     revisions = len(world.store.histories.get(web.id).revisions)
     web.rate = 1000
@@ -44,7 +44,7 @@ async def test_a_service_scales_up_in_seconds_and_down_in_steps_after_minutes(wo
 
 
 @story(3)
-async def test_deploys_and_rollbacks_keep_the_autoscaled_replica_count(world: Weather) -> None:
+async def test_deploys_and_rollbacks_keep_the_autoscaled_replica_count(world: FaultySwarm) -> None:
     web = await running(world, **REQUESTS, update_order="start-first")
     web.rate = 250
     await asyncio.sleep(10)
@@ -57,7 +57,7 @@ async def test_deploys_and_rollbacks_keep_the_autoscaled_replica_count(world: We
 
 
 @story(3)
-async def test_autoscaling_starts_from_the_current_replica_count(world: Weather) -> None:
+async def test_autoscaling_starts_from_the_current_replica_count(world: FaultySwarm) -> None:
     web = Releases(world)
     await web.create(8)
     await web.update(**REQUESTS, replicas=1)
@@ -67,7 +67,7 @@ async def test_autoscaling_starts_from_the_current_replica_count(world: Weather)
 
 @pytest.mark.parametrize("obstacle", ["its update fails", "tasks wait for a node"])
 @story(2)
-async def test_no_scale_up_while_an_update_fails_or_tasks_are_pending(world: Weather, obstacle) -> None:
+async def test_no_scale_up_while_an_update_fails_or_tasks_are_pending(world: FaultySwarm, obstacle) -> None:
     web = await running(world, **REQUESTS, replicas_max_per_node=1)
     if obstacle == "its update fails":
         await web.update(image="app:crashes")
@@ -81,7 +81,7 @@ async def test_no_scale_up_while_an_update_fails_or_tasks_are_pending(world: Wea
 
 
 @story(3)
-async def test_cpu_is_measured_per_slot_and_missing_samples_cause_no_scaling(world: Weather) -> None:
+async def test_cpu_is_measured_per_slot_and_missing_samples_cause_no_scaling(world: FaultySwarm) -> None:
     web = await running(world, replicas_min="2", replicas_max="30", target_cpu="50%", reserve_cpu="1")
     web.cpus = 3.0
     await asyncio.sleep(10)
@@ -97,7 +97,7 @@ async def test_cpu_is_measured_per_slot_and_missing_samples_cause_no_scaling(wor
 
 
 @story(3)
-async def test_a_service_does_not_shrink_while_its_canary_shares_the_load(world: Weather) -> None:
+async def test_a_service_does_not_shrink_while_its_canary_shares_the_load(world: FaultySwarm) -> None:
     web = await running(world, replicas_min="2", replicas_max="30", target_cpu="50%", reserve_cpu="1", canary="50%")
     web.cpus = 3.0
     await asyncio.sleep(10)
@@ -132,7 +132,7 @@ def test_days_of_load_cause_few_scaling_events_and_only_brief_shortfalls(days) -
 
 
 @story(3)
-async def test_requests_that_shift_between_reverse_proxies_are_counted_once(world: Weather) -> None:
+async def test_requests_that_shift_between_reverse_proxies_are_counted_once(world: FaultySwarm) -> None:
     web = await running(world, **REQUESTS)
     for turn in range(12):
         web.door = f"door{turn % 3}"
@@ -141,7 +141,7 @@ async def test_requests_that_shift_between_reverse_proxies_are_counted_once(worl
 
 
 @story(3)
-async def test_scaling_up_does_not_supersede_an_update(world: Weather) -> None:
+async def test_scaling_up_does_not_supersede_an_update(world: FaultySwarm) -> None:
     web = await running(world, **REQUESTS, update_delay="30s")
     await web.update(image="app:2")
     await asyncio.sleep(5)
@@ -154,7 +154,7 @@ async def test_scaling_up_does_not_supersede_an_update(world: Weather) -> None:
 
 
 @story(3)
-async def test_a_new_leader_delays_scale_down_until_reverse_proxies_have_reported(world: Weather) -> None:
+async def test_a_new_leader_delays_scale_down_until_reverse_proxies_have_reported(world: FaultySwarm) -> None:
     web = await running(world, **REQUESTS, scale_down_after="3s")
     web.rate = 500
     await asyncio.sleep(10)
@@ -167,7 +167,7 @@ async def test_a_new_leader_delays_scale_down_until_reverse_proxies_have_reporte
 
 
 @story(3)
-async def test_a_leader_stall_does_not_count_as_time_of_low_load(world: Weather) -> None:
+async def test_a_leader_stall_does_not_count_as_time_of_low_load(world: FaultySwarm) -> None:
     web = await running(world, **REQUESTS)
     web.rate = 500
     await asyncio.sleep(60)
@@ -201,7 +201,7 @@ def test_the_recommended_replica_count_for_a_service_with_four_replicas(requests
 
 
 @story(3)
-async def test_shrinking_removes_an_unready_task_first(world: Weather) -> None:
+async def test_shrinking_removes_an_unready_task_first(world: FaultySwarm) -> None:
     web = await running(world, **REQUESTS)
     web.rate = 150
     await asyncio.sleep(20)

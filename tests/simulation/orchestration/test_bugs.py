@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from tests.simulation.orchestration.budget import drains_and_updates
-from tests.simulation.orchestration.bugs import BUDGETS, STORMS, WEATHER
+from tests.simulation.orchestration.bugs import BUDGETS, NODE_FAULT_BUGS, STORMS
 from tests.simulation.orchestration.chaos import ALWAYS, storm
-from tests.simulation.orchestration.storms import weather
+from tests.simulation.orchestration.storms import random_faults
 from tests.simulation.virtual_time import run
 
 _MAX_SEEDS = 60
@@ -51,8 +51,8 @@ def test_the_disruption_budget_check_detects_the_seeded_bug(bug: str, monkeypatc
     )
 
 
-@pytest.mark.parametrize("bug", WEATHER)
+@pytest.mark.parametrize("bug", NODE_FAULT_BUGS)
 def test_the_partition_scenario_detects_the_seeded_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    for where, name, other in WEATHER[bug]():
+    for where, name, other in NODE_FAULT_BUGS[bug]():
         monkeypatch.setattr(where, name, other)
-    assert first_seed_that_fails(weather, range(ALWAYS)) is not None, f"no seed showed {bug}"
+    assert first_seed_that_fails(random_faults, range(ALWAYS)) is not None, f"no seed showed {bug}"

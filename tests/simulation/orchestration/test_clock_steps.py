@@ -10,7 +10,7 @@ from flota.v1.types_pb2 import RestartPolicy, TaskState, UpdateStatus
 from tests.simulation.orchestration.clocks import YEAR, LeadersClock, any_step, step_workers_clocks
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.orchestration.stories import story
-from tests.simulation.orchestration.storms import weather
+from tests.simulation.orchestration.storms import random_faults
 from tests.simulation.virtual_time import run
 
 BACK, FORWARD = [-20, -600, -YEAR], [20, 600, YEAR]
@@ -135,7 +135,7 @@ async def test_updates_and_jobs_finish_once_under_a_series_of_steps(world, seed)
 
 @pytest.mark.parametrize("seed", seeds(2))
 def test_invariants_hold_under_random_faults_while_worker_clocks_step(seed):
-    run(weather(seed, clock_steps=True))
+    run(random_faults(seed, clock_steps=True))
 
 
 @each_way

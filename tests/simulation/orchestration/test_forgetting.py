@@ -5,9 +5,9 @@ import gc
 
 from flota.v1.objects_pb2 import Network
 from tests.leftovers import tables_naming
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.stories import story
 from tests.simulation.orchestration.verdicts import COMPLETED, new_image, verdict
-from tests.simulation.orchestration.weather import Weather
 
 _PACKAGES = ("flota.manager.", "flota.worker.")
 
@@ -19,7 +19,7 @@ def remembering(keys: set[str]) -> set[str]:
 
 
 @story(3)
-async def test_removed_services_and_networks_leave_no_references_in_memory(world: Weather) -> None:
+async def test_removed_services_and_networks_leave_no_references_in_memory(world: FaultySwarm) -> None:
     network = Network(id="short-lived-network")
     network.spec.annotations.name = "short-lived"
     await world.store.update(lambda tx: tx.create(network))

@@ -14,6 +14,7 @@ from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Secret
 from flota.v1.types_pb2 import NodeAvailability
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.releases import Releases
 from tests.simulation.orchestration.rollouts import (
     COMPLETED,
@@ -24,7 +25,6 @@ from tests.simulation.orchestration.rollouts import (
     versions_of_replicas,
 )
 from tests.simulation.orchestration.stories import story
-from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.web import REQUESTS
 
 
@@ -42,7 +42,7 @@ async def go_back(web: Releases, how: str, number: int) -> None:
 
 @pytest.mark.parametrize("how", ["service", "stack"])
 @story(3)
-async def test_a_rollback_to_a_failed_version_runs_its_canary_again(world: Weather, how) -> None:
+async def test_a_rollback_to_a_failed_version_runs_its_canary_again(world: FaultySwarm, how) -> None:
     web = await running(world, canary="10%:1m")
     await web.update(image="app:bad")
     await asyncio.sleep(30)
@@ -60,7 +60,7 @@ async def test_a_rollback_to_a_failed_version_runs_its_canary_again(world: Weath
 
 
 @story(3)
-async def test_an_automatic_rollback_never_targets_a_version_whose_release_command_failed(world: Weather) -> None:
+async def test_an_automatic_rollback_never_targets_a_version_whose_release_command_failed(world: FaultySwarm) -> None:
     web = Releases(world)
     await web.create(release_command="false", update_failure_action="rollback")
     await asyncio.sleep(30)
@@ -73,7 +73,7 @@ async def test_an_automatic_rollback_never_targets_a_version_whose_release_comma
 
 
 @story(3)
-async def test_an_update_back_to_the_running_version_can_be_scaled_and_rolled_back(world: Weather) -> None:
+async def test_an_update_back_to_the_running_version_can_be_scaled_and_rolled_back(world: FaultySwarm) -> None:
     web = await running(world, release_command="true")
     await web.update(image="app:2", release_command="false")
     await asyncio.sleep(30)
@@ -87,7 +87,7 @@ async def test_an_update_back_to_the_running_version_can_be_scaled_and_rolled_ba
 
 @pytest.mark.parametrize("fate", ["crash", "drain"])
 @story(3)
-async def test_a_replica_that_cannot_be_recreated_waits_for_the_release_command(world: Weather, fate) -> None:
+async def test_a_replica_that_cannot_be_recreated_waits_for_the_release_command(world: FaultySwarm, fate) -> None:
     web = await running(world, 2, update_order="start-first")
     spec = copy.deepcopy(web.service.spec)
     spec.task.container.image, spec.release.command[:] = "app:2", ["false"]
@@ -107,7 +107,7 @@ async def test_a_replica_that_cannot_be_recreated_waits_for_the_release_command(
 
 
 @story(3)
-async def test_the_old_version_keeps_its_secret_until_the_new_one_has_passed(world: Weather) -> None:
+async def test_the_old_version_keeps_its_secret_until_the_new_one_has_passed(world: FaultySwarm) -> None:
     secret = Secret(id="s" * 25, spec={"annotations": {"name": "key"}, "data": b"1"})
     await world.store.update(lambda tx: tx.create(secret))
     web = await running(world)
@@ -125,7 +125,7 @@ async def test_the_old_version_keeps_its_secret_until_the_new_one_has_passed(wor
 
 @pytest.mark.parametrize("end", ["abort", "failure"])
 @story(3)
-async def test_autoscaling_that_began_during_a_canary_outlasts_it(world: Weather, end) -> None:
+async def test_autoscaling_that_began_during_a_canary_outlasts_it(world: FaultySwarm, end) -> None:
     web = await running(world, canary="10%")
     await web.update(image="app:2")
     await asyncio.sleep(20)

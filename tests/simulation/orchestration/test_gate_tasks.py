@@ -5,13 +5,13 @@ import asyncio
 from flota.manager.dispatcher.networks.peers import Endpoint, peers_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_ready
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.orchestration.rollouts import running
 from tests.simulation.orchestration.stories import story
-from tests.simulation.orchestration.weather import Weather
 
 
-def reached_by(world: Weather, program) -> tuple[bool, bool]:
+def reached_by(world: FaultySwarm, program) -> tuple[bool, bool]:
     """Return whether the task gets traffic through the service's DNS names and ports, and whether it gets canary
     traffic.
     """
@@ -22,7 +22,7 @@ def reached_by(world: Weather, program) -> tuple[bool, bool]:
 
 
 @story(3)
-async def test_a_canary_is_reachable_only_through_routes(world: Weather) -> None:
+async def test_a_canary_is_reachable_only_through_routes(world: FaultySwarm) -> None:
     web = await running(world, canary="10%")
     await web.update(image="app:2")
     await asyncio.sleep(20)
@@ -30,7 +30,7 @@ async def test_a_canary_is_reachable_only_through_routes(world: Weather) -> None
 
 
 @story(3)
-async def test_a_release_command_has_the_services_settings_but_no_volume_port_name_or_check(world: Weather) -> None:
+async def test_a_release_command_has_the_services_settings_but_no_volume_port_name_or_check(world: FaultySwarm) -> None:
     await set_swarm(world)
     mounts = ["source=data,target=/data", "type=bind,source=/srv,target=/srv"]
     web = await running(world, 1, mount_add=mounts, entrypoint="start", constraint_add=["node.hostname!=none"])

@@ -14,25 +14,27 @@ from flota.manager.orchestrator.update import plan as update_plan
 from flota.manager.volumes import homes
 from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy, UpdateConfig, UpdateStatus, Volume
 from flota.worker.tasks.tasks import Tasks
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.homes import DRAIN, EMPTY, database, errors, machines, set_swarm
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.orchestration.stories import away, story
 from tests.simulation.orchestration.storms import Storm, is_calm
-from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.world import Faults
 from tests.simulation.virtual_time import run
 
 
-async def report(world: Weather, machine, name: str = "data") -> None:
+async def report(world: FaultySwarm, machine, name: str = "data") -> None:
     await world.change_node(machine.id, lambda node: node.description.volumes.append(Volume(name=name)))
 
 
-async def update(world: Weather, service_id: str, change=lambda spec: spec.task.container.env.append("A=1")) -> None:
+async def update(
+    world: FaultySwarm, service_id: str, change=lambda spec: spec.task.container.env.append("A=1")
+) -> None:
     await world.update(service_id, change)
     await asyncio.sleep(15)
 
 
-def check_data(world: Weather) -> None:
+def check_data(world: FaultySwarm) -> None:
     """Check that each local volume was only ever used on one machine, and that writers never overlapped."""
     by_volume = defaultdict(list)
     for program in world.promises.programs:
@@ -47,8 +49,8 @@ def check_data(world: Weather) -> None:
             free_from = math.inf if program.ended is None else program.ended
 
 
-async def weather(seed: int) -> None:
-    world = Weather(seed, Faults(stop=(0.01, 5.0), crash_after=200.0 if seed % 3 == 2 else 0.0))
+async def random_faults(seed: int) -> None:
+    world = FaultySwarm(seed, Faults(stop=(0.01, 5.0), crash_after=200.0 if seed % 3 == 2 else 0.0))
     world.ledger.latency, world.ledger.fails = (0.001, 0.02), 0.02
     async with world.alive(4):
         await set_swarm(world)
@@ -96,7 +98,7 @@ async def weather(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", seeds(3))
 def test_a_volume_has_one_writer_and_one_directory_under_random_faults(seed: int) -> None:
-    run(weather(seed))
+    run(random_faults(seed))
 
 
 BUGS = {
@@ -112,7 +114,7 @@ def test_the_fault_scenario_detects_the_seeded_bug(bug: str, monkeypatch: pytest
     monkeypatch.setattr(*BUGS[bug])
     for seed in range(2, 40, 2):
         try:
-            run(weather(seed))
+            run(random_faults(seed))
         except* AssertionError as errors:
             found = str(errors.exceptions)
         else:
@@ -123,7 +125,7 @@ def test_the_fault_scenario_detects_the_seeded_bug(bug: str, monkeypatch: pytest
 
 
 @story(3)
-async def test_a_task_waits_for_its_volumes_home_node_and_reports_why(world: Weather) -> None:
+async def test_a_task_waits_for_its_volumes_home_node_and_reports_why(world: FaultySwarm) -> None:
     await set_swarm(world)
     db = await world.deploy(database(world, "db"))
     [home] = machines(world, db)
@@ -142,7 +144,7 @@ async def test_a_task_waits_for_its_volumes_home_node_and_reports_why(world: Wea
 
 
 @story(3)
-async def test_a_rejoining_node_becomes_the_home_of_its_volumes_again(world: Weather) -> None:
+async def test_a_rejoining_node_becomes_the_home_of_its_volumes_again(world: FaultySwarm) -> None:
     await set_swarm(world)
     db = await world.deploy(database(world, "db"))
     [home] = machines(world, db)
@@ -157,7 +159,7 @@ async def test_a_rejoining_node_becomes_the_home_of_its_volumes_again(world: Wea
 
 
 @story(3)
-async def test_an_upgraded_swarm_starts_with_an_empty_volume_only_when_its_home_is_lost(world: Weather) -> None:
+async def test_an_upgraded_swarm_starts_with_an_empty_volume_only_when_its_home_is_lost(world: FaultySwarm) -> None:
     await set_swarm(world, on_loss=0, level=3)
     # The update invariants require standby tasks, which feature level 3 lacks.
     world.promises._update_rules.broken = list
@@ -186,7 +188,7 @@ async def test_an_upgraded_swarm_starts_with_an_empty_volume_only_when_its_home_
 
 
 @story(3)
-async def test_scaled_up_replicas_spread_and_scaling_down_keeps_the_one_on_the_home_node(world: Weather) -> None:
+async def test_scaled_up_replicas_spread_and_scaling_down_keeps_the_one_on_the_home_node(world: FaultySwarm) -> None:
     await set_swarm(world)
     db = await world.deploy(database(world, "db"))
     [home] = machines(world, db)
@@ -198,7 +200,9 @@ async def test_scaled_up_replicas_spread_and_scaling_down_keeps_the_one_on_the_h
 
 @pytest.mark.parametrize("waits", [True, False])
 @story(1)
-async def test_no_writer_starts_while_another_services_writer_is_stopping(world: Weather, waits, monkeypatch) -> None:
+async def test_no_writer_starts_while_another_services_writer_is_stopping(
+    world: FaultySwarm, waits, monkeypatch
+) -> None:
     if not waits:
         monkeypatch.setattr(Tasks, "_stopping_writer", lambda *_: None)
     world.faults.stop = (8.0, 8.0)
@@ -211,7 +215,7 @@ async def test_no_writer_starts_while_another_services_writer_is_stopping(world:
 
 @pytest.mark.parametrize("obstacle", ["excluded", "drained", "silent"])
 @story(2)
-async def test_an_update_that_cannot_reach_the_home_fails_at_its_deadline(world: Weather, obstacle: str) -> None:
+async def test_an_update_that_cannot_reach_the_home_fails_at_its_deadline(world: FaultySwarm, obstacle: str) -> None:
     await set_swarm(world)
     spec = database(world, "db")
     spec.update.order, spec.update.deadline.seconds = UpdateConfig.ORDER_START_FIRST, 30
@@ -234,12 +238,12 @@ async def test_an_update_that_cannot_reach_the_home_fails_at_its_deadline(world:
     assert program.ended is None
 
 
-async def lose(world: Weather, machine) -> None:
+async def lose(world: FaultySwarm, machine) -> None:
     await world.change_node(machine.id, lambda node: node.description.ClearField("volumes"))
 
 
 @story(3)
-async def test_a_task_waits_when_its_home_node_returns_without_the_volume(world: Weather) -> None:
+async def test_a_task_waits_when_its_home_node_returns_without_the_volume(world: FaultySwarm) -> None:
     await set_swarm(world)
     db = await world.deploy(database(world, "db"))
     [home] = machines(world, db)
@@ -257,7 +261,7 @@ async def test_a_task_waits_when_its_home_node_returns_without_the_volume(world:
 
 
 @story(3)
-async def test_another_nodes_directory_replaces_a_lost_volume_only_on_request(world: Weather) -> None:
+async def test_another_nodes_directory_replaces_a_lost_volume_only_on_request(world: FaultySwarm) -> None:
     await set_swarm(world)
     db = await world.deploy(database(world, "db"))
     [home] = machines(world, db)
@@ -274,7 +278,7 @@ async def test_another_nodes_directory_replaces_a_lost_volume_only_on_request(wo
 
 @pytest.mark.parametrize("how", ["service", "mount"])
 @story(2)
-async def test_a_deliberately_removed_volume_is_recreated(world: Weather, how: str) -> None:
+async def test_a_deliberately_removed_volume_is_recreated(world: FaultySwarm, how: str) -> None:
     await set_swarm(world)
     spec = database(world, "db")
     db = await world.deploy(spec)
@@ -296,7 +300,9 @@ async def test_a_deliberately_removed_volume_is_recreated(world: Weather, how: s
 
 @pytest.mark.parametrize("limit", [0, 1])
 @story(3)
-async def test_readers_deployed_before_the_writer_move_to_the_home_node_if_they_fit(world: Weather, limit: int) -> None:
+async def test_readers_deployed_before_the_writer_move_to_the_home_node_if_they_fit(
+    world: FaultySwarm, limit: int
+) -> None:
     await set_swarm(world)
     spec = database(world, "reader", replicas=3, read_only=True)
     spec.task.placement.max_replicas = limit
@@ -310,7 +316,7 @@ async def test_readers_deployed_before_the_writer_move_to_the_home_node_if_they_
 
 
 @story(3)
-async def test_the_writer_of_a_bound_directory_leaves_its_node_only_for_a_drain(world: Weather) -> None:
+async def test_the_writer_of_a_bound_directory_leaves_its_node_only_for_a_drain(world: FaultySwarm) -> None:
     await set_swarm(world)
     spec = database(world, "db", volume_driver={"options": {"type": "none", "o": "bind", "device": "/srv/db"}})
     db = await world.deploy(spec)
@@ -332,7 +338,7 @@ async def test_the_writer_of_a_bound_directory_leaves_its_node_only_for_a_drain(
 
 @pytest.mark.parametrize("old_node", ["slow", "silent", "dead"])
 @story(2)
-async def test_a_network_share_has_one_writer_when_its_service_is_recreated(world: Weather, old_node: str) -> None:
+async def test_a_network_share_has_one_writer_when_its_service_is_recreated(world: FaultySwarm, old_node: str) -> None:
     await set_swarm(world)
     world.faults.stop = (8.0, 8.0)
     first, second = world.machines
@@ -357,7 +363,7 @@ async def test_a_network_share_has_one_writer_when_its_service_is_recreated(worl
 
 
 @story(3)
-async def test_the_writer_of_a_shared_bind_mount_fails_over_from_an_unreachable_node(world: Weather) -> None:
+async def test_the_writer_of_a_shared_bind_mount_fails_over_from_an_unreachable_node(world: FaultySwarm) -> None:
     spec = world.spec("db", 1)
     spec.task.container.mounts.add(source="/mnt/share", target="/data")
     db = await world.create(spec)

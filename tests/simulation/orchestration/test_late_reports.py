@@ -9,16 +9,16 @@ from flota.manager.controllers.stacks.waits import until_over
 from flota.specs.services.convergence import Goal
 from flota.v1.stack_pb2 import StackRun
 from flota.v1.types_pb2 import NodeAvailability, TaskState, UpdateConfig
+from tests.simulation.orchestration.faulty_swarm import JOB_SECONDS, FaultySwarm
 from tests.simulation.orchestration.rollouts import running
 from tests.simulation.orchestration.stories import story
 from tests.simulation.orchestration.verdicts import COMPLETED, ROLLBACK, ROLLED_BACK, new_image, status, verdict
-from tests.simulation.orchestration.weather import JOB_SECONDS, Weather
 
 _MONITOR, _LATE = 3, 8.0
 _ORDERS = [UpdateConfig.ORDER_STOP_FIRST, UpdateConfig.ORDER_START_FIRST]
 
 
-async def deploy(world: Weather, order=UpdateConfig.ORDER_STOP_FIRST) -> str:
+async def deploy(world: FaultySwarm, order=UpdateConfig.ORDER_STOP_FIRST) -> str:
     """A service whose image `bad` exits after half a second."""
     world.crashing = lambda task: 0.5 if task.spec.container.image == "bad" else None
     spec = world.spec("web")
@@ -26,7 +26,7 @@ async def deploy(world: Weather, order=UpdateConfig.ORDER_STOP_FIRST) -> str:
     return await world.deploy(spec)
 
 
-async def update_until_it_runs(world: Weather, service_id: str, image: str) -> None:
+async def update_until_it_runs(world: FaultySwarm, service_id: str, image: str) -> None:
     await new_image(world, service_id, image)
     await world.until(lambda: any(task.spec.container.image == image for task in world.up(service_id)))
 
@@ -34,7 +34,7 @@ async def update_until_it_runs(world: Weather, service_id: str, image: str) -> N
 @pytest.mark.parametrize("order", _ORDERS)
 @pytest.mark.parametrize("delay", ["report_delay", "exit_delay"])
 @story(1)
-async def test_a_version_that_exits_at_once_fails_however_late_the_node_is(world: Weather, order, delay) -> None:
+async def test_a_version_that_exits_at_once_fails_however_late_the_node_is(world: FaultySwarm, order, delay) -> None:
     service_id = await deploy(world, order)
     [old] = world.programs(service_id)
     await update_until_it_runs(world, service_id, "bad")
@@ -46,7 +46,7 @@ async def test_a_version_that_exits_at_once_fails_however_late_the_node_is(world
 @pytest.mark.parametrize("order", _ORDERS)
 @pytest.mark.parametrize("late", [0.0, _LATE])
 @story(1)
-async def test_a_working_update_completes_as_soon_as_the_node_confirms(world: Weather, order, late) -> None:
+async def test_a_working_update_completes_as_soon_as_the_node_confirms(world: FaultySwarm, order, late) -> None:
     service_id = await deploy(world, order)
     await update_until_it_runs(world, service_id, "app:2")
     world.machines[0].report_delay, began = late, world.clock.now()
@@ -55,7 +55,7 @@ async def test_a_working_update_completes_as_soon_as_the_node_confirms(world: We
 
 
 @story(1)
-async def test_a_new_leader_receives_the_confirmation_requested_by_the_old_leader(world: Weather) -> None:
+async def test_a_new_leader_receives_the_confirmation_requested_by_the_old_leader(world: FaultySwarm) -> None:
     service_id = await deploy(world)
     await update_until_it_runs(world, service_id, "app:2")
     world.machines[0].report_delay = _LATE
@@ -67,7 +67,7 @@ async def test_a_new_leader_receives_the_confirmation_requested_by_the_old_leade
 
 
 @story(1)
-async def test_an_update_ends_at_its_deadline_if_the_node_never_answers(world: Weather) -> None:
+async def test_an_update_ends_at_its_deadline_if_the_node_never_answers(world: FaultySwarm) -> None:
     service_id = await deploy(world)
     await update_until_it_runs(world, service_id, "app:2")
     world.machines[0].kernel.is_alive = lambda container_id: False
@@ -76,7 +76,7 @@ async def test_an_update_ends_at_its_deadline_if_the_node_never_answers(world: W
 
 
 @story(2)
-async def test_a_drain_keeps_a_task_whose_replacement_exited_unnoticed(world: Weather) -> None:
+async def test_a_drain_keeps_a_task_whose_replacement_exited_unnoticed(world: FaultySwarm) -> None:
     service_id = await deploy(world, UpdateConfig.ORDER_START_FIRST)
     [old] = world.programs(service_id)
     world.crashing = lambda task: 0.5
@@ -89,7 +89,7 @@ async def test_a_drain_keeps_a_task_whose_replacement_exited_unnoticed(world: We
 
 
 @story(2)
-async def test_a_job_that_succeeded_just_before_a_drain_does_not_run_again(world: Weather) -> None:
+async def test_a_job_that_succeeded_just_before_a_drain_does_not_run_again(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.job("migrate"))
     [run] = world.programs(service_id)
     run.machine.exit_delay = _LATE
@@ -103,7 +103,7 @@ async def test_a_job_that_succeeded_just_before_a_drain_does_not_run_again(world
 
 @pytest.mark.parametrize("delay", ["report_delay", "exit_delay"])
 @story(1)
-async def test_a_canary_that_exited_unnoticed_gets_no_requests(world: Weather, delay) -> None:
+async def test_a_canary_that_exited_unnoticed_gets_no_requests(world: FaultySwarm, delay) -> None:
     web = await running(world, 1, canary="50%:1s", canary_too_few="continue")
     await web.update(image="app:crashes")
     await world.until(lambda: any(task.on_trial for task in world.up(web.id)))
@@ -113,7 +113,7 @@ async def test_a_canary_that_exited_unnoticed_gets_no_requests(world: Weather, d
     assert not web.service.gate.percent
 
 
-async def create_and_wait(world: Weather, image: str, prepare) -> None:
+async def create_and_wait(world: FaultySwarm, image: str, prepare) -> None:
     """Create a service and wait as a stack release does. `prepare` is called with the machine once the task runs."""
     world.crashing = lambda task: 0.5 if task.spec.container.image == "bad" else None
     spec = world.spec("web")
@@ -128,28 +128,28 @@ async def create_and_wait(world: Weather, image: str, prepare) -> None:
 
 @pytest.mark.parametrize("delay", ["report_delay", "exit_delay"])
 @story(1)
-async def test_the_wait_for_a_new_service_fails_however_late_its_node_is(world: Weather, delay) -> None:
+async def test_the_wait_for_a_new_service_fails_however_late_its_node_is(world: FaultySwarm, delay) -> None:
     with pytest.raises(Failure, match=r"task web\.1 failed once"):
         await create_and_wait(world, "bad", lambda machine: setattr(machine, delay, _LATE))
 
 
 @pytest.mark.parametrize(("late", "seconds"), [(0.0, _MONITOR), (_LATE, _MONITOR + _LATE)])
 @story(1)
-async def test_the_wait_for_a_working_service_accepts_a_late_answer(world: Weather, late, seconds) -> None:
+async def test_the_wait_for_a_working_service_accepts_a_late_answer(world: FaultySwarm, late, seconds) -> None:
     began = world.clock.now()
     await create_and_wait(world, "app:1", lambda machine: setattr(machine, "report_delay", late))
     assert seconds < world.clock.now() - began < seconds + 2
 
 
 @story(1)
-async def test_the_wait_for_a_new_service_ends_if_its_node_never_answers(world: Weather) -> None:
+async def test_the_wait_for_a_new_service_ends_if_its_node_never_answers(world: FaultySwarm) -> None:
     with pytest.raises(Failure, match=r"web\.1 is unconfirmed: its node has not confirmed that it still runs"):
         await create_and_wait(world, "app:1", lambda machine: setattr(machine.kernel, "is_alive", lambda id: False))
 
 
 @pytest.mark.parametrize("delay", ["report_delay", "exit_delay"])
 @story(1)
-async def test_a_canary_that_exits_unnoticed_at_the_end_of_its_step_does_not_pass(world: Weather, delay) -> None:
+async def test_a_canary_that_exits_unnoticed_at_the_end_of_its_step_does_not_pass(world: FaultySwarm, delay) -> None:
     web = await running(world, 1, canary="50%:20s")
     world.crashing = lambda task: 22.0 if task.spec.container.image == "app:2" else None
     await web.update(image="app:2")
@@ -160,7 +160,7 @@ async def test_a_canary_that_exits_unnoticed_at_the_end_of_its_step_does_not_pas
 
 
 @story(1)
-async def test_a_canary_s_step_fails_at_the_deadline_if_the_node_never_answers(world: Weather) -> None:
+async def test_a_canary_s_step_fails_at_the_deadline_if_the_node_never_answers(world: FaultySwarm) -> None:
     web = await running(world, 1, canary="50%:20s")
     await web.update(image="app:2")
     await world.until(lambda: web.service.gate.percent)
@@ -170,7 +170,7 @@ async def test_a_canary_s_step_fails_at_the_deadline_if_the_node_never_answers(w
 
 
 @story(2)
-async def test_a_canary_older_than_the_deadline_outlasts_a_restart_of_its_daemon(world: Weather) -> None:
+async def test_a_canary_older_than_the_deadline_outlasts_a_restart_of_its_daemon(world: FaultySwarm) -> None:
     web = await running(world, 2, canary="50%", update_deadline="30s")
     await web.update(image="app:2")
     await asyncio.sleep(60)

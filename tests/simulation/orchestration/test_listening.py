@@ -6,8 +6,8 @@ import pytest
 
 from flota.specs.rollout.status import evaluate
 from flota.v1.types_pb2 import NodeAvailability, UpdateConfig, UpdateStatus
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.machines import Kernel, Machine
-from tests.simulation.orchestration.weather import Weather
 from tests.unit.worker.node import virtual
 
 REPLICAS, LISTENS_AFTER = 4, 8.0
@@ -29,7 +29,7 @@ class SlowMachine(Machine):
     kernel_kind = SlowKernel
 
 
-class SlowWeather(Weather):
+class SlowWeather(FaultySwarm):
     machine_kind = SlowMachine
 
     async def serving(self, order=UpdateConfig.ORDER_STOP_FIRST):

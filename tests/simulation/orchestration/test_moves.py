@@ -15,9 +15,9 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailab
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.types_pb2 import Mount, NodeAvailability, OnLoss, RestartPolicy, UpdateStatus, Volume
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse, PassProgress
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.homes import DRAIN, database, machines, set_swarm
 from tests.simulation.orchestration.seeds import seeds
-from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.world import Faults
 from tests.simulation.scenes import in_scene
 from tests.simulation.virtual_time import run
@@ -32,7 +32,7 @@ class Disks:
     A directory is modelled as the set of task runs whose writes it contains.
     """
 
-    def __init__(self, world: Weather) -> None:
+    def __init__(self, world: FaultySwarm) -> None:
         self.world = world
         self.volumes, self.copies = defaultdict(set), {}
         self.first_pass, self.free, self.fails = 5.0, 1 << 40, lambda call: False
@@ -147,7 +147,7 @@ class Disks:
 
 @asynccontextmanager
 async def swarm(nodes: int = 3, seed: int = 1, faults: Faults | None = None):
-    async with Weather(seed, faults or Faults()).alive(nodes) as world:
+    async with FaultySwarm(seed, faults or Faults()).alive(nodes) as world:
         await set_swarm(world, level=5)
         disks = Disks(world)
         yield world, disks
@@ -165,7 +165,7 @@ async def database_scene():
 with_database = in_scene(database_scene, provided=4)
 
 
-def other(world: Weather, home):
+def other(world: FaultySwarm, home):
     return next(machine for machine in world.machines if machine is not home)
 
 
@@ -389,7 +389,7 @@ async def test_a_missing_image_that_any_task_mounts_fails_the_move_before_a_stop
     assert machines(world, db) == [home]
 
 
-async def weather(seed: int) -> None:
+async def random_faults(seed: int) -> None:
     async with swarm(4, seed, Faults(stop=(0.01, 3.0), crash_after=100.0 * (seed % 2))) as (world, disks):
         rng, db = world.rng, database(world, "db")
         db.task.container.mounts.add(type=db.task.container.mounts[0].type, source="wal", target="/wal")
@@ -425,4 +425,4 @@ async def weather(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", seeds(2))
 def test_no_task_sees_stale_data_under_random_faults(seed: int) -> None:
-    run(weather(seed))
+    run(random_faults(seed))

@@ -14,6 +14,7 @@ from flota.manager.volumes.moves.groups import group_of
 from flota.specs.docker_api import responses
 from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.types_pb2 import NodeAvailability
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.orchestration.releases import Releases
 from tests.simulation.orchestration.rollouts import (
@@ -25,7 +26,6 @@ from tests.simulation.orchestration.rollouts import (
     versions_of_replicas,
 )
 from tests.simulation.orchestration.stories import story
-from tests.simulation.orchestration.weather import Weather
 from tests.unit.manager.problems.support import found
 
 
@@ -42,7 +42,7 @@ async def try_to_sleep(web: Releases) -> None:
 
 @pytest.mark.parametrize("rest", ["asleep", "stopped"])
 @story(3)
-async def test_a_service_without_tasks_does_not_skip_its_canary(world: Weather, rest) -> None:
+async def test_a_service_without_tasks_does_not_skip_its_canary(world: FaultySwarm, rest) -> None:
     web = await running(world, canary="10%:1m", sleep_after="1h")
     await (try_to_sleep(web) if rest == "asleep" else set_stopped(web, True))
     await asyncio.sleep(20)
@@ -55,7 +55,7 @@ async def test_a_service_without_tasks_does_not_skip_its_canary(world: Weather, 
 
 
 @story(3)
-async def test_time_in_which_a_service_is_stopped_does_not_count_for_a_step(world: Weather) -> None:
+async def test_time_in_which_a_service_is_stopped_does_not_count_for_a_step(world: FaultySwarm) -> None:
     web = await running(world, canary="10%:2m")
     await web.update(image="app:2")
     await asyncio.sleep(40)
@@ -70,7 +70,7 @@ async def test_time_in_which_a_service_is_stopped_does_not_count_for_a_step(worl
 
 @pytest.mark.parametrize("what", ["drain", "pause and sleep"])
 @story(3)
-async def test_a_release_command_is_not_interrupted_by_a_drain_or_sleep(world: Weather, what) -> None:
+async def test_a_release_command_is_not_interrupted_by_a_drain_or_sleep(world: FaultySwarm, what) -> None:
     web = await running(world, sleep_after="1h")
     await web.update(image="app:2", release_command="true")
     await asyncio.sleep(5)
@@ -87,7 +87,7 @@ async def test_a_release_command_is_not_interrupted_by_a_drain_or_sleep(world: W
 
 
 @story(3)
-async def test_changing_autoscaling_bounds_does_not_repeat_a_failed_release_command(world: Weather) -> None:
+async def test_changing_autoscaling_bounds_does_not_repeat_a_failed_release_command(world: FaultySwarm) -> None:
     web = await running(world, replicas_min="3", replicas_max="5", target_requests="100")
     await web.update(image="app:2", release_command="false")
     await asyncio.sleep(40)
@@ -97,7 +97,7 @@ async def test_changing_autoscaling_bounds_does_not_repeat_a_failed_release_comm
 
 
 @story(3)
-async def test_missing_replicas_are_reported_while_a_canary_is_held(world: Weather) -> None:
+async def test_missing_replicas_are_reported_while_a_canary_is_held(world: FaultySwarm) -> None:
     web = await running(world, canary="10%", replicas_max_per_node=2)
     await web.update(image="app:2")
     await asyncio.sleep(20)
@@ -107,7 +107,7 @@ async def test_missing_replicas_are_reported_while_a_canary_is_held(world: Weath
 
 
 @story(3)
-async def test_a_release_command_does_not_move_with_the_volumes_of_its_service(world: Weather) -> None:
+async def test_a_release_command_does_not_move_with_the_volumes_of_its_service(world: FaultySwarm) -> None:
     await set_swarm(world)
     web = await running(world, 1, mount_add=["source=data,target=/data"])
     await web.update(image="app:2", release_command="true")
@@ -117,7 +117,7 @@ async def test_a_release_command_does_not_move_with_the_volumes_of_its_service(w
 
 
 @story(3)
-async def test_docker_clients_see_the_autoscaled_replica_count_and_may_send_it_back(world: Weather) -> None:
+async def test_docker_clients_see_the_autoscaled_replica_count_and_may_send_it_back(world: FaultySwarm) -> None:
     web = await running(world, replicas_min="3", replicas_max="9", target_requests="50")
     web.rate = 250
     await asyncio.sleep(10)

@@ -10,15 +10,17 @@ from flota.manager.operations import services
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.releases import Releases
 from tests.simulation.orchestration.rollouts import COMPLETED, PAUSED, ROLLED_BACK, UPDATING, running, untouched
 from tests.simulation.orchestration.stories import away, story
-from tests.simulation.orchestration.weather import Weather
 
 
 @pytest.mark.parametrize("replicas", [3, None], ids=["replicated", "global"])
 @story(3)
-async def test_a_release_command_runs_once_for_each_version_before_any_task_gets_it(world: Weather, replicas) -> None:
+async def test_a_release_command_runs_once_for_each_version_before_any_task_gets_it(
+    world: FaultySwarm, replicas
+) -> None:
     web = await running(world, replicas, release_command="true")
     assert web.releases()[0].ended <= min(one.started for one in world.programs(web.id))
     await web.update(image="app:2")
@@ -39,7 +41,7 @@ async def test_a_release_command_runs_once_for_each_version_before_any_task_gets
 
 @pytest.mark.parametrize(("action", "state"), [("pause", PAUSED), ("continue", PAUSED), ("rollback", ROLLED_BACK)])
 @story(3)
-async def test_a_failed_release_command_touches_no_task(world: Weather, action, state) -> None:
+async def test_a_failed_release_command_touches_no_task(world: FaultySwarm, action, state) -> None:
     web = await running(world, update_failure_action=action)
     await web.update(image="app:2", release_command="false")
     await asyncio.sleep(60)
@@ -54,7 +56,7 @@ async def test_a_failed_release_command_touches_no_task(world: Weather, action, 
 
 
 @story(3)
-async def test_a_new_service_waits_for_a_release_command_that_succeeds(world: Weather) -> None:
+async def test_a_new_service_waits_for_a_release_command_that_succeeds(world: FaultySwarm) -> None:
     web = Releases(world)
     await web.create(release_command="false")
     await asyncio.sleep(30)
@@ -68,7 +70,7 @@ async def test_a_new_service_waits_for_a_release_command_that_succeeds(world: We
 
 @pytest.mark.parametrize("fate", ["silent for a while", "reboots", "stays away", "too slow"])
 @story(3)
-async def test_a_release_command_is_never_retried_automatically(world: Weather, fate) -> None:
+async def test_a_release_command_is_never_retried_automatically(world: FaultySwarm, fate) -> None:
     web = await running(world)
     await web.update(image="app:2", release_command="true", release_timeout="10s" if fate == "too slow" else "2m")
     await asyncio.sleep(5)
@@ -87,7 +89,7 @@ async def test_a_release_command_is_never_retried_automatically(world: Weather, 
 
 
 @story(3)
-async def test_a_newer_version_waits_for_the_release_command_that_runs(world: Weather) -> None:
+async def test_a_newer_version_waits_for_the_release_command_that_runs(world: FaultySwarm) -> None:
     web = await running(world)
     await web.update(image="app:2", release_command="true")
     await asyncio.sleep(5)
@@ -101,7 +103,7 @@ async def test_a_newer_version_waits_for_the_release_command_that_runs(world: We
 
 
 @story(3)
-async def test_a_good_canary_goes_through_its_steps_and_then_the_update_begins(world: Weather) -> None:
+async def test_a_good_canary_goes_through_its_steps_and_then_the_update_begins(world: FaultySwarm) -> None:
     web = await running(world, 4, canary="10%:1m,50%:1m")
     await web.update(image="app:2")
     await asyncio.sleep(40)
@@ -123,7 +125,7 @@ async def test_a_good_canary_goes_through_its_steps_and_then_the_update_begins(w
     ],
 )
 @story(3)
-async def test_a_bad_canary_is_rolled_back_and_says_why(world: Weather, image, within, words) -> None:
+async def test_a_bad_canary_is_rolled_back_and_says_why(world: FaultySwarm, image, within, words) -> None:
     web = await running(world, canary="10%:1m,50%:1m")
     await web.update(image=image)
     await asyncio.sleep(within)
@@ -134,7 +136,7 @@ async def test_a_bad_canary_is_rolled_back_and_says_why(world: Weather, image, w
 
 @pytest.mark.parametrize(("action", "state"), [("pause", PAUSED), ("continue", COMPLETED), ("rollback", ROLLED_BACK)])
 @story(3)
-async def test_a_canary_with_too_few_requests_takes_the_configured_action(world: Weather, action, state) -> None:
+async def test_a_canary_with_too_few_requests_takes_the_configured_action(world: FaultySwarm, action, state) -> None:
     web = await running(world, canary="10%:30s", canary_too_few=action)
     web.rate = 10
     await web.update(image="app:2")
@@ -149,7 +151,7 @@ async def test_a_canary_with_too_few_requests_takes_the_configured_action(world:
 
 @pytest.mark.parametrize("end", ["promote", "abort"])
 @story(3)
-async def test_a_held_canary_keeps_both_versions_through_crashes_drains_and_lost_nodes(world: Weather, end) -> None:
+async def test_a_held_canary_keeps_both_versions_through_crashes_drains_and_lost_nodes(world: FaultySwarm, end) -> None:
     web = await running(world, canary="10%")
     with pytest.raises(FailedPrecondition, match="it has none"):
         await web.do(services.promote_update, web.id, False)
@@ -171,7 +173,7 @@ async def test_a_held_canary_keeps_both_versions_through_crashes_drains_and_lost
 
 
 @story(3)
-async def test_a_canary_that_finds_no_node_fails_at_the_deadline(world: Weather) -> None:
+async def test_a_canary_that_finds_no_node_fails_at_the_deadline(world: FaultySwarm) -> None:
     web = await running(world, canary="10%:1m", update_deadline="1m")
     await web.update(image="app:2", reserve_cpu="1000")
     await asyncio.sleep(80)
@@ -181,7 +183,7 @@ async def test_a_canary_that_finds_no_node_fails_at_the_deadline(world: Weather)
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 60))])
 @story(4)
-async def test_no_replica_ever_has_a_version_that_did_not_pass(world: Weather, seed) -> None:
+async def test_no_replica_ever_has_a_version_that_did_not_pass(world: FaultySwarm, seed) -> None:
     random = Random(seed)
     web = await running(world, canary="20%:30s", release_command="true")
     versions = ({"image": "app:bad", "release_command": "true"}, {"image": "app:2", "release_command": "false"})

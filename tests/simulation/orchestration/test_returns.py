@@ -7,14 +7,14 @@ import pytest
 from flota.manager.availability import is_flapping
 from flota.manager.control.tasks import shown_with_node
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, UpdateConfig, UpdateStatus
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.stories import another, away, seconds_to_replacement_task, story
-from tests.simulation.orchestration.weather import Weather
 
 _ACTIVE, _DRAIN = NodeAvailability.NODE_AVAILABILITY_ACTIVE, NodeAvailability.NODE_AVAILABILITY_DRAIN
 
 
 @story(3)
-async def test_an_original_task_is_not_stopped_for_a_replacement_on_an_unconfirmed_node(world: Weather) -> None:
+async def test_an_original_task_is_not_stopped_for_a_replacement_on_an_unconfirmed_node(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("single"))
     [original] = world.programs(service_id)
     original.machine.cut()
@@ -29,7 +29,9 @@ async def test_an_original_task_is_not_stopped_for_a_replacement_on_an_unconfirm
 
 
 @story(2)
-async def test_a_replacement_task_that_was_lost_too_does_not_displace_the_task_with_the_data(world: Weather) -> None:
+async def test_a_replacement_task_that_was_lost_too_does_not_displace_the_task_with_the_data(
+    world: FaultySwarm,
+) -> None:
     service_id = await world.deploy(world.spec("db", volume=True))
     [original] = world.programs(service_id)
     original.machine.cut()
@@ -44,7 +46,7 @@ async def test_a_replacement_task_that_was_lost_too_does_not_displace_the_task_w
 
 
 @story(2)
-async def test_the_task_with_the_data_is_not_stopped_because_its_worker_reports_late(world: Weather) -> None:
+async def test_the_task_with_the_data_is_not_stopped_because_its_worker_reports_late(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("db", volume=True))
     [original] = world.programs(service_id)
     original.machine.report_delay = 8.0
@@ -54,7 +56,7 @@ async def test_the_task_with_the_data_is_not_stopped_because_its_worker_reports_
 
 
 @story(2)
-async def test_a_task_that_a_drain_cannot_move_outlasts_the_outage_of_its_node(world: Weather) -> None:
+async def test_a_task_that_a_drain_cannot_move_outlasts_the_outage_of_its_node(world: FaultySwarm) -> None:
     spec = world.spec("web", 2)
     spec.update.order, spec.task.placement.max_replicas = UpdateConfig.ORDER_START_FIRST, 1
     service_id = await world.deploy(spec)
@@ -73,7 +75,7 @@ async def test_a_task_that_a_drain_cannot_move_outlasts_the_outage_of_its_node(w
 
 
 @story(2)
-async def test_a_lost_task_is_replaced_while_its_start_first_update_is_unschedulable(world: Weather) -> None:
+async def test_a_lost_task_is_replaced_while_its_start_first_update_is_unschedulable(world: FaultySwarm) -> None:
     spec = world.spec("web", 2)
     spec.update.order = UpdateConfig.ORDER_START_FIRST
     service_id = await world.deploy(spec)
@@ -86,7 +88,7 @@ async def test_a_lost_task_is_replaced_while_its_start_first_update_is_unschedul
 
 
 @story(2)
-async def test_a_drain_stops_no_task_because_the_only_other_node_is_unreachable(world: Weather) -> None:
+async def test_a_drain_stops_no_task_because_the_only_other_node_is_unreachable(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
     other = another(world, program.machine)
@@ -101,7 +103,7 @@ async def test_a_drain_stops_no_task_because_the_only_other_node_is_unreachable(
 
 
 @story(2)
-async def test_a_late_stop_request_gets_its_grace_period_before_the_replacement_starts(world: Weather) -> None:
+async def test_a_late_stop_request_gets_its_grace_period_before_the_replacement_starts(world: FaultySwarm) -> None:
     spec = world.spec("db")
     spec.lost_after.never = True
     service_id = await world.deploy(spec)
@@ -117,7 +119,7 @@ async def test_a_late_stop_request_gets_its_grace_period_before_the_replacement_
 
 @pytest.mark.parametrize("in_order", [False, True])
 @story(2)
-async def test_only_a_drain_that_begins_during_an_outage_declares_the_node_dead(world: Weather, in_order) -> None:
+async def test_only_a_drain_that_begins_during_an_outage_declares_the_node_dead(world: FaultySwarm, in_order) -> None:
     spec = world.spec("db")
     spec.lost_after.never = True
     service_id = await world.deploy(spec)
@@ -135,7 +137,7 @@ async def test_only_a_drain_that_begins_during_an_outage_declares_the_node_dead(
     assert await seconds_to_replacement_task(world, service_id) < 2
 
 
-async def flap(world: Weather, times: int = 2):
+async def flap(world: FaultySwarm, times: int = 2):
     """Make the idle machine unreachable `times` times, and return it."""
     [idle] = [machine for machine in world.machines if not machine.kernel.programs]
     for _ in range(times):
@@ -145,7 +147,7 @@ async def flap(world: Weather, times: int = 2):
 
 @pytest.mark.parametrize("order", [UpdateConfig.ORDER_STOP_FIRST, UpdateConfig.ORDER_START_FIRST])
 @story(3)
-async def test_an_update_avoids_a_flapping_node_even_if_only_it_has_capacity(world: Weather, order) -> None:
+async def test_an_update_avoids_a_flapping_node_even_if_only_it_has_capacity(world: FaultySwarm, order) -> None:
     spec = world.spec("apart", 2)
     spec.update.order, spec.task.placement.max_replicas = order, 1
     service_id = await world.deploy(spec)
@@ -157,7 +159,7 @@ async def test_an_update_avoids_a_flapping_node_even_if_only_it_has_capacity(wor
 
 
 @story(2)
-async def test_a_drain_waits_until_the_only_other_node_stops_flapping(world: Weather) -> None:
+async def test_a_drain_waits_until_the_only_other_node_stops_flapping(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
     flapping = await flap(world)
@@ -170,7 +172,7 @@ async def test_a_drain_waits_until_the_only_other_node_stops_flapping(world: Wea
 
 
 @story(2)
-async def test_a_drain_does_not_wait_if_the_drained_node_is_flapping_too(world: Weather) -> None:
+async def test_a_drain_does_not_wait_if_the_drained_node_is_flapping_too(world: FaultySwarm) -> None:
     for machine in world.machines * 2:
         await away(6, machine)
     service_id = await world.deploy(world.spec("single"))
@@ -182,7 +184,7 @@ async def test_a_drain_does_not_wait_if_the_drained_node_is_flapping_too(world: 
 
 
 @story(4)
-async def test_when_most_nodes_are_flapping_updates_keep_the_spread_and_drains_go_on(world: Weather) -> None:
+async def test_when_most_nodes_are_flapping_updates_keep_the_spread_and_drains_go_on(world: FaultySwarm) -> None:
     steady, *others = world.machines
     for machine in others * 2:
         await away(6, machine)
@@ -197,7 +199,7 @@ async def test_when_most_nodes_are_flapping_updates_keep_the_spread_and_drains_g
 
 
 @story(2)
-async def test_a_flapping_node_takes_the_task_of_a_machine_that_shuts_down(world: Weather) -> None:
+async def test_a_flapping_node_takes_the_task_of_a_machine_that_shuts_down(world: FaultySwarm) -> None:
     spec = world.spec("single")
     spec.update.order = UpdateConfig.ORDER_START_FIRST
     service_id = await world.deploy(spec)
@@ -209,7 +211,7 @@ async def test_a_flapping_node_takes_the_task_of_a_machine_that_shuts_down(world
 
 
 @story(2)
-async def test_a_flapping_node_gets_a_task_whose_old_node_has_failed(world: Weather) -> None:
+async def test_a_flapping_node_gets_a_task_whose_old_node_has_failed(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
     await flap(world)
@@ -220,7 +222,7 @@ async def test_a_flapping_node_gets_a_task_whose_old_node_has_failed(world: Weat
 
 
 @story(1)
-async def test_a_flapping_node_stays_flapping_after_another_outage(world: Weather) -> None:
+async def test_a_flapping_node_stays_flapping_after_another_outage(world: FaultySwarm) -> None:
     machine = await flap(world, 4)
     await asyncio.sleep(610)
     await flap(world, 1)
@@ -230,7 +232,7 @@ async def test_a_flapping_node_stays_flapping_after_another_outage(world: Weathe
 @pytest.mark.parametrize("then", ["returns", "stays away", "is drained"])
 @story(2)
 async def test_an_update_waits_for_the_unreachable_node_of_a_task_that_may_not_restart(
-    world: Weather, then: str
+    world: FaultySwarm, then: str
 ) -> None:
     spec = world.spec("once")
     spec.task.restart.condition, spec.update.monitor.seconds = RestartPolicy.CONDITION_NONE, 20
@@ -255,7 +257,7 @@ async def test_an_update_waits_for_the_unreachable_node_of_a_task_that_may_not_r
 
 @story(2)
 async def test_an_original_task_that_started_late_is_stopped_when_its_node_returns(
-    world: Weather,
+    world: FaultySwarm,
 ) -> None:
     for machine in world.machines:
         machine.pull = (30.0, 30.0)
@@ -272,7 +274,9 @@ async def test_an_original_task_that_started_late_is_stopped_when_its_node_retur
 
 @pytest.mark.parametrize("then", ["stays away", "reboots", "is drained"])
 @story(3)
-async def test_the_other_slots_decide_an_update_that_loses_a_task_that_may_not_restart(world: Weather, then) -> None:
+async def test_the_other_slots_decide_an_update_that_loses_a_task_that_may_not_restart(
+    world: FaultySwarm, then
+) -> None:
     spec = world.spec("once")
     spec.replicated.replicas, spec.update.parallelism = 3, 1
     spec.task.restart.condition, spec.update.monitor.seconds = RestartPolicy.CONDITION_NONE, 20

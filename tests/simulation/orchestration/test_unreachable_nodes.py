@@ -8,12 +8,12 @@ from flota.manager.control.tasks import shown_with_node
 from flota.manager.operations.statuses import status_of
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RebalancePolicy, RestartPolicy, TaskState, UpdateStatus
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.stories import another, away, seconds_to_replacement_task, story
-from tests.simulation.orchestration.weather import Weather
 
 
 @story(3)
-async def test_traffic_avoids_an_unreachable_node_before_anything_is_replaced(world: Weather) -> None:
+async def test_traffic_avoids_an_unreachable_node_before_anything_is_replaced(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
     other, task_id = another(world, program.machine), program.task.id
@@ -38,7 +38,7 @@ async def test_traffic_avoids_an_unreachable_node_before_anything_is_replaced(wo
     [(3, None, None, 3), (1, None, None, 15), (3, 40, None, 40), (1, None, 8, 8), (1, 20, 8, 20)],
 )
 @story(3)
-async def test_a_replacement_task_starts_after_lost_after(world: Weather, replicas, own, swarms, expected) -> None:
+async def test_a_replacement_task_starts_after_lost_after(world: FaultySwarm, replicas, own, swarms, expected) -> None:
     spec = world.spec("app", replicas)
     if own:
         spec.lost_after.duration.seconds = own
@@ -53,7 +53,7 @@ async def test_a_replacement_task_starts_after_lost_after(world: Weather, replic
 
 
 @story(2)
-async def test_lost_after_never_prevents_replacement_until_the_node_is_drained(world: Weather) -> None:
+async def test_lost_after_never_prevents_replacement_until_the_node_is_drained(world: FaultySwarm) -> None:
     spec = world.spec("db")
     spec.lost_after.never = True
     service_id = await world.deploy(spec)
@@ -68,7 +68,7 @@ async def test_lost_after_never_prevents_replacement_until_the_node_is_drained(w
 
 
 @story(2)
-async def test_an_update_that_waits_for_an_unreachable_node_ends_at_its_deadline(world: Weather) -> None:
+async def test_an_update_that_waits_for_an_unreachable_node_ends_at_its_deadline(world: FaultySwarm) -> None:
     spec = world.spec("db")
     spec.lost_after.never, spec.update.deadline.seconds = True, 20
     service_id = await world.deploy(spec)
@@ -82,7 +82,7 @@ async def test_an_update_that_waits_for_an_unreachable_node_ends_at_its_deadline
 
 
 @story(2)
-async def test_a_short_deadline_waits_for_the_replacement_task_of_an_unreachable_node(world: Weather) -> None:
+async def test_a_short_deadline_waits_for_the_replacement_task_of_an_unreachable_node(world: FaultySwarm) -> None:
     spec = world.spec("db")
     spec.lost_after.duration.seconds, spec.update.deadline.seconds = 60, 20
     service_id = await world.deploy(spec)
@@ -94,7 +94,7 @@ async def test_a_short_deadline_waits_for_the_replacement_task_of_an_unreachable
 
 
 @story(3)
-async def test_unreplaced_tasks_keep_running_when_their_node_returns(world: Weather) -> None:
+async def test_unreplaced_tasks_keep_running_when_their_node_returns(world: FaultySwarm) -> None:
     machine = world.machines[0]
     full, once = world.spec("full", 3), world.spec("once", on=machine)
     full.task.placement.max_replicas = 1
@@ -110,7 +110,7 @@ async def test_unreplaced_tasks_keep_running_when_their_node_returns(world: Weat
 
 
 @story(2)
-async def test_a_job_that_succeeded_on_an_unreachable_node_is_complete(world: Weather) -> None:
+async def test_a_job_that_succeeded_on_an_unreachable_node_is_complete(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.job("job", on=world.machines[0]))
     await away(40, world.machines[0])
     assert len(world.runs(service_id)) == 1
@@ -118,7 +118,7 @@ async def test_a_job_that_succeeded_on_an_unreachable_node_is_complete(world: We
 
 
 @story(1)
-async def test_a_job_that_succeeded_on_a_node_that_was_given_up_does_not_run_again(world: Weather) -> None:
+async def test_a_job_that_succeeded_on_a_node_that_was_given_up_does_not_run_again(world: FaultySwarm) -> None:
     [machine] = world.machines
     service_id = await world.deploy(world.job("job"))
     machine.cut()
@@ -131,7 +131,7 @@ async def test_a_job_that_succeeded_on_a_node_that_was_given_up_does_not_run_aga
 
 
 @story(3)
-async def test_a_returned_task_is_kept_over_its_replacement_to_restore_the_spread(world: Weather) -> None:
+async def test_a_returned_task_is_kept_over_its_replacement_to_restore_the_spread(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("web", 3))
     before = world.programs(service_id)
     await away(20, world.machines[0])
@@ -141,7 +141,7 @@ async def test_a_returned_task_is_kept_over_its_replacement_to_restore_the_sprea
 
 @pytest.mark.parametrize("volume", [False, True])
 @story(2)
-async def test_a_returned_single_replica_is_kept_only_if_it_has_the_data(world: Weather, volume) -> None:
+async def test_a_returned_single_replica_is_kept_only_if_it_has_the_data(world: FaultySwarm, volume) -> None:
     service_id = await world.deploy(world.spec("single", volume=volume))
     await away(30, world.programs(service_id)[0].machine)
     original, replacement_task = world.runs(service_id)
@@ -149,7 +149,7 @@ async def test_a_returned_single_replica_is_kept_only_if_it_has_the_data(world: 
 
 
 @story(3)
-async def test_a_replacement_task_is_kept_if_the_original_died_with_its_machine(world: Weather) -> None:
+async def test_a_replacement_task_is_kept_if_the_original_died_with_its_machine(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("web", 3))
     await world.machines[0].lose_power()
     await asyncio.sleep(20)
@@ -161,7 +161,7 @@ async def test_a_replacement_task_is_kept_if_the_original_died_with_its_machine(
 
 
 @story(2)
-async def test_a_service_that_was_stopped_meanwhile_stops_on_the_node_that_returns(world: Weather) -> None:
+async def test_a_service_that_was_stopped_meanwhile_stops_on_the_node_that_returns(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("agent", None))
     world.machines[0].cut()
     await asyncio.sleep(10)
@@ -171,7 +171,7 @@ async def test_a_service_that_was_stopped_meanwhile_stops_on_the_node_that_retur
 
 
 @story(4)
-async def test_an_isolated_leader_stops_no_tasks_and_removes_no_endpoints(world: Weather) -> None:
+async def test_an_isolated_leader_stops_no_tasks_and_removes_no_endpoints(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("web", 8))
     before = world.programs(service_id)
     for machine in world.machines:
@@ -186,7 +186,7 @@ async def test_an_isolated_leader_stops_no_tasks_and_removes_no_endpoints(world:
 
 
 @story(4)
-async def test_replacements_are_delayed_and_throttled_when_most_nodes_fail_at_once(world: Weather) -> None:
+async def test_replacements_are_delayed_and_throttled_when_most_nodes_fail_at_once(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("web", 4))
     for machine in world.machines[1:]:
         await machine.lose_power()
@@ -197,7 +197,7 @@ async def test_replacements_are_delayed_and_throttled_when_most_nodes_fail_at_on
 
 
 @story(3)
-async def test_a_new_leader_waits_for_a_worker_that_is_slow_to_find_it(world: Weather) -> None:
+async def test_a_new_leader_waits_for_a_worker_that_is_slow_to_find_it(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("web", 3))
     world.stop_leader()
     world.machines[0].cut()
@@ -207,7 +207,7 @@ async def test_a_new_leader_waits_for_a_worker_that_is_slow_to_find_it(world: We
 
 
 @story(3)
-async def test_an_announced_daemon_restart_delays_replacement_across_a_failover(world: Weather) -> None:
+async def test_an_announced_daemon_restart_delays_replacement_across_a_failover(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("web", 3))
     machine, other, _ = world.machines
     await machine.stop(in_order=True)
@@ -221,7 +221,7 @@ async def test_an_announced_daemon_restart_delays_replacement_across_a_failover(
 
 
 @story(2)
-async def test_a_flapping_node_temporarily_gets_no_new_tasks(world: Weather) -> None:
+async def test_a_flapping_node_temporarily_gets_no_new_tasks(world: FaultySwarm) -> None:
     spec = world.spec("web", 2)
     spec.rebalance = RebalancePolicy.REBALANCE_POLICY_ON_JOIN
     service_id = await world.deploy(spec)

@@ -28,7 +28,7 @@ class Storm:
     async def rage(self, end: float) -> None:
         loop = asyncio.get_running_loop()
         kinds: list[tuple[Callable[[], Any], int]] = [
-            (self._partition, 4), (self._heal, 4), (self._kill, 4), (self._restart, 6), (self._weather, 2),
+            (self._partition, 4), (self._heal, 4), (self._kill, 4), (self._restart, 6), (self._change_network, 2),
             (self._threads, 2), (self._transfer, 2), (self._join, 2), (self._remove, 1), (self._replace, 1),
             (self._stop, 2), (self._flood, 2),
         ]  # fmt: skip
@@ -108,7 +108,7 @@ class Storm:
         if down:
             await self._world.start(self._world.random.choice(down))
 
-    async def _weather(self) -> None:
+    async def _change_network(self) -> None:
         self._world.loss = self._world.random.choice((0.0, 0.05, 0.3))
         self._world.delay = self._world.random.choice(((0.001, 0.005), (0.001, 0.1), (0.0, 0.5)))
         self._world.trace(f"loss {self._world.loss}, delay {self._world.delay}")

@@ -209,7 +209,7 @@ class World:
         if self._calm:
             return
         kinds: list[tuple[Callable[[], None], int]] = [
-            (self._partition, 4), (self._heal, 4), (self._crash, 4), (self._restart, 6), (self._weather, 3),
+            (self._partition, 4), (self._heal, 4), (self._crash, 4), (self._restart, 6), (self._change_network, 3),
             (self._stall, 2), (self._clocks, 1), (self._disks, 1), (self._transfer, 2), (self._membership, 4),
             (self._rivals, 2), (self._jump, 1), (self._flood, 1), (self._leasing, 1 if self.leases else 0),
             (self._leaders_disk, 3 if self._hard_on_leaders else 0), (self._deaf, 3 if self._hard_on_leaders else 0),
@@ -285,7 +285,7 @@ class World:
         if down:
             self.random.choice(down).start()
 
-    def _weather(self) -> None:
+    def _change_network(self) -> None:
         self._loss = self.random.choice((0.0, 0.0, 0.05, 0.3))
         self._duplication = self.random.choice((0.0, 0.1, 0.3))
         self._delay = self.random.choice(((0.001, 0.01), (0.001, 0.2), (0.02, 0.1), (0.0, 0.8)))

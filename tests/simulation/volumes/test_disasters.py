@@ -111,10 +111,10 @@ async def storm(seed, disasters=5):
         for name, settings in SERVICES.items():
             await world.deploy_database(name, **settings)
         await world.until(lambda: all(map(world.runs_now, SERVICES)))
-        weather = Disasters(world)
-        world.spawn(weather.change_leaders())
+        faults = Disasters(world)
+        world.spawn(faults.change_leaders())
         for _ in range(disasters):
-            await weather.strike()
+            await faults.strike()
         await asyncio.sleep(1)
 
 

@@ -102,23 +102,23 @@ async def storm(seed, kind=Storm, seconds=120):
     async with World(seed).alive(4) as world:
         await set_swarm(world, level=5)
         world.ledger.latency, world.ledger.fails = (0.001, 0.1), 0.03
-        weather = kind(world)
-        weather.services = [await deploy(world, name, mounts) for name, mounts in SERVICES.items()]
-        await world.until(lambda: is_well(world, weather.services))
-        world.spawn(weather.operate())
+        faults = kind(world)
+        faults.services = [await deploy(world, name, mounts) for name, mounts in SERVICES.items()]
+        await world.until(lambda: is_well(world, faults.services))
+        world.spawn(faults.operate())
         elapsed = asyncio.get_running_loop().time
         end = elapsed() + seconds
         while elapsed() < end:
-            weather.act()
-            await asyncio.sleep(weather.rng.expovariate(1 / 6))
-        await weather.end()
+            faults.act()
+            await asyncio.sleep(faults.rng.expovariate(1 / 6))
+        await faults.end()
         await asyncio.sleep(12)
         try:
-            await world.until(lambda: is_well(world, weather.services), 200)
+            await world.until(lambda: is_well(world, faults.services), 200)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{list(world.store.volume_homes)}") from None
         await asyncio.sleep(0.5)
-        if not weather.has_lost_a_disk:
+        if not faults.has_lost_a_disk:
             world.promises.check_nothing_is_destroyed()
         return world.promises
 

@@ -1,4 +1,4 @@
-"""The world of orchestration/weather.py with disks: machines keep real volumes in a temporary directory.
+"""The world of orchestration/faulty_swarm.py with disks: machines keep real volumes in a temporary directory.
 
 The leader's leases, copies and moves are the real ones, and so are the workers' leases, volumes and calls. Pretended
 are the network, the helper processes (transfers.py), and the watchdogs, which may kill a little late.
@@ -39,8 +39,8 @@ from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import calls as transfer_calls
 from flota.worker.volumes.transfer import system
 from tests.simulation.orchestration import machines
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.ledger import BY_LEADER
-from tests.simulation.orchestration.weather import Weather
 from tests.simulation.volumes.promises import Promises
 from tests.simulation.volumes.transfers import Sessions, Snapshots
 
@@ -245,7 +245,7 @@ async def _no_credentials(image):
     return ""
 
 
-class World(Weather):
+class World(FaultySwarm):
     machine_kind, promises_kind = Machine, Promises
 
     def __post_init__(self):

@@ -17,7 +17,7 @@ from typing import Any, TypeVar, cast
 import structlog
 from grpc import StatusCode
 
-from flota.base.stored import release
+from flota.base.format_versions import release
 from flota.manager.access.audit import Audit
 from flota.manager.access.sessions import Sessions
 from flota.manager.access.users import Users

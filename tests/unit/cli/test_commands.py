@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import pytest
 
-from flota.base.stored import release
+from flota.base.format_versions import release
 from flota.cli.groups import Command, Group
 from flota.cli.main import main, root
 from tests.needs import require

@@ -9,8 +9,8 @@ import pytest
 from flota.cli.failures import CommandFailed
 from flota.cli.stack.project import load_stack
 from flota.specs.services.worker_features import needed_feature
-from flota.stacks.left_data import left_data
 from flota.stacks.model import Stack
+from flota.stacks.orphaned_data import orphaned_data
 from flota.v1 import features
 from flota.v1.types_pb2 import Mount
 
@@ -115,7 +115,7 @@ def test_data_of_this_machine_is_not_shipped(prepare: str) -> None:
 
 def remedies(old: Stack, new: Stack, volumes: tuple[str, ...] = (), never_ran: tuple[str, ...] = ()) -> list[str]:
     live = {spec.annotations.name: spec for spec in old.services}
-    return [one.remedy for one in left_data("shop", new.services, live, volumes, never_ran)]
+    return [one.remedy for one in orphaned_data("shop", new.services, live, volumes, never_ran)]
 
 
 @pytest.mark.parametrize(("volume", "service"), [("./data:/a", "db"), ("./data:/b", "db"), ("./data:/a", "renamed")])

@@ -11,7 +11,7 @@ from contextlib import closing
 from pathlib import Path
 
 from flota.base.durable_files import sync_directory, write_durably
-from flota.base.stored import json_text, read_json
+from flota.base.format_versions import json_text, read_json
 from flota.worker.volumes import space, storage_markers
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.applier import Applier

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.simulation.orchestration.seeds import seeds
-from tests.simulation.orchestration.storms import weather
+from tests.simulation.orchestration.storms import random_faults
 from tests.simulation.virtual_time import run
 
 ALWAYS = 4
@@ -22,13 +22,13 @@ ALWAYS = 4
 
 @pytest.mark.parametrize("seed", seeds(ALWAYS))
 def test_guarantees_hold_under_random_node_faults_and_the_swarm_recovers(seed: int) -> None:
-    run(weather(seed))
+    run(random_faults(seed))
 
 
 _REPLAY = """
-from tests.simulation.orchestration.storms import weather
+from tests.simulation.orchestration.storms import random_faults
 from tests.simulation.virtual_time import run
-world = run(weather(22))
+world = run(random_faults(22))
 for one in world.promises.programs:
     print("ran", one.task.id, one.machine.id, one.started, one.ended)
 for one in world.store.tasks:

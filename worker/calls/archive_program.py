@@ -1,7 +1,7 @@
 """Copies files into and out of a container (`docker cp`, `flota cp`). A separate program in the container's root.
 
-    python -m flota.worker.calls.archive ROOT stat|read|write PATH [keep-kinds] [owner=OWNER]
-    python -m flota.worker.calls.archive ROOT export|layer
+    python -m flota.worker.calls.archive_program ROOT stat|read|write PATH [keep-kinds] [owner=OWNER]
+    python -m flota.worker.calls.archive_program ROOT export|layer
 
 It chroots into ROOT first, so that no symlink of the container can escape. It loads no library or module afterwards,
 because those would be the container's. If the container swaps a file for a device, pipe or symlink during the copy,

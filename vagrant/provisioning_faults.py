@@ -47,7 +47,7 @@ def while_leader_fails(typed: Typing, laptop: Machine, managers: list[Machine], 
         raise Wrong("the command was to outlast the leader")
 
 
-def mishaps(typed: Typing, machines: Machines) -> None:
+def story(typed: Typing, machines: Machines) -> None:
     """Run the scenario with three managers, and a worker that is added, upgraded and removed."""
     later, next_file = files_of(NEXT)
     bad_packages(machines.where / "bad")

@@ -28,7 +28,7 @@ from tests.simulation.orchestration.world import World
 JOB_SECONDS = 8.0
 
 
-class Weather(World):
+class FaultySwarm(World):
     """A world whose nodes are `machines` running the real worker logic, instead of simple agents."""
 
     machine_kind, promises_kind = Machine, Promises
@@ -43,7 +43,7 @@ class Weather(World):
         self.ledger = Ledger(self.store, Random(self.seed + 1), self.promises.check)
 
     @asynccontextmanager
-    async def alive(self, nodes: int = 3, cpus: int = 64, memory: int = 1 << 40) -> AsyncIterator["Weather"]:
+    async def alive(self, nodes: int = 3, cpus: int = 64, memory: int = 1 << 40) -> AsyncIterator["FaultySwarm"]:
         # Workers stamp their reports with the machine's clock, and the managers judge the length of a run by that.
         right_time = self.clock.now
 

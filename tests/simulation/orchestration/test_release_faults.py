@@ -6,14 +6,14 @@ from random import Random
 import pytest
 
 from flota.v1.types_pb2 import NodeAvailability
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.rollouts import COMPLETED, ROLLED_BACK, running
 from tests.simulation.orchestration.stories import away, story
-from tests.simulation.orchestration.weather import Weather
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 20))])
 @story(4)
-async def test_a_gated_update_finishes_despite_node_faults(world: Weather, seed) -> None:
+async def test_a_gated_update_finishes_despite_node_faults(world: FaultySwarm, seed) -> None:
     random = Random(seed)
     flags = {"update_failure_action": "rollback", "update_monitor": "2s", "canary_too_few": "rollback"}
     web = await running(world, 2, canary="50%:15s", release_command="true", **flags)
@@ -30,7 +30,7 @@ async def test_a_gated_update_finishes_despite_node_faults(world: Weather, seed)
 
 
 @story(2)
-async def test_a_canary_starts_on_a_flapping_node_if_no_other_takes_it(world: Weather) -> None:
+async def test_a_canary_starts_on_a_flapping_node_if_no_other_takes_it(world: FaultySwarm) -> None:
     steady, flapping = world.machines
     for _ in range(2):
         await away(6, flapping)

@@ -15,20 +15,20 @@ from flota.v1.volume_labels import DATA_FOLDER
 _DOTS = r"^(\.\.?/)+"
 
 
-class LeftData(NamedTuple):
+class OrphanedData(NamedTuple):
     """A change of a mount. Without a remedy it is allowed: the user has prepared it, or there is no data."""
 
     change: str
     remedy: str = ""
 
 
-def left_data(
+def orphaned_data(
     stack: str,
     wanted: Iterable[ServiceSpec],
     live: Mapping[str, ServiceSpec],
     volumes: Collection[str],
     never_ran: Collection[str] = (),
-) -> Iterator[LeftData]:
+) -> Iterator[OrphanedData]:
     """Compare the specs after a deploy with the `live` ones. `volumes` are the names of the volumes that nodes have."""
     after = {spec.annotations.name: spec.task.container.mounts for spec in wanted}
     gone = [
@@ -45,7 +45,7 @@ def left_data(
         for name in [owner] if owner in after else sorted(after.keys() - live.keys()):
             for new in after[name]:
                 if _replaces(new, old) and (found := _judge(stack, owner, old, new, volumes)):
-                    yield LeftData(f"service {owner}: {found.change}", "" if owner in never_ran else found.remedy)
+                    yield OrphanedData(f"service {owner}: {found.change}", "" if owner in never_ran else found.remedy)
 
 
 def how_to_fill(volume: str) -> str:
@@ -85,11 +85,11 @@ def _how_to_keep(stack: str, old: Mount) -> str:
     return f"declare {old.source.removeprefix(f'{stack}_')} under volumes: and mount it{subpath} as a named volume"
 
 
-def _judge(stack: str, service: str, old: Mount, new: Mount, volumes: Collection[str]) -> LeftData | None:
+def _judge(stack: str, service: str, old: Mount, new: Mount, volumes: Collection[str]) -> OrphanedData | None:
     if _is_shipped(stack, old):
         if not _folder(new) or new.source in volumes:
             return None
-        return LeftData(
+        return OrphanedData(
             f"{old.target} changes from the project's files to the empty volume {new.source}",
             f"{_folder(new)} has no files, so check the path; for a data folder: {_how_to_create(new.source)}",
         )
@@ -98,18 +98,18 @@ def _judge(stack: str, service: str, old: Mount, new: Mount, volumes: Collection
     drop = f"to give up its data: flota service rm {service}"
     if _folder(old) and _folder(old) == _folder(new):
         # The user has not changed this mount, so a volume that exists is no sign of consent. Its data may be older.
-        return LeftData(f"{change} the volume {new.source}, because of the file's other mounts", f"{keep}; {drop}")
+        return OrphanedData(f"{change} the volume {new.source}, because of the file's other mounts", f"{keep}; {drop}")
     if (_folder(new) or _folder(old)) and new.type == Mount.TYPE_VOLUME and new.source not in ("", old.source):
         if new.source in volumes:
-            return LeftData(f"{change} the existing volume {new.source}")
+            return OrphanedData(f"{change} the existing volume {new.source}")
         if new.volume_driver.options or "{{" in new.source:
             # The user cannot prepare such a volume by its name.
-            return LeftData(f"{change} the volume {new.source}")
-        return LeftData(f"{change} the empty volume {new.source}", f"{how_to_fill(new.source)}; {keep}")
+            return OrphanedData(f"{change} the volume {new.source}")
+        return OrphanedData(f"{change} the empty volume {new.source}", f"{how_to_fill(new.source)}; {keep}")
     if _is_shipped(stack, new) and new.image_writable and not old.read_only:
         if folder := _folder(old):
             keep = f"to keep the volume, remove the project's files from {folder}, or {_how_to_keep(stack, old)}"
-        return LeftData(f"{change} a copy of the project's files", f"{keep}; add :ro if it only reads; {drop}")
+        return OrphanedData(f"{change} a copy of the project's files", f"{keep}; add :ro if it only reads; {drop}")
     if _folder(old) and new.type == Mount.TYPE_BIND:
-        return LeftData(f"{change} {new.source} of its node", f"deploy a relative path with --ship-files; {drop}")
+        return OrphanedData(f"{change} {new.source} of its node", f"deploy a relative path with --ship-files; {drop}")
     return None

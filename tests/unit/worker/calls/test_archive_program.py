@@ -16,7 +16,7 @@ from tests.unit.worker.images.making import tar
 
 pytestmark = pytest.mark.needs("root")
 
-PROGRAM = "flota.worker.calls.archive"
+PROGRAM = "flota.worker.calls.archive_program"
 
 
 @pytest.fixture

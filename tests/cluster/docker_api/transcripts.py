@@ -1,6 +1,6 @@
 """Play a transcript of shell commands against a lab, and compare the output with Docker Swarm's recorded output.
 
-    python -m tests.cluster.docker_api.course [FILE…]     records the output again, from real dockerds on this machine
+    python -m tests.cluster.docker_api.transcripts [FILE…]     records the output again, from real local dockerds
 
 Ids, times, addresses and column widths are normalized on both sides before the comparison.
 """
