@@ -355,6 +355,8 @@ MOVED = {
     "worker.runtime.keeper_program": "worker.runtime.watchdog_program",
     "worker.runtime.keepers": "worker.runtime.watchdogs",
     "worker.runtime.shares": "worker.runtime.network_shares",
+    "worker.standalone.archive": "worker.calls.archive_program",
+    "worker.standalone.archives": "worker.calls.archives",
     "worker.standalone.neighbours": "worker.standalone.linked_containers",
     "worker.standalone.wiring": "worker.standalone.network_connections",
     "worker.tasks.endings": "worker.tasks.deferred_cleanup",
