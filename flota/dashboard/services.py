@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -347,8 +348,10 @@ async def scale(request: web.Request) -> web.StreamResponse:
         raise ClientError(f"invalid number of replicas {wanted!r}: a whole number is needed")
 
     def apply(spec: ServiceSpec) -> bool:
+        before = copy.deepcopy(spec)
         set_replicas(spec, int(wanted))
-        return True
+        # An unchanged spec would resume a paused update.
+        return spec != before
 
     await change(session_of(request), name, apply)
     return await done(request, f"{name} is scaled to {wanted}")

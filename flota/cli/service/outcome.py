@@ -119,12 +119,16 @@ async def change_each(
     """
     import grpc
 
+    from flota.specs.rollout import updates
     from flota.v1.control_pb2 import UpdateServiceRequest
 
     history = await options.history(session, *(service.id for service, _, _ in changes))
     changed, failed = [], ""
     for service, spec, shown in changes:
-        if spec is not None:
+        if spec == service.spec and updates.is_paused(service):
+            # Send nothing: the managers take an unchanged spec as the request to resume.
+            changed.append(service)
+        elif spec is not None:
             try:
                 service = (await send_update(session, service, UpdateServiceRequest(spec=spec))).service
             except grpc.aio.AioRpcError as error:

@@ -232,6 +232,16 @@ def test_an_update_that_pauses_is_a_failure(working: Daemon, flota: Flota) -> No
     assert done.err.endswith("To go back: flota service rollback web\n")
 
 
+@pytest.mark.parametrize("replicas", [2, 3])
+def test_scaling_does_not_resume_a_paused_update(swarm: Daemon, flota: Flota, replicas: int) -> None:
+    create(flota, "-d", "--name", "web", "--replicas=2", "busybox:1")
+    merge_into_web(swarm, update_status={"state": "STATE_PAUSED"})
+    done = flota("service", "scale", "-d", f"web={replicas}")
+    assert (done.status, done.out) == (0, f"web scaled to {replicas}\n")
+    assert "the update of web stays paused" in done.err
+    assert flota("service", "inspect", "--format={{.UpdateStatus.State}}", "web").out == "paused\n"
+
+
 def test_a_constraint_update_that_the_running_task_satisfies_converges_without_a_restart(
     working: Daemon, flota: Flota
 ) -> None:

@@ -7,8 +7,10 @@ import re
 import pytest
 
 from flota.client.errors import ClientError
+from flota.client.services import change
 from flota.dashboard import serving
 from flota.dashboard.cluster import Tables
+from flota.specs.rollout.updates import is_paused
 from flota.v1.control_pb2 import UpdateNodeRequest
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream, SubscribeLogsMessage
 from flota.v1.problems_pb2 import Problem
@@ -63,6 +65,15 @@ async def test_scale_restart_stop_start(site: Site) -> None:
     assert "Stopped" in await site.get("/services/web")
     await site.post("/services/web/start")
     await site.until(lambda: site.running("web") == 4)
+
+
+async def test_scaling_to_the_current_count_does_not_resume_a_failed_update(site: Site) -> None:
+    await site.create("web")
+    await change(site.cluster.session, "web", lambda spec: setattr(spec.task.container, "image", "crash"))
+    await site.until(lambda: is_paused(site.daemon.cluster.service("web")))
+    paused = site.daemon.cluster.service("web").update_status
+    assert "web is scaled to 2" in await site.post("/services/web/scale", replicas="2")
+    assert site.daemon.cluster.service("web").update_status == paused
 
 
 async def test_roll_back_to_a_revision_with_its_differences(site: Site) -> None:
