@@ -116,7 +116,7 @@ def _runs(service: Service) -> Iterable[str]:
 
 
 def of_service(parts: Callable[[Service], Iterable[str]]) -> Completer:
-    """Complete the `parts` of the service on the command line, or of all services while it names none."""
+    """Complete the `parts` of the named service, or of all services if no name has been typed yet."""
 
     async def ask(session: Session, name: str) -> Iterable[str]:
         from flota.client import lookup

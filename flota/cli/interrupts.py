@@ -9,7 +9,7 @@ import click
 
 from flota.cli.failures import CommandFailed
 
-# A time limit cancels the wait as Ctrl-C does. This tells the two apart.
+# The active timeout. Both a timeout and Ctrl-C cancel the wait, so this is needed to tell them apart.
 _limit: ContextVar[asyncio.Timeout | None] = ContextVar("limit", default=None)
 
 

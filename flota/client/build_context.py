@@ -85,7 +85,7 @@ def digest_of(directory: Path, dockerfile: Path | None) -> bytes:
 def paths_used(
     directory: Path, dockerfile: Path | None, paths: Collection[str], unfetched: Iterable[Path]
 ) -> Iterator[Path]:
-    """Yield the files that a build gets for `paths`, and the `unfetched` folders from which it could get some.
+    """Yield the context files selected by `paths`, and the `unfetched` folders that may contain more of them.
 
     Raises ClientError.
     """

@@ -164,7 +164,7 @@ def browser_session_of(request: web.Request) -> BrowserSession:
 
 
 def require(request: web.Request, is_allowed: bool, what: str) -> None:
-    """Raise HTTPForbidden unless `is_allowed`. For pages and jobs that start without a call that a manager checks."""
+    """Raise HTTPForbidden unless `is_allowed`. Use this where no manager authorizes a page or job before it starts."""
     if not is_allowed:
         raise web.HTTPForbidden(text=f"You are {browser_session_of(request).rights}, and may not {what}.")
 

@@ -130,7 +130,10 @@ class Editable:
 
 
 async def _may_update(request: web.Request, service: Service) -> bool | None:
-    """Ask the managers, which know the privileged settings, with a dry run. Returns None if `service` is outdated."""
+    """Whether a dry-run update is permitted, or None if `service` is outdated.
+
+    The managers decide, because they know which settings are privileged.
+    """
     trial = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
     trial.spec.task.container.labels["dry-run"] = service.id
     try:

@@ -47,7 +47,7 @@ _PENDING, _RUNNING, _COMPLETE = (
 )
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED, TaskState.TASK_STATE_ORPHANED)
 _DOWN = NodeState.NODE_STATE_DOWN
-# The causes for which a blocked rollout's message says more than the tasks do.
+# For these causes, the rollout's message is more informative than the tasks' errors.
 _EXPLAINED = (RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP, RolloutCause.ROLLOUT_CAUSE_UNHEALTHY)
 
 

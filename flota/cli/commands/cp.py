@@ -12,7 +12,7 @@ from flota.cli.session import Session, talks
 
 
 def _complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """TASK: if a task's name begins like this, or else local files."""
+    """Complete task names, followed by a colon. Fall back to local files if no task matches."""
     tasks = [CompletionItem(f"{name}:") for name in completion.tasks(ctx, param, incomplete)]
     return tasks or [CompletionItem(incomplete, type="file")]
 

@@ -102,7 +102,7 @@ async def _check_supported(session: Session) -> None:
 
 
 async def _requiring(session: Session) -> tuple[list[Node], list[Node]]:
-    """Return the nodes that require a reboot, as two lists: those to reboot, and those whose last one did not help."""
+    """Split the nodes that require a reboot into those to reboot and those that the last reboot did not fix."""
     from flota.specs.node_names import node_name
     from flota.specs.reboots import needs_reboot
     from flota.v1 import features

@@ -124,7 +124,7 @@ async def upgrade(
     snapshot = await swarm.survey(offers=not packages)
     target = packages[0].version if packages else version or _newest(snapshot, own_version())
     nodes = in_order(snapshot.nodes)
-    # The nodes that get a package built by this command. Without --to, it replaces any other build that they stored.
+    # The nodes that get a package built by this command. Without --to, that package replaces any other stored build.
     supplied = {
         node_id
         for node_id, release in snapshot.releases.items()

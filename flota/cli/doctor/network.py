@@ -142,7 +142,7 @@ def clocks(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
 
 
 def expected(tasks: Iterable[Task], own: Task) -> set[str]:
-    """Return the addresses that DNS should give for `own`'s service: those of its ready tasks on its first network."""
+    """Return the expected DNS answer for `own`'s service: the ready tasks' addresses on `own`'s first network."""
     network = own.networks[0].network_id
     return {
         address.partition("/")[0]

@@ -45,7 +45,7 @@ async def of_all_nodes(session: Session) -> list[Finding]:
 
 
 async def _confirmed(check: Callable[[Session], Awaitable[_Checked]], session: Session) -> list[Finding]:
-    """Run `check`, and repeat it while it finds task faults that no fault between nodes explains."""
+    """Run `check`. Retry if it finds task problems but no node-level failure that would explain them."""
     for _ in range(_ATTEMPTS - 1):
         found = await check(session)
         is_explained = any(one.verdict == "failure" for one in found.of_nodes)

@@ -122,7 +122,7 @@ async def check_network(session: Session, added: Collection[str]) -> tuple[list[
 
 
 def _untested(reports: Sequence[NetworkReport], added: Collection[str], names: Names) -> Iterator[Finding]:
-    """Fail the added nodes that sent no probes because they, or all others, timed out.
+    """Report a failure for each added node that sent no probes because the node, or all its peers, timed out.
 
     A node that sent none because of an earlier release gets only a warning, elsewhere.
     """
@@ -148,7 +148,10 @@ def _concerning(report: NetworkReport, added: Collection[str]) -> NetworkReport:
 
 
 def closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], vxlan_port: int) -> Iterator[Opening]:
-    """Yield the ports to open, also for the observed source address: only VXLAN always uses the advertised one."""
+    """Yield the ports to open, for both the advertised and the observed source address.
+
+    VXLAN is the exception: it always sends from the advertised address.
+    """
     hosts = {node_id: _host_of(node) for node_id, node in nodes.items()}
     sources = {
         (hosts[report.node_id].address, hosts[way.node_id]): node_address(way.source)

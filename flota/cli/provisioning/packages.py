@@ -1,4 +1,4 @@
-"""The package that `flota node add` installs: the user's file, else the swarm's, else that of this command."""
+"""Chooses the package for `flota node add`: the user's file, else the swarm's package, else this CLI's release."""
 
 from __future__ import annotations
 

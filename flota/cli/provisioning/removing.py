@@ -76,7 +76,7 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
 
 
 async def _known_node(session: Session, wanted: str) -> Node:
-    """Look up the node, waiting while its state is Unknown, as a healthy node's briefly is after an election."""
+    """Look up the node, and wait while its state is Unknown. Healthy nodes are briefly Unknown after an election."""
     deadline = asyncio.get_running_loop().time() + _UNKNOWN_TIMEOUT
     while True:
         node = await lookup.node(session, wanted)
@@ -86,7 +86,7 @@ async def _known_node(session: Session, wanted: str) -> Node:
 
 
 async def _check_managers(session: Session, node: Node) -> None:
-    """Fail before the drain if `swarm leave` would refuse this manager after it."""
+    """Fail early, before the drain, if `swarm leave` would refuse to remove this manager."""
     if is_manager(node):
         nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
         others = [other for other in nodes if is_manager(other) and other.id != node.id]

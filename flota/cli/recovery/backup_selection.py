@@ -33,7 +33,7 @@ def unrestored_storage(volume: LostVolume) -> str:
 
 
 def is_needed(volume: LostVolume) -> bool:
-    """Whether the recovery is incomplete without the volume. One that had neither a service nor a backup is not."""
+    """Whether the recovery needs the volume. A volume that had neither a service nor a backup is optional."""
     return bool(volume.source or volume.service_ids or volume.conflict or volume.HasField("last_backup_at"))
 
 
@@ -43,7 +43,7 @@ def named(name: str, recovery: Recovery) -> list[int]:
 
 
 def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Sequence[str]]) -> None:
-    """Apply `--volume`, and set the source or the problem of each other volume that is open. Raises BadFlag."""
+    """Apply `--volume`, then give each undecided volume a source, or record why it has none. Raises BadFlag."""
     decided = {index for name, words in asked.items() for index in _decide(name, words, recovery, catalog)}
     if recovery.drill and decided:
         _require_backup_to_test(recovery, catalog)
@@ -76,7 +76,7 @@ def untested(drill: Recovery) -> list[LostVolume]:
 
 
 def _require_backup_to_test(drill: Recovery, catalog: Catalog) -> None:
-    """Raise BadFlag if the drill would pass on the volumes of an earlier one, without restoring any."""
+    """Raise BadFlag if the drill would reuse an earlier drill's volumes and restore no backup."""
     backed_up = [one for one in drill.volumes if one.volume.name in catalog.backups.keys() | catalog.errors.keys()]
     kept = [full_name(one, drill) for one in backed_up if one.source == LostVolume.SOURCE_EXISTING]
     if kept and all(one.source in _SOURCES.values() for one in backed_up):
@@ -138,7 +138,7 @@ def _newest_id(found: list[Found]) -> str:
 
 
 def _in_use(volume: LostVolume, found: list[Found]) -> list[Found]:
-    """Return the backups up to the newest one whose data has not been given up since, by a restore or a removal."""
+    """Return the backups up to the newest current one. A restore or a volume removal makes backups obsolete."""
 
     def is_current(backup: BackupSnapshot) -> bool:
         if volume.restored_from and backup.id.startswith(volume.restored_from):
@@ -154,7 +154,7 @@ def _origin(backup: BackupSnapshot | None) -> int:
 
 
 def _identity(volume: LostVolume, backup: BackupSnapshot | None) -> int:
-    """The creation time of the last volume that is known to have been in use under this name."""
+    """Return the creation time of the newest volume known to have been in use under this name."""
     return max(volume.lineage.created_at.ToNanoseconds(), _origin(backup))
 
 
@@ -164,13 +164,13 @@ def _may_be_newer(survivor: Survivor, volume: LostVolume, backup: BackupSnapshot
         return False
     if created != _identity(volume, backup):
         return found.is_copy and created > _identity(volume, backup)
-    # A backup raises the generation after it has read the data, so the same generation is a later state.
+    # A backup increments the generation after reading the data, so a survivor with the same generation is newer.
     is_comparable = backup is not None and _origin(backup) == created
     return not (backup and is_comparable) or (found.epoch, found.generation) >= (backup.epoch, backup.generation)
 
 
 def _doubt(survivor: Survivor, volume: LostVolume, backup: BackupSnapshot | None) -> str:
-    """Return why the survivor may not be the newest data that was in use, or ""."""
+    """Return why the surviving volume or copy may not hold the latest live data, or ""."""
     found, created = survivor.volume, survivor.volume.created_at.ToNanoseconds()
     what = f"{'its copy' if found.is_copy else 'the volume'} on {node_name(survivor.node)}"
     if created != _identity(volume, backup):
@@ -199,7 +199,7 @@ def _offered(name: str, volume: LostVolume, recovery: Recovery, catalog: Catalog
 def _newer_of_unknown_node(
     volume: LostVolume, own: list[Found], recovery: Recovery, catalog: Catalog
 ) -> BackupSnapshot | None:
-    """Return a backup from a hostname unknown to the swarm's backup, if it is newer than all of the volume's node.
+    """Return a backup that is newer than all in `own` and comes from a hostname that the swarm's backup lacks.
 
     If an earlier recovery gave the node another hostname, its newest data may be stored under either one.
     """
@@ -280,7 +280,7 @@ def _is_complete(snapshot: BackupSnapshot, catalog: Catalog) -> bool:
 
 
 def _inconsistency(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> str:
-    """Return why the volume's source is not from the same point in time as those of its task's other volumes, or ""."""
+    """Return why the volume and its task's other volumes would be restored to different points in time, or ""."""
     if other := _other_set(volume, recovery, catalog):
         return f"its newest backup was taken with {other}, which is not restored from the same set"
     if not volume.holder_id:

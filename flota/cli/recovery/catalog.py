@@ -27,12 +27,12 @@ class Survivor(NamedTuple):
 
 @dataclass
 class Catalog:
-    """All evidence besides the swarm's state."""
+    """The volume backups and the joined nodes that a recovery can get data from."""
 
-    # By volume: its backups, oldest first, and why one of its repositories cannot be read.
+    # By volume name: the backups (oldest first), and any repository read error.
     backups: dict[str, list[Found]] = field(default_factory=dict)
     errors: dict[str, str] = field(default_factory=dict)
-    # By target: why nothing can be read from it.
+    # The read error of each unreadable target.
     lost_targets: dict[str, str] = field(default_factory=dict)
     # The nodes that have joined the new swarm.
     nodes: Sequence[Node] = ()

@@ -32,7 +32,7 @@ async def settle(session: Session, recovery: Recovery, catalog: Catalog, may_ask
 
 
 def displaced(recovery: Recovery, catalog: Catalog) -> Iterator[str]:
-    """Describe the volumes that will be renamed, because another node has the chosen data of their name."""
+    """Describe the volumes that will be renamed because the recovery uses another node's volume or copy instead."""
     for volume in (one for one in recovery.volumes if one.holder_id and not (one.done or one.per_node)):
         name = volume.volume.name
         for node, other in catalog.survivors(name):
@@ -48,7 +48,7 @@ def changes(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Sequence[s
 
 
 def ask(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> dict[int, LostVolume]:
-    """Let the user decide about a volume without a source. Return the changes, or nothing if it is left open."""
+    """Prompt for the source of a volume that has none. Return the changed volumes, or {} if the user skips it."""
     if volume.source or not is_needed(volume):
         return {}
     name = full_name(volume, recovery)

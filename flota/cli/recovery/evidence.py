@@ -85,7 +85,7 @@ def _mounts(service: Service, name: str) -> bool:
 def _superseded(
     volumes: list[LostVolume], services: list[Service], backup: BackupSnapshot, later: Mapping[str, BackupSnapshot]
 ) -> list[LostVolume]:
-    """Return the volumes of the services that have had no backup since `backup` of another volume."""
+    """Return the services' volumes that have no backup as recent as `backup`, which belongs to another volume."""
     ids = {one.id for one in services}
     current = {name for name, one in later.items() if one.time.ToNanoseconds() >= backup.time.ToNanoseconds()}
     return [one for one in volumes if not (one.source or ids.isdisjoint(one.service_ids) or one.volume.name in current)]

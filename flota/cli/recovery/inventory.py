@@ -163,7 +163,7 @@ def _describe(lost: LostVolume, uses: list[_Use], state: State, is_backed_up: bo
 
 
 def _trace(lost: LostVolume, state: State) -> None:
-    """Record which data was in use under the volume's name, and which had been given up."""
+    """Record the volume's lineage, last restore and last promotion, which distinguish current from obsolete data."""
     place = lost.volume.name, lost.lost_node_id
     home = next((one for one in state.homes if (one.name, one.node_id) == place), VolumeHome())
     if not lost.volume.options:

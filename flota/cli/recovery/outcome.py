@@ -27,9 +27,9 @@ _COMPLETE = TaskState.TASK_STATE_COMPLETE
 _POLL_INTERVAL = 1.0
 # Seconds for which a task may lack a node, or a critical problem may be open, before the command fails.
 _GRACE = 30.0
-# These concern the next backups. They follow from the outage itself, or from the loss of a target.
+# Problem codes that affect only future backups. The outage itself, or a lost target, causes them.
 _ABOUT_NEXT_BACKUPS = ("backup-failed", "backup-overdue")
-# A drill does not do what would solve these.
+# Code prefixes of the problems that a drill cannot resolve.
 _UNSOLVABLE_IN_DRILLS = ("backup-", "certificate-", "floating-address-", "reboot-")
 
 

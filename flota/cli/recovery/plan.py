@@ -181,7 +181,10 @@ def obstacles(plan: Plan, mapping: Mapping[str, str], own: NodeDescription) -> I
 
 
 def _outdated_files(state: State, mapping: Mapping[str, str]) -> Iterator[str]:
-    """Warn of Compose files that name a lost hostname. A deploy, which git sync may start at once, restores it."""
+    """Warn of Compose files with a constraint on a lost hostname.
+
+    The next deploy would restore that constraint, and git sync may start a deploy at once.
+    """
     renamed = {node_name(state.nodes[id]).lower(): new for id, new in mapping.items()}
     for service in state.services.values():
         if not (stack := service.spec.annotations.labels.get(STACK)):

@@ -172,7 +172,7 @@ async def _stored(session: Session, info: InfoResponse, request: Request) -> Rec
 
 
 async def _warn_of_new_backups(access: BackupRepository, before: Contents, cluster_id: str) -> None:
-    """Warn of backups written during the recovery. This swarm's are still suspended, so the old swarm wrote them."""
+    """Warn of new backups at the target. The old swarm wrote them, because this swarm's backups are suspended."""
     known = {one.id for one in before.snapshots()}
     now = await read_contents(access)
     known |= {one.id for name in before.errors for one in now.volumes.get(name, ())}

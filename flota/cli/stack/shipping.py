@@ -1,4 +1,4 @@
-"""`--ship-files`: treats a folder of this machine as a followed stack treats a commit."""
+"""`--ship-files`: ships a local folder's mounted files as images, as git sync does for a commit."""
 
 from __future__ import annotations
 
@@ -39,10 +39,13 @@ class LocalFolder:
         return Path(os.path.realpath(path))
 
     def check_complete(self, path: Path) -> None:
-        """The files are shipped as Compose would mount them."""
+        """Accept every path: local files are shipped as Compose would mount them."""
 
     def holds_data(self, folder: Path) -> bool:
-        """Ask git. Without it, data is recognized by another owner, or by the private folder that databases make."""
+        """Whether the folder holds runtime data: it has content, but git tracks at most placeholders in it.
+
+        Without git, look for files with another owner, or for the private folder mode that databases set.
+        """
         try:
             if not has_content(folder, self, is_written=True):
                 return False

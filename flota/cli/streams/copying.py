@@ -43,7 +43,7 @@ async def download(
         received = cast("IO[bytes]", _Received(call))
         for name in await asyncio.to_thread(local_archives.extract, received, target, keep_owners=keep_owners):
             session.warn(f"{name!r} is a device or pipe, and was not copied")
-        # An archive that was cut between two files looks complete. Only the call's status tells.
+        # Read to the end to get the call's status: an archive truncated between two files looks complete.
         while await _read(call):
             pass
 
@@ -82,7 +82,7 @@ def _name(source: str) -> str:
 
 
 async def _follow_links(session: Session, task: str, path: str) -> tuple[str, CopyStarted]:
-    """The path to which symbolic links lead in the task, and its description."""
+    """Resolve symbolic links in the task. Return the final path and its file information."""
     for _ in range(_MAX_LINKS):
         async with _call(session, CopyStart(task=task, path=path)) as (call, found):
             await _read(call)

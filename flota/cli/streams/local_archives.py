@@ -55,7 +55,7 @@ def pack(source: Path, name: str, *, keep_owners: bool) -> Iterator[bytes]:
     with tarfile.open(fileobj=io.BytesIO(), mode="w") as headers:
         for path in _walk(source):
             member = headers.gettarinfo(path, str(name / path.relative_to(source)))
-            # A socket has no header. One for "." would change the owner and mode of the destination directory.
+            # Skip sockets, which tar cannot store, and ".", which would change the destination's owner and mode.
             if member is None or member.name == os.curdir:
                 continue
             if not keep_owners:

@@ -1,4 +1,4 @@
-"""What all log commands do once they have resolved their argument: show the logs, or purge them."""
+"""Shows or purges logs. Shared by all log commands."""
 
 from __future__ import annotations
 

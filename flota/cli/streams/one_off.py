@@ -39,7 +39,7 @@ async def check_supported(session: Session, process: ProcessOptions) -> None:
 
 
 async def until_started(session: Session, task: Task) -> Task:
-    """Wait until the program has started, or only needs its client. Raises CommandFailed if it never will."""
+    """Wait until the program runs or is waiting for a client to attach. Raises CommandFailed if it cannot start."""
     state = TaskState.TASK_STATE_STARTING if task.one_off.attached else TaskState.TASK_STATE_RUNNING
     with _reporting_loss(task):
         task = await _until(session, task, state)
@@ -81,7 +81,7 @@ async def follow(session: Session, task: Task) -> int:
 
 @contextmanager
 def _reporting_loss(task: Task) -> Iterator[None]:
-    """Turn the error with which reconnecting gives up into ConnectionLost."""
+    """Convert a failure to reconnect into ConnectionLost."""
     unknown = f"the command's exit status is unknown; see flota task inspect {task.id}"
     try:
         yield

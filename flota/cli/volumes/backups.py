@@ -167,7 +167,7 @@ async def print_statuses(
         }
         for one in (await session.backups.ListBackupStatuses(Empty())).statuses
         if target in ("", one.target) and node_id in ("", one.only_node_id or one.node_id) and (one.volume or not quiet)
-        # Scripts that have asked for no backup of the swarm expect only volumes.
+        # With --format, omit the default swarm backup: scripts that did not configure it expect only volumes.
         if not (one.by_default and form)
     ]
     print_rows(

@@ -150,7 +150,7 @@ def _keep_on_architectures(spec: ServiceSpec, stack: Stack, built: Built, swarm:
     if allowed <= has and stack.build_of(spec) is None:
         # Only its mounts or steps use built images, so its own image determines the platforms.
         return []
-    # The image may be built for more architectures, for another service, than this service's `platform` allows.
+    # An image shared with another service may have architectures that this service's `platform` excludes.
     kept = sorted(allowed & has if placement.platforms else has)
     reasons = [_why_missing(architecture, used, built, swarm) for architecture in sorted(allowed - has)]
     if not kept:
