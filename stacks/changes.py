@@ -67,7 +67,7 @@ def deploy_changes(
 
 
 def removal_changes(there: StackState, detach: bool) -> list[StackChange]:
-    """Return the changes that remove a stack. With `detach`, they wait for tasks only as far as networks require."""
+    """Return the changes that remove a stack. With `detach`, wait for tasks only if a network's removal needs it."""
     generated = sorted(name for name, secret in there.secrets.items() if is_generated(secret))
     steps = [
         Step(kind, name, "remove", object_id=thing.id)

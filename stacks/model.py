@@ -46,7 +46,7 @@ class Stack:
     source: StackSource | None = None
     # The files to ship first, if relative bind mounts are replaced.
     shipments: list[Shipment] = field(default_factory=list)
-    # By the name of its volume: each data folder that has data on the deploying machine.
+    # The data folders that have data on the deploying machine, by volume name.
     local_data: dict[str, str] = field(default_factory=dict)
 
     @property

@@ -1,7 +1,7 @@
 """Turns one-shot services into jobs. Pure.
 
-A one-shot service is one whose completion another service of its stack awaits. The plan converts it, and not the
-translation of the file, because the result depends on the existing service and on the managers' release.
+A one-shot service is one whose completion another service of its stack awaits. It is converted during planning, not
+translation, because the result depends on the existing service and on the managers' release.
 """
 
 import copy

@@ -1,4 +1,4 @@
-"""Finds the mounts that a deploy would take away from their data, because a relative path changes its meaning. Pure."""
+"""Finds the data that a deploy would orphan because a relative mount path maps to different storage. Pure."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _DOTS = r"^(\.\.?/)+"
 
 
 class OrphanedData(NamedTuple):
-    """A change of a mount. Without a remedy it is allowed: the user has prepared it, or there is no data."""
+    """A mount change. An empty `remedy` allows the change: the user has prepared for it, or there is no data."""
 
     change: str
     remedy: str = ""
@@ -36,12 +36,12 @@ def orphaned_data(
         for name, spec in live.items()
         for old in spec.task.container.mounts
         if (old.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and old.source)
-        # Files hold no data that a renamed service could lose.
+        # Skip shipped files if the service may have been renamed: they hold no data to lose.
         or (name in after and _is_shipped(stack, old))
         if _storage(old) not in map(_storage, after.get(name, ()))
     ]
     for owner, old in gone:
-        # A service that the files no longer have may have been renamed.
+        # A service that is missing from the Compose files may have been renamed.
         for name in [owner] if owner in after else sorted(after.keys() - live.keys()):
             for new in after[name]:
                 if _replaces(new, old) and (found := _judge(stack, owner, old, new, volumes)):
@@ -97,7 +97,7 @@ def _judge(stack: str, service: str, old: Mount, new: Mount, volumes: Collection
     keep = f"to keep the former, {_how_to_keep(stack, old)}"
     drop = f"to give up its data: flota service rm {service}"
     if _folder(old) and _folder(old) == _folder(new):
-        # The user has not changed this mount, so a volume that exists is no sign of consent. Its data may be older.
+        # The user did not edit this mount, so an existing volume does not imply consent. It may hold older data.
         return OrphanedData(f"{change} the volume {new.source}, because of the file's other mounts", f"{keep}; {drop}")
     if (_folder(new) or _folder(old)) and new.type == Mount.TYPE_VOLUME and new.source not in ("", old.source):
         if new.source in volumes:

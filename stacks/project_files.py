@@ -90,7 +90,7 @@ def entries(path: Path, excluded: Collection[Path] = ()) -> Iterator[tuple[Path,
 
 
 def is_placeholder(name: str, *, is_written: bool) -> bool:
-    """Whether a file only keeps its folder in git. A README does so in a folder that a service writes to."""
+    """Whether a file exists only to keep its folder in git. A README counts if a service writes to the folder."""
     return name.lower() in _PLACEHOLDERS or (is_written and name.lower() in _NOTES)
 
 

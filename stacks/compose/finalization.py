@@ -24,7 +24,7 @@ _UNDER_DEPLOY = {
     "mem_reservation": ("resources", "reservations", "memory"),
 }
 _CONTENT = ("file", "environment", "content", "driver", GENERATE)
-# By the path of an env file: variables that override its own. Such a file need not exist.
+# Variable overrides by env file path. An env file with overrides need not exist.
 Additions = Mapping[str, Mapping[str, str]]
 
 

@@ -48,7 +48,7 @@ class Containers:
         return container
 
     def _variable(self, service: str, key: str, value: str) -> str:
-        # Compose has no templates, so its files pass the templates of their programs unescaped.
+        # Compose does not expand templates, so a file may contain an unescaped template meant for the application.
         if is_foreign_template(value):
             self._warnings.append(f"service {service}: {key} is not a template of flota, so it is passed as written")
             value = escaped(value)
@@ -62,7 +62,7 @@ class Containers:
             if mount.type == Mount.TYPE_VOLUME and mount.source in self._tree.get("volumes", {}):
                 self._set_volume(mount, here)
             elif mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only or "pre_start" in service):
-                # Compose keeps such a volume. With pre_start, it is the usual way to pass files to each task.
+                # Compose keeps anonymous volumes. Do not warn with pre_start, which often uses one to pass files.
                 self._warnings.append(
                     f"service {name}: each task gets a new anonymous volume at {mount.target}, so an update "
                     "does not keep its data (give the volume a name)"

@@ -24,7 +24,7 @@ from flota.stacks.translation.names import scoped
 from flota.stacks.translation.stack import translate
 from flota.v1.volume_labels import DATA_FOLDER
 
-# A volume in place of such a file would give the program a directory.
+# Names that look like files. If such a path is missing, a volume must not replace it, because a volume is a directory.
 _FILE_NAME = re.compile(
     r"(Caddy|Core)file|[^.].*\.(db|log)"
     r"|.*\.(cfg|cnf|conf|crt|env|htpasswd|ini|json|key|pem|php|properties|py|sh|sql|sqlite3?|toml|txt|xml|ya?ml)"
@@ -34,7 +34,7 @@ _MAX_KEY = 100
 
 @dataclass(frozen=True)
 class _Bind:
-    """A relative bind mount. `path` has no links, and `shown` starts at the project's folder."""
+    """A relative bind mount. `path` has its symlinks resolved. `shown` is relative to the project folder."""
 
     service: str
     entry: Map
@@ -96,7 +96,7 @@ def translate_with_files(
 
 
 def _unseen_writes(binds: list[_Bind], data: dict[Path, _Bind]) -> Iterator[str]:
-    """Warn of each service that reads a copy where, on one machine, it would see what another service writes."""
+    """Warn of each service whose shipped copy lacks another service's writes, which a bind mount would share."""
     shared = {(one.service, one.path) for one in binds if one.path in data}
     writers = [one for one in binds if one.writes and not one.path.is_file()]
     for bind in (one for one in binds if one.path not in data):
@@ -130,7 +130,7 @@ def _binds(tree: Map, folder: str, origin: Origin) -> Iterator[_Bind]:
 
 
 def _data_folders(binds: list[_Bind], origin: Origin) -> tuple[dict[Path, _Bind], set[Path]]:
-    """Return a mount of each data folder, and those folders that already have data where the project is."""
+    """Return one mount per data folder, and the data folders that already hold data at `origin`."""
     data: dict[Path, _Bind] = {}
     filled: set[Path] = set()
     for bind in sorted(binds, key=lambda one: (one.path, one.shown)):

@@ -70,7 +70,7 @@ def probe_address_of(node_id: str) -> str:
 
 
 def share_an_address(node_id: str, other_id: str) -> bool:
-    """Whether two ids give the same address within tunnels. IPv4 addresses are equal if the probe addresses are."""
+    """Whether two nodes' tunnel addresses collide. Comparing probe addresses also covers the IPv4 tunnel addresses."""
     return any(_in_range(one, node_id) == _in_range(one, other_id) for one in (PROBE_RANGE, TUNNEL_RANGES[6]))
 
 

@@ -33,5 +33,5 @@ def recorded_serial(home: VolumeHome, node_id: str) -> int:
 
 
 def newest_state(home: VolumeHome) -> tuple[int, int]:
-    """Epoch and serial of the newest copy. A directory that does not descend from it must not be sent."""
+    """Return the newest copy's epoch and serial. Only a directory that descends from that copy may be replicated."""
     return max(((copy.epoch, copy.serial) for copy in home.copies), default=(0, 0))

@@ -1,4 +1,4 @@
-"""Whether a volume is in use, from the answer of its node."""
+"""Determines from a node's report whether a volume is in use."""
 
 from flota.v1.types_pb2 import Volume
 
