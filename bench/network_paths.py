@@ -19,7 +19,7 @@ SERVICES = 1000
 PORT = 9000
 _TRAFFIC = (sys.executable, "-IS", traffic.__file__)
 
-# Figure → path → the value in each round.
+# Samples by metric and path, one per round.
 Rounds = dict[str, dict[str, list[float]]]
 
 
@@ -70,7 +70,7 @@ def _measure(way: Way) -> dict[str, float]:
 
 
 def ratio(values: Mapping[str, Sequence[float]], one: str, other: str) -> float:
-    """Return the median of two paths' ratios. Only values of one round are comparable: the machine's speed varies."""
+    """Return the median per-round ratio of two paths. Rounds are not comparable, because the machine's speed varies."""
     return statistics.median(x / y for x, y in zip(values[one], values[other], strict=True))
 
 
@@ -126,7 +126,7 @@ class Host:
 
 @contextmanager
 def _plugged(name: str, address: str, into: str, bridge: str, mtu: int = 1500) -> Iterator[Host]:
-    """Create a namespace whose eth0 leads to a bridge in the namespace `into`."""
+    """Create a namespace whose eth0 is attached to a bridge in the namespace `into`."""
     run("ip", "netns", "add", name)
     try:
         link = f"ip link add {name} mtu {mtu} master {bridge} up type veth peer name eth0 mtu {mtu} netns {name}"
@@ -147,7 +147,7 @@ def plain_machine(machines: Machines, number: int) -> Iterator[Host]:
 
 @contextmanager
 def plain_vxlan(machines: Machines) -> Iterator[tuple[list[Host], list[Host]]]:
-    """Yield two machines, and a task on each: the limit for an overlay, without firewall or connection tracking.
+    """Yield two machines with one task each, as a best-case overlay without firewall or connection tracking.
 
     Each task has a veth pair to a bridge with a VXLAN device. The first machine routes between underlay and tasks.
     """

@@ -29,9 +29,10 @@ from bench.workload import IMAGE, POLL_INTERVAL, until
 from flota.lab import LabError
 
 NODES, REPLICAS = 3, 10
-# Requests a second, and seconds after which one has failed.
+# Requests per second, and the request timeout in seconds.
 RATE, REQUEST_TIMEOUT = 50, 2
-# flota's goals: replicas that a bad version takes down, and Docker's duration divided by flota's for a quick start.
+# flota's goals: a bad version takes down at most MAX_LOST replicas, and the update to the quick version is at least
+# MIN_RATIO times as fast as Docker's.
 MAX_LOST, MIN_RATIO = 1, 3
 _LIMIT = 600
 # Like most servers, this one finishes its requests when it is stopped.
@@ -63,7 +64,7 @@ VERSIONS = (QUICK, Version(False, 2, 8081), SLOW, *(Version(True, delay, 8090 + 
 
 
 class Result(NamedTuple):
-    """`lost` counts the replicas that a crashing version replaced; `seconds` last until the update's final `state`."""
+    """`lost` counts the replicas that a crashing version replaced. The update reached `state` after `seconds`."""
 
     requests: int
     failed: int
@@ -164,7 +165,7 @@ def measure(side: str, versions: list[Version]) -> dict[str, Result]:
             swarm.init()
             for index in range(1, NODES):
                 swarm.join(index, True)
-            # The quick version's duration is compared, so it runs alone. The slow one mostly waits, beside the rest.
+            # Run QUICK alone, because its duration is compared. SLOW mostly waits, so it runs in the background.
             results = {QUICK: run(QUICK)} if QUICK in versions else {}
             slow = background.submit(run, SLOW) if SLOW in versions else None
             results |= {version: run(version) for version in versions if version not in (QUICK, SLOW)}

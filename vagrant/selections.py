@@ -1,4 +1,4 @@
-"""The scenario `selections`: apt's solver installs the package beside what machines usually have, and removes nothing.
+"""The scenario `selections`: checks that apt can add flota to common package sets without removing a package.
 
 Nothing is installed: each selection is a dpkg status file, made from Debian's package lists.
 """
@@ -60,7 +60,7 @@ class Solver:
         return re.findall(r"^'\S+' ([^_]+)_", plan, re.MULTILINE)
 
     def assume(self, selection: str) -> None:
-        """Make a selection, with what it recommends, the only installed packages."""
+        """Mark only the selection's packages, including recommended ones, as installed."""
         self._status.write_text("")
         names = self.added_by(*SELECTIONS[selection].split())
         entries = run("apt-cache", *self._options, "show", "--no-all-versions", *names).strip().split("\n\n")

@@ -17,7 +17,7 @@ from selections import selections
 from stock_checks import Swarm, fetch, until
 from stock_machines import StockMachine, booted, make_disks, stock_tree
 
-# A plausible hardening of the unit, after which the daemon cannot load an AppArmor profile. Labs have neither.
+# A plausible unit hardening that keeps the daemon from loading an AppArmor profile. Labs have no units or AppArmor.
 BUG = {"etc/systemd/system/flota.service.d/bug.conf": "[Service]\nCapabilityBoundingSet=~CAP_MAC_ADMIN\n"}
 WRITE_IMAGE = "import sys, pathlib, flota.lab.busybox as b; b.write_archive(pathlib.Path(sys.argv[1]))"
 
@@ -26,7 +26,7 @@ def stock(transcript: Transcript) -> None:
     """The scenario of `make stock-test`."""
 
     def checked_package() -> Path:
-        # The solver uses the processor that is idle while the machines' files are made.
+        # Run apt's solver now, because one CPU is idle while the root file system is built.
         selections(transcript)
         return package()
 
@@ -59,7 +59,7 @@ def seeded_bug(transcript: Transcript) -> None:
 
 
 def debian_12(transcript: Transcript) -> None:
-    """The checks of `stock` on Debian 12, and apt at work."""
+    """Run the checks of `stock` on Debian 12, then the package update check."""
     with swarm_of_two(transcript, "bookworm") as swarm:
         perform(swarm, [*checks.ALL, checks.package_update])
 

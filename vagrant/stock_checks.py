@@ -1,4 +1,4 @@
-"""What a lab cannot show, checked from outside on two stock machines. A check's docstring is its title."""
+"""Black-box checks on two stock machines, for behaviour that labs cannot test. A check's docstring is its title."""
 
 import re
 import shlex
@@ -169,7 +169,7 @@ def route_changes(swarm: Swarm, count: int = 3) -> None:
             # A route with a timeout needs a new process.
             swarm.flota(f"service update --detach --route-add c{number}.{HOST},timeout={10 + number}m web")
             until("the new route answers", partial(fetch, f"http://{node.address}/", host=f"c{number}.{HOST}"))
-        # A node ends its oldest replaced processes.
+        # Check only the newest connections, because a node stops its oldest replaced HAProxy processes.
         visitors = visitors[-3:]
         show = f"echo $(cat {GROUP_OF.format('$pid')}/memory.max /proc/$pid/oom_score_adj)"
         proxies = [line.split() for line in node.sh(f"for pid in $(pgrep -x haproxy); do {show}; done").splitlines()]

@@ -19,7 +19,7 @@ from machines import IN_NETWORK, SUBNET, Client, overlay, tap
 
 # The timeout in seconds for any operation on an emulated machine, also on a busy host.
 LIMIT = 600
-# A machine's number ends its address. It is also the PCI slot of its network card, so one disk suits all machines.
+# The last octet of each machine's address. It is also the network card's PCI slot, so one disk suits all machines.
 NUMBERS = {"m1": 21, "m2": 22, "m3": 23, "w1": 24}
 # What the installer adds to the packages of standard priority.
 PACKAGES = ("linux-image-amd64", "initramfs-tools", "busybox", "zstd", "apparmor", "openssh-server", "e2fsprogs")
@@ -52,7 +52,7 @@ FILES = {
     "etc/.updated": "",
     "var/.updated": "",
 }
-# These only cost time. Debian's timers are disabled too: they would take the processor or apt's lock at random.
+# Units that only cost time. Debian's timers are disabled too: they would take the CPU or apt's lock at random.
 MASKED = (
     "cron.service", "e2scrub_reap.service", "getty.target", "systemd-timesyncd.service", "systemd-binfmt.service",
     "wtmpdb-update-boot.service", "systemd-tmpfiles-clean.timer", "sys-kernel-tracing.mount",
@@ -121,7 +121,7 @@ class StockMachine:
 
     def __init__(self, name: str, where: Path) -> None:
         self.name, self.address, self._where = name, f"{SUBNET}.{NUMBERS[name]}", where
-        # `packets` records all that passes the network card.
+        # `packets` is a capture of all traffic on the network card.
         self.console, self.packets = where / f"{name}.console", where / f"{name}.pcap"
         self._connection: subprocess.Popen[bytes] | None = None
 
@@ -147,7 +147,7 @@ class StockMachine:
                 "-device", f"virtio-net-pci,netdev=lan,romfile=,addr={number:x},mac=02:00:00:00:90:{number}",
                 "-object", f"filter-dump,id=dump,netdev=lan,file={self.packets}",
             ]  # fmt: skip
-            # Linux shares a busy host's processors among sessions.
+            # Use a new session, because Linux divides a busy host's CPU time among sessions.
             with subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True) as process:
                 try:
                     yield
@@ -205,7 +205,7 @@ class StockMachine:
 
 @contextmanager
 def booted(names: Sequence[str], tree: Path, where: Path) -> Iterator[list[StockMachine]]:
-    """Run machines from the disks in `where` during the block. A failure in it gets their logs."""
+    """Run machines from the disks in `where` during the block. Adds their logs to the error of a failed check."""
     machines = [StockMachine(name, where) for name in names]
     with tempfile.TemporaryDirectory() as sockets, ExitStack() as stack:
         for machine in machines:
