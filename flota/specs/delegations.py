@@ -16,7 +16,7 @@ def described(kind: str, name: str) -> str:
 
 
 def removal_effects(user: str, removal: RemoveUserResponse) -> Iterator[str]:
-    """One line for each thing that the removal of a user has stopped, removed or left running."""
+    """Yield a line for each object that was stopped, removed or left running when the user was removed."""
     for one in removal.delegations:
         if one.kind == WEBHOOK:
             yield f"the {described(one.kind, one.name)} is removed with its owner {user}"

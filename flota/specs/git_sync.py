@@ -26,7 +26,7 @@ def state_of(status: FollowStatus) -> tuple[str, str]:
 
 
 def preparation_of(preparation: Preparation) -> tuple[str, str]:
-    """The state and the note for a commit that is fetched or built; both are empty if there is none."""
+    """Return the state and note for the commit being fetched or built; both are empty if there is no such commit."""
     state, activity = _STAGES.get(preparation.stage, ("", ""))
     return state, activity and f"commit {short(preparation.commit)} {activity.format(node=preparation.node)}"
 

@@ -20,17 +20,17 @@ _ID = re.compile(r"(?:sha256:)?([0-9a-f]{64})")
 
 
 def namespace_of(stack: str) -> str:
-    """The prefix of the names of images that are built from the stack's repository."""
+    """Return the name prefix for images built from the stack's repository."""
     return f"{_HOST}/{hashlib.sha256(stack.encode()).hexdigest()[:8]}/"
 
 
 def files_repository(stack: str) -> str:
-    """The name of the images that hold the files which the stack's services mount from its project."""
+    """Return the image name for the project files that the stack's services mount."""
     return f"{namespace_of(stack)}project/files"
 
 
 def is_foreign_name(reference: str, stacks: Collection[str]) -> bool:
-    """Whether the name is that of an image built from the repository of a stack other than `stacks`."""
+    """Whether the reference is in the image namespace of a stack outside `stacks`."""
     return reference.startswith(f"{_HOST}/") and not reference.startswith(tuple(map(namespace_of, stacks)))
 
 

@@ -1,4 +1,4 @@
-"""Computations that yield after each small step, so that a manager can run them beside its heartbeats. Pure.
+"""Computations that yield after each small step, so that they do not block a manager's heartbeats. Pure.
 
 A client runs them with `at_once`, and a manager with manager/time_slicing.py.
 """
@@ -21,7 +21,7 @@ def at_once(steps: Steps[T]) -> T:
 
 
 def select(things: Iterable[T], test: Callable[[T], object]) -> Steps[list[T]]:
-    """The things that pass the test, with one step for each thing."""
+    """Return the items that pass `test`. Yields after each item."""
     passed = []
     for thing in things:
         if test(thing):
@@ -31,7 +31,7 @@ def select(things: Iterable[T], test: Callable[[T], object]) -> Steps[list[T]]:
 
 
 def first(things: Iterable[T], test: Callable[[T], object]) -> Steps[T | None]:
-    """The first thing that passes the test, with one step for each thing before it."""
+    """Return the first item that passes `test`, or None. Yields after each item that fails."""
     for thing in things:
         if test(thing):
             return thing

@@ -7,7 +7,7 @@ from flota.v1.types_pb2 import NodeAvailability
 
 
 def availability(node: Node) -> "NodeAvailability.ValueType":
-    """The availability that decisions about tasks use. Users see and set the one in the spec."""
+    """Return the effective availability, for decisions about tasks. Users see and set only `spec.availability`."""
     if node.description.shutting_down:
         return NodeAvailability.NODE_AVAILABILITY_DRAIN
     if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE and awaits_reboot(node):
@@ -16,5 +16,5 @@ def availability(node: Node) -> "NodeAvailability.ValueType":
 
 
 def awaits_reboot(node: Node) -> bool:
-    """Whether the leader keeps tasks off the node in order to reboot it. The boot ends that."""
+    """Whether the leader keeps tasks off the node in order to reboot it. False once the node has booted."""
     return node.reboot.phase in (NodeReboot.PHASE_MOVING, NodeReboot.PHASE_REBOOTING) and not has_booted(node)

@@ -9,7 +9,7 @@ NO_LEADER_CODE = "no-leader"
 # The problem code prefix for protections that an upgraded swarm has not enabled yet.
 PROTECTION = "protection-"
 RESTORE_QUORUM = "start the managers that are down; if most are lost for good: flota swarm init --force-new-cluster"
-# How many problems with the same code and stack are listed before further ones move to the end of their severity.
+# Problems with the same code and stack beyond this count are sorted last within their severity.
 _MAX_ALIKE = 3
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from flota.v1.objects_pb2 import Cluster, Service
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 
-# The prefix of the reason for which a recovery drill leaves a service stopped.
+# The prefix of `recovery_hold.reason` for a service that a recovery drill leaves stopped.
 DRILL_HOLD = "a real recovery"
 
 
@@ -15,12 +15,12 @@ def is_restoring(cluster: Cluster) -> bool:
 
 
 def is_under_way(recovery: Recovery) -> bool:
-    """Whether a recovery has begun and not finished. Release 0.3.0 records neither."""
+    """Whether a recovery has begun and not finished. Release 0.3.0 records neither timestamp."""
     return recovery.HasField("began_at") and not recovery.HasField("finished_at")
 
 
 def awaited_by(services: Iterable[Service]) -> list[str]:
-    """What the held services wait for, except for those that a drill never starts."""
+    """Return the reasons for the services' recovery holds. Services that a drill never starts are ignored."""
     reasons = {one.recovery_hold.reason for one in services if one.HasField("recovery_hold")}
     return sorted(one for one in reasons if not one.startswith(DRILL_HOLD))
 

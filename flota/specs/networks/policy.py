@@ -27,7 +27,7 @@ def check_allow_from(spec: ServiceSpec) -> None:
 
 
 def enforced_allow_from(service: Service) -> Sequence[str]:
-    """The list that nodes enforce. Until a new version has passed its gate, the replicas keep their clients too."""
+    """Return the `allow_from` list that nodes enforce. Old entries stay valid until a new version passes its gate."""
     new, old = service.spec.allow_from, service.previous_spec.allow_from
     if not (service.gate.stage and service.HasField("previous_spec")):
         return new
@@ -70,7 +70,7 @@ def policy_warnings(spec: ServiceSpec, services: Iterable[Service], nodes: Itera
 
 
 def _bypasses(spec: ServiceSpec, nodes: Collection[Node]) -> Iterator[str]:
-    """A task that connects to a published port has the address of its node."""
+    """Warn of ports whose `allow` list covers a node. Tasks connect to published ports from their node's address."""
     for port in (one for one in spec.endpoint.ports if one.allow):
         networks = [ip_network(text, strict=False) for text in port.allow]
         reported = {text for node in nodes for text in (node.status.address, node.description.data_path_address)}

@@ -10,5 +10,5 @@ def is_shared(mode: str) -> bool:
 
 
 def consequence(mode: str) -> str:
-    """What differs from Compose."""
+    """Return the message that explains how flota's handling of `mode` differs from Compose."""
     return f"network_mode: {mode} is not supported: a task has its own network, which bypasses {mode.partition(':')[2]}"

@@ -46,7 +46,10 @@ def drain_of(node: Node, tasks: Collection[Task]) -> Drain:
 
 
 def _failed_moves(tasks: Collection[Task]) -> dict[str, tuple[Task, Task]]:
-    """By service id: the task that holds up its moves (orchestrator/first_move.py), and the slot's last failed task."""
+    """Map service ids to (the task that blocks further moves, its slot's last failed task).
+
+    See orchestrator/first_move.py.
+    """
     by_id, wanted = {task.id: task for task in tasks}, list(filter(is_wanted, tasks))
     filled = {(task.service_id, task.slot) for task in wanted}
     moving = {task.service_id for task in wanted if task.moves and not task.failed_move and _is_coming(task)}

@@ -100,7 +100,7 @@ class Survey:
     desired: int
     # Paused nodes that have no up-to-date task of a global service.
     paused: list[Node]
-    # Likewise, because they are down.
+    # Nodes that are down and have no up-to-date task of a global service.
     down: list[Node] = field(default_factory=list)
 
 
@@ -131,7 +131,7 @@ def survey(service: Service, tasks: Iterable[Task], nodes: Nodes) -> Survey:
 
 
 def survey_in_steps(service: Service, tasks: Iterable[Task], nodes: Nodes) -> Steps[Survey]:
-    """`survey`, with a step for each task and each slot."""
+    """Like `survey`, but yields after each task and each slot."""
     if is_idle(service):
         return Survey([], 0, [])
     job, places = is_job(service), dict[int | str, list[Task]]()
@@ -255,7 +255,7 @@ def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
 
 
 def _has_recovered(service: Service, slot: Slot) -> bool:
-    """Whether a task of the slot ran for a long time, and too few have failed since for a crash loop."""
+    """Whether the slot had a long-running task, and the failures since then are below the crash loop threshold."""
     failures = 0
     for task in sorted(slot.history, key=slot_order, reverse=True) if not is_job(service) else ():
         failures += has_failed(task)
@@ -306,7 +306,7 @@ def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
 
 
 def is_failed_job(service: Service, tasks: Collection[Task], nodes: Nodes) -> bool:
-    """Whether the service is a job without a schedule whose last run has failed, and has no task left to finish."""
+    """Whether the service is a job that has no schedule, failed its last run, and has no task left to finish."""
     return is_job(service) and not is_scheduled(service) and has_failed_for_good(service, tasks, nodes)
 
 

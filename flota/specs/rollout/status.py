@@ -56,7 +56,7 @@ class Evaluation:
 
     @property
     def next_check(self) -> float | None:
-        """The time at which the rollout changes even if no object does."""
+        """When to evaluate again even if no object changes: the end of the monitor time, or None if not monitoring."""
         return seconds_of(self.rollout.stable_at) if is_monitoring(self.rollout) else None
 
 
@@ -97,7 +97,7 @@ def evaluate_in_steps(
     update_counts: bool | None = None,
     awaits_volume: Callable[[Task], bool] = says_it_awaits_a_volume,
 ) -> Steps[Evaluation]:
-    """`evaluate` for a manager's event loop. `tasks` must not change between the steps."""
+    """Like `evaluate`, but yields so as not to block a manager. `tasks` must not change between the steps."""
     rollout = Rollout(id=service.id, spec_version=service.spec_version, attempt=attempt_of(service))
     if is_scheduled(service) and not is_idle(service):
         # Changing a scheduled job does not start a run.
@@ -266,7 +266,7 @@ def _note_wait(rollout: Rollout, service: Service, tasks: Collection[Task], foun
 
 
 def _worst(slots: list[Slot], causes: "Sequence[RolloutCause.ValueType]") -> Steps[Slot | None]:
-    """Of the slots with the first of `causes` that any has, the one with the newest failure."""
+    """Return the slot whose cause comes first in `causes`. On a tie, prefer the slot with the newest failure."""
     present = {slot.cause for slot in slots}
     cause = next((cause for cause in causes if cause in present), None)
     blocked = yield from select(slots if cause else (), lambda slot: slot.cause == cause)

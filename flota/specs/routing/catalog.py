@@ -100,7 +100,7 @@ class Catalog:
 
     def __init__(self) -> None:
         self.trusted_proxies: tuple[str, ...] = ()
-        # The set of stacks of each user who is limited to stacks.
+        # One set of stack names for each user whose rights are limited to certain stacks.
         self._teams: set[frozenset[str]] = set()
         self._labels: dict[str, _Definitions] = {}
         self._files: dict[str, _Definitions] = {}
@@ -254,7 +254,7 @@ class Catalog:
         return [(one.source, route) for one in there for route in one.routes[host]]
 
     def has_pages(self, user: Source, service_id: str, reference: str, scope: Scope) -> bool:
-        """Whether `reference`, the service of an `errors` middleware, means `service_id` and may serve its pages."""
+        """Whether an `errors` middleware's service `reference` resolves to `service_id`, and `scope` allows its use."""
         one, (name, _, provider) = self._reachable[service_id], reference.partition("@")
         if not scope.reaches("pages", reference, one.source):
             return False

@@ -14,7 +14,8 @@ FIELDS: Mapping[str, Mapping[str, object]] = {
 
 # Additional functions that workers provide in secrets, in configs, and in variables that use a secret.
 SECRET_FUNCTIONS = ("secret", "config", "env", "urlencode")
-# Any call with a quoted argument counts, because a mistyped reference to a secret must never become the password.
+# Matches text that looks like a flota template, including any call with a quoted argument. A mistyped secret reference
+# must never be used as a literal password.
 _OWN_WORDS = re.compile(rf"\.({'|'.join(FIELDS)})\b|secret|\{{\{{-?\s*\w+\s+[\"'`]", re.IGNORECASE)
 
 
@@ -39,7 +40,7 @@ def check_template(path: str | Path, field: str, text: str, *, reads_secrets: bo
 
 
 def is_foreign_template(text: str) -> bool:
-    """Whether the text is an invalid template that does not look like a mistyped one of flota."""
+    """Whether the text is an invalid template that does not look like a mistyped flota template."""
     try:
         check_template("", "", text, reads_secrets=True)
     except SpecError:

@@ -96,7 +96,7 @@ class Convergence:
         return at_once(self.progress_in_steps(now, lines=lines))
 
     def progress_in_steps(self, now: float = 0.0, *, lines: bool = True) -> Steps[Progress]:
-        """`progress` for a manager's event loop."""
+        """Like `progress`, but yields so as not to block a manager's event loop."""
         yield from self._read(now)
         service, rollout, found = self.service, self.rollout, self._own.survey
         is_replicated_job = service.spec.HasField("replicated_job") or is_scheduled(service)

@@ -14,7 +14,7 @@ def replicas_of(service: Service) -> int:
 
 
 def tasks_to_run(service: Service, status: ServiceStatus) -> int:
-    """The number of tasks that should run now. A replica that has completed, and is not restarted, is not missing."""
+    """Return the number of tasks that should run now. Except in a job, replicas that completed for good are omitted."""
     return status.desired_tasks if is_job(service) else max(0, status.desired_tasks - status.completed_tasks)
 
 

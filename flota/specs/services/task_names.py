@@ -42,7 +42,7 @@ class Match:
 
 @dataclass(frozen=True)
 class TaskResolver:
-    """Resolves names among `tasks`. The functions are indices, which spare a manager a scan of all tasks."""
+    """Resolves names among `tasks`. The functions are index lookups, so that a manager need not scan all tasks."""
 
     tasks: Iterable[Task]
     task_by_id: Callable[[str], Task | None]
@@ -77,7 +77,7 @@ class TaskResolver:
 
     def by_preference(self, tasks: Iterable[Task]) -> list[Task]:
         """Sort one service's tasks: wanted, running, reachable, ready and current ones first, then by slot and age."""
-        # Comparing specs is slow, so one task stands for all of its version.
+        # Comparing specs is slow, so the result is cached by spec version.
         outdated: dict[int, bool] = {}
 
         def rank(task: Task) -> tuple[object, ...]:

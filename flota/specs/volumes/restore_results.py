@@ -1,4 +1,4 @@
-"""What the results of restore tests say about a backup. Pure."""
+"""Derives a backup's test state from the results of restore tests. Pure."""
 
 from collections.abc import Iterable
 
@@ -6,12 +6,12 @@ from flota.v1.backups_pb2 import BackupSnapshot, RestoreTestResult
 
 
 def clears(passed: RestoreTestResult, failure: RestoreTestResult) -> bool:
-    """Whether a test that passed is at least as strong as one that failed."""
+    """Whether the `passed` test is at least as thorough as the failed test, and so clears the failure."""
     if set(failure.commands) <= set(passed.commands):
         return True
     is_other_backup = passed.backup_id != failure.backup_id
     if failure.custom:
-        # Commands cannot be compared, and a mistyped one never passes.
+        # Different commands cannot be compared. A mistyped command never passes, so a match is not required.
         return is_other_backup and bool(passed.commands)
     # The plan defines the test, and its commands may have been changed or removed since.
     return not passed.custom and (is_other_backup or bool(passed.commands))

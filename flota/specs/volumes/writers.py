@@ -31,7 +31,7 @@ def lasting_volumes(spec_mounts: Iterable[Mount]) -> list[Mount]:
 
 
 def plain_volumes(spec: ServiceSpec, swarm: ClusterSpec | None) -> list[Mount]:
-    """The mounts of volumes that have a fixed name and no driver options, and are no caches."""
+    """Return the mounts of volumes with a fixed name and no driver options, excluding caches (ON_LOSS_EMPTY)."""
     return [
         mount
         for mount in lasting_volumes(spec.task.container.mounts)
@@ -47,7 +47,7 @@ def data_binds(spec_mounts: Iterable[Mount]) -> list[Mount]:
 
 
 def placing_binds(spec_mounts: Iterable[Mount]) -> list[Mount]:
-    """The bind mounts that may limit a task's nodes: it writes data to them, or would create their source."""
+    """Return the bind mounts that may restrict placement, because the task writes to them or creates their source."""
     return [
         mount
         for mount in spec_mounts
