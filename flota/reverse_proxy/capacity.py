@@ -4,8 +4,8 @@ import resource
 
 from flota.base.memory_budgets import PROXY
 
-# The budget per connection (TLS state, buffers, two sockets), and per replaced process, which itself needs about 8 MiB.
-# An HTTPS request that waits for its answer takes about 60 KiB. The kernel kills a proxy that accepts more than fit.
+# The memory budget per connection (TLS state, buffers, two sockets), and per replaced process. A pending HTTPS request
+# takes about 60 KiB, and a process itself about 8 MiB. The kernel kills a proxy that exceeds its memory limit.
 _PER_CONNECTION, _PER_REPLACED = 80 << 10, 30 << 20
 _MAX_REPLACED = 64
 # Descriptors for listeners, threads and admin connections.

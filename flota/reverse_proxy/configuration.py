@@ -215,7 +215,7 @@ def _weighted(servers: dict[str, str], target: Target) -> dict[str, str]:
 
 
 def _simple_backend(targets: Iterable[Target], names: Collection[str], files: Files) -> list[str]:
-    """The lines of spare backends and of all routes without options. `names` are those that have a certificate."""
+    """Return the lines for spare backends and routes without options. `names` are the hosts with a certificate."""
     secure = {one.backend: 1 for one in targets if not one.route.plain and is_covered(one.route.host, names)}
     has_certificate = f"{{ be_name,map_str({files.growing_map('secure', secure)}) -m found }}"
     return [

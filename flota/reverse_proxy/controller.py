@@ -222,7 +222,7 @@ class ReverseProxy:
             if installed() is None:
                 raise HAProxyError(MISSING)
             return
-        # A process whose program was removed keeps serving, and needs the changes of tasks.
+        # A running HAProxy keeps serving after its binary is removed, so it still needs task changes.
         if installed() is None and not self._is_open:
             raise HAProxyError(MISSING)
         self._is_open = True

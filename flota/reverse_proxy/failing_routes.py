@@ -24,10 +24,10 @@ from flota.v1.reverse_proxy import BY_SERVER_NAME, DASHBOARD
 _INTERVAL, _SUSPECT_INTERVAL = 10.0, 5.0
 # A route is reported after this many failures, in this many readings, over this many seconds.
 _MIN_FAILURES, _MIN_READINGS, _MIN_DURATION = 10, 4, 24.0
-# Seconds after the last failed reading at which a route has recovered: if requests succeed, and if there are none.
+# Seconds from the last failed reading until a route recovers: _RECOVERY if requests succeed, _EXPIRY if it is idle.
 _RECOVERY, _EXPIRY = 9.0, 90.0
-# HAProxy waits five minutes for an answer, which few clients do. New requests therefore count as failed once the
-# route's tasks have answered nothing for this many seconds.
+# HAProxy waits five minutes for a response, but most clients give up sooner. New requests therefore count as failed
+# once the route's tasks have not responded for this many seconds.
 _MAX_WAIT = 9.0
 # A short outage begins with this many failures in one reading.
 _MIN_BURST = 2
@@ -65,8 +65,8 @@ class _Streak:
     failures: Counter[str] = field(default_factory=Counter)
 
     def is_confirmed(self, target: Target) -> bool:
-        # Long polls look like requests to a hung task. If the route says how long answers may take, waiting requests
-        # only date the start of the outage, and it takes timeouts to confirm it.
+        # Long polls look like requests to a hung task. If the route has a `timeout`, waiting requests only mark the
+        # start of the outage. They do not count towards _MIN_FAILURES until they time out.
         undecided = self.failures[_WAITING] if target.route.HasField("timeout") else 0
         is_long = self.readings >= _MIN_READINGS and self.failed_at - self.began >= _MIN_DURATION
         return is_long and self.failures.total() - undecided >= _MIN_FAILURES
@@ -90,13 +90,13 @@ class _History:
 
 
 class FailureRates:
-    """Judges routes by consecutive readings of the statistics. Pure."""
+    """Detects failing routes from consecutive readings of HAProxy's statistics. Pure."""
 
     def __init__(self) -> None:
         self._process = 0
         self._counters: dict[tuple[str, str], Counter[str]] = {}
         self._errors = Counter[tuple[str, str]]()
-        # All by backend.
+        # These three are keyed by backend.
         self._waiting_since: dict[str, float] = {}
         self._streaks: dict[str, _Streak] = {}
         self._histories: dict[str, _History] = {}
@@ -152,7 +152,7 @@ class FailureRates:
                 self._histories[backend] = history
 
     def _increases(self, statistics: str) -> tuple[dict[str, Counter[str]], dict[str, Counter[str]]]:
-        """By backend: how much its own counters, and those of its servers, have risen since the last reading."""
+        """Return the counter increases since the last reading, by backend: the backend's own, and its servers' sum."""
         before, self._counters = self._counters, {(proxy, server): row for proxy, server, row in _rows(statistics)}
         own, of_servers = defaultdict[str, Counter[str]](Counter), defaultdict[str, Counter[str]](Counter)
         for (backend, server), row in self._counters.items():
@@ -160,7 +160,7 @@ class FailureRates:
         return own, of_servers
 
     def _new_errors(self, table: str) -> dict[str, Counter[str]]:
-        """By backend and cause: the errors that tasks have answered with since the last reading."""
+        """Count the tasks' error responses since the last reading, by backend and cause."""
         before, self._errors = self._errors, task_errors.parse(table)
         found = defaultdict[str, Counter[str]](Counter)
         for (backend, status), count in (self._errors - before).items():
@@ -184,7 +184,7 @@ def _mostly_fail(requests: int, failures: Counter[str]) -> bool:
 
 
 def _failures(sent: Counter[str], received: Counter[str], errors: Counter[str]) -> Counter[str]:
-    """Divide the 5xx statuses that clients got among their causes. Of the tasks' own, only `errors` count."""
+    """Count the 5xx responses to clients by cause. A 5xx response from a task counts only if it is in `errors`."""
     harmless = max(0, received["hrsp_5xx"] - errors.total())
     left, found = max(0, sent["hrsp_5xx"] - harmless), Counter[str]()
     counts = {**errors, _NO_CONNECTION: sent["econ"], _NO_VALID_ANSWER: sent["eresp"]}
@@ -195,7 +195,7 @@ def _failures(sent: Counter[str], received: Counter[str], errors: Counter[str]) 
 
 
 def _should_answer(target: Target) -> bool:
-    """The managers know why a route has no tasks, and whether that is intended."""
+    """Whether to monitor the route. A route without tasks is left to the managers, which know if that is intended."""
     is_http = target.route.protocol not in BY_SERVER_NAME and target.service_id != DASHBOARD
     return is_http and bool(target.tasks) and not target.route.maintenance
 
@@ -221,8 +221,8 @@ async def watch_routes(admin: Path, process_id: Callable[[], int], targets: Call
                     frontends = [row for _, _, row in _rows(await ask(admin, "show stat -1 1 -1"))]
                     before, errors = errors, (pid, sum(row["hrsp_5xx"] for row in frontends))
                     answered, answers = answers, sum(row[one] for row in frontends for one in _STATUSES)
-                    # Successes are read too, or they would pile up and outweigh the first failures. One connection may
-                    # be that of self_check.py.
+                    # Read the routes even if all requests succeed, or the accumulated successes would outweigh the
+                    # first failures. One open connection may belong to self_check.py.
                     is_idle = answers - answered <= _SELF_CHECKS and sum(row["scur"] for row in frontends) <= 1
                     if errors == before and is_idle:
                         continue

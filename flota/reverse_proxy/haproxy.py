@@ -43,7 +43,7 @@ _LIMIT = 20.0
 _CHECK_SECONDS = 0.01
 # Seconds between checks whether HAProxy has been updated.
 _UPDATE_INTERVAL = 10.0
-# Seconds until an update is tried again whose start has timed out. Changes of routes wait during each attempt.
+# Seconds before retrying an updated HAProxy binary that timed out at startup. Each attempt blocks route changes.
 _HUNG_UPDATE_PAUSE = 300.0
 _UPDATE = "the update of HAProxy"
 # At the proxy's memory limit, the kernel kills replaced processes before the current one.
@@ -97,7 +97,7 @@ class Proxy:
         self._replaced: list[ReplacedProcess] = []
         self._remembered, self._program = "", ""
         self._next_update_check = 0.0
-        # The version of the program whose start has timed out, and the time of its next attempt.
+        # The version of the binary that timed out at startup, and the time of the next attempt.
         self._hung_program, self._hung_until = "", 0.0
         self._checker: subprocess.Popen[bytes] | AdoptedProcess | None = None
 

@@ -92,7 +92,7 @@ class State:
     # Maps each authentication service to the addresses of its ready tasks.
     asked: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     trusted_proxies: tuple[str, ...] = ()
-    # The wall time by which each host's certificate is chosen; None = all are loaded, to check them.
+    # The wall time used to choose each host's certificate. None loads all certificates, to validate them.
     time: float | None = None
     # The names of backends that have no route yet.
     spares: tuple[str, ...] = ()
@@ -112,7 +112,7 @@ class Model:
         self._service_of: dict[tuple[str, str], str] = {}
         # The purpose and content of each secret, by id.
         self._secrets: dict[str, tuple[str, bytes]] = {}
-        # User lists and pages by (purpose, name), and that key by the id of each secret or config.
+        # `_named` holds user lists and pages by (purpose, name). `_names` maps secret and config ids to those keys.
         self._named: dict[tuple[str, str], bytes] = {}
         self._names: dict[str, tuple[str, str]] = {}
 

@@ -32,7 +32,7 @@ async def check_proxy(inside: MakeSocket, admin: Path, process_id: Callable[[], 
             pid = process_id()
             failure, full = await asyncio.gather(_failure(inside), shortage(admin)) if pid else ("", "")
             if full:
-                # The process does not hang, and killing it would disconnect all visitors.
+                # The process is at its connection limit, not hung. Killing it would disconnect all clients.
                 failure = ""
                 conditions.report(Code.COMPONENT_FAILING, "accepting visitors", full, after=INTERVAL, ttl=3 * INTERVAL)
             conditions.retain(Code.PROXY_DOWN, [str(pid)] if failure else [])

@@ -58,8 +58,8 @@ class Spares:
     def save(self) -> None:
         """Write the file. Call it before HAProxy learns of the names."""
         text = json.dumps({"series": self._series, "given": self._given, "names": self._names})
-        # Remove the file first. Without it, the next worker starts a new process; an outdated one would make it reuse a
-        # name.
+        # Remove the file first. A missing file only makes the next worker start a new process, but a stale file would
+        # make the worker reuse a name.
         with suppress(OSError):
             self._file.unlink(missing_ok=True)
             self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -7,7 +7,7 @@ touch the table. Stick counters 0 and 1 belong to backend_rules.py.
 import re
 from collections import Counter
 
-# 501 and 505 reject the client's method or HTTP version. 503 with Retry-After is a maintenance page.
+# Not counted: 501 and 505 (the client's method or HTTP version), and 503 with Retry-After (a maintenance page).
 _IS_ERROR = "{ status 500 502 504 506:599 } || { status 503 } !{ res.fhdr(retry-after) -m found }"
 RULES = (
     "stick-table type string len 128 size 100k store http_req_cnt",
