@@ -33,7 +33,7 @@ MAX_TEXT_LENGTH = 300
 OF_REVERSE_PROXY = "of the reverse proxy"
 # In any other BALANCER_LOSS subject, the words before the service's name.
 OF_SERVICE = " of service "
-# The FILE_SYSTEM_FULL subject for the disk that decides about node pressure. Other subjects are paths.
+# The FILE_SYSTEM_FULL subject for the disk that determines node pressure. Other subjects are paths.
 STATE_DIRECTORY = "the state directory"
 
 

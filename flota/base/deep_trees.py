@@ -4,7 +4,7 @@ from pathlib import Path
 
 from flota.base import programs
 
-# Seconds for one deletion, and the bytes that are kept of its errors. rm prints a line for each file that remains.
+# The timeout of one deletion in seconds, and the bytes of error output to keep. rm prints a line per remaining file.
 _TIMEOUT, _MAX_ERRORS = 300.0, 500
 
 

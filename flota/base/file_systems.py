@@ -9,14 +9,14 @@ from flota.base import small_files
 
 
 class FileSystem(NamedTuple):
-    # The first of flota's directories that is on it.
+    # The first of flota's directories that was found on this file system.
     directory: str
     usage: os.statvfs_result
     is_read_only: bool
 
 
 def file_systems(state: Path, *others: Path) -> list[FileSystem]:
-    """Those of `state`, of its folders and of `others`, each once. Unreadable directories are omitted. Blocks."""
+    """Return the distinct file systems of `state`, its folders and `others`. Skips unreadable directories. Blocks."""
     directories = [str(state)]
     with suppress(OSError), os.scandir(state) as entries:
         directories += sorted(entry.path for entry in entries if entry.is_dir())

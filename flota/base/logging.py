@@ -116,7 +116,7 @@ class RateLimit:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._lock = Lock()
-        # By line: when its window began, how many more may be written in it, and how many were dropped.
+        # Hash of a log line → the start of its window, the repeats still allowed, and the repeats dropped.
         self._windows: dict[int, tuple[float, int, int]] = {}
 
     def __call__(self, logger: object, method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:

@@ -69,7 +69,7 @@ def directory(cgroup_parent: str) -> Path:
 def proxy_cpu_group(helpers: Path) -> Path | None:
     """The group that keeps the reverse proxy from competing with the daemon's threads for CPU time, on cgroup v1.
 
-    `helpers` is the result of `directory`. On v2 that group does so itself, and the result is None.
+    `helpers` is the result of `directory`. Returns None on cgroup v2, where `helpers` already isolates CPU time.
     """
     memory, cpu = _CGROUPS / "memory", _CGROUPS / "cpu"
     return cpu / helpers.relative_to(memory) if helpers.is_relative_to(memory) and cpu.exists() else None
@@ -93,7 +93,7 @@ def within(budget: Budget | None, command: Sequence[str], env: Mapping[str, str]
 
 
 def set_oom_score(pid: int, score: int) -> None:
-    """Set the `oom_score_adj` of a process, unless it has ended. It is always above this process's own."""
+    """Set a process's `oom_score_adj`, unless it has exited. The score is kept above the calling process's score."""
     with suppress(OSError):
         small_files.write(f"/proc/{pid}/oom_score_adj", _above_own(score).encode())
 

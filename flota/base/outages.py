@@ -1,6 +1,6 @@
 """Adds up the short outages of a service or route over a sliding window, so that many of them raise an alarm. Pure.
 
-The leader stores a service's outages for its successor. Their record has no code, so earlier releases discard it.
+The leader stores a service's outages for the next leader as a Problem without a code, which earlier releases discard.
 """
 
 import itertools
@@ -42,7 +42,7 @@ class Outages:
         if is_down:
             self.began = now if self.began is None else min(self.began, now)
         elif self.began is not None:
-            # A long outage has had its own alarm, which ends with it.
+            # A long outage raises its own alarm, which ends when the outage does.
             self.ended = [*self.ended, (self.began, now)] if 0 <= now - self.began < BUDGET else []
             self.began = None
         self.ended = [(start, end) for start, end in self.ended[-_MAX_OUTAGES:] if end <= now < end + WINDOW]

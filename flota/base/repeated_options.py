@@ -1,10 +1,10 @@
-"""The warning of `flota` and `flota lab` about an option whose earlier value is dropped."""
+"""Warns when a repeated option of `flota` or `flota lab` overrides its earlier value."""
 
 import click
 
 
 def warn_of_repeats(command: click.Command, ctx: click.Context, args: list[str]) -> None:
-    """Warn of each option that has one value and was given several. As in Docker, the last one applies."""
+    """Warn about each single-value option that was repeated. As in Docker, the last value applies."""
     if ctx.resilient_parsing:
         return
     given = command.make_parser(ctx).parse_args(list(args))[2]

@@ -1,7 +1,7 @@
 """Reads a ReadCommitRequest from standard input and writes a ReadCommitResponse to standard output.
 
-With `--lines`, each message is a line of base64, and a response with `needs_build` is answered by a request with only
-the socket. A manager of release 0.3.0 that still runs during an upgrade sends one plain message to each process.
+With `--lines`, each message is a line of base64. After a response with `needs_build`, the manager sends a request that
+has only `socket`. During an upgrade, a manager of release 0.3.0 still sends one plain message to each process.
 """
 
 import asyncio

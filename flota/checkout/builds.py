@@ -34,7 +34,7 @@ from flota.stacks.translation.names import IMAGE
 from flota.v1.following_pb2 import ReadCommitRequest
 from flota.v1.platforms import architecture_in, normal_architecture
 
-# The variable, and the build argument, with the id of the commit.
+# The name of the variable and build argument that hold the commit id.
 COMMIT = "FLOTA_COMMIT"
 
 
@@ -45,7 +45,7 @@ async def build_all(
     output: BuildOutput,
     connect: Callable[[set[str]], Session],
 ) -> dict[str, str]:
-    """Build the images of services and shipped files, set them in the services, and return them by their inputs.
+    """Build the images of services and shipped files, and set them in the specs. Return the images, keyed by inputs.
 
     `connect` gets the base images, and is called only if a build is needed. Raises any error of `run_builds`.
     """
@@ -109,8 +109,8 @@ async def _build(
             text=text_of(one),
             on_output=own.add,
             check_paths=check,
-            # A commit can put an old file of the working tree in another's place, as with a new source in a COPY.
-            # With its old time, `make` would keep its earlier output, and a web server its ETag.
+            # A commit can replace a file with an older one from the working tree, as when a COPY gets a new source.
+            # With the old modification time, `make` would keep its earlier output, and a web server its ETag.
             file_time=int(wall_time()),
         )
         check_architecture(image, options)

@@ -73,7 +73,7 @@ class Checkout:
         self.size = size + sum(file.stat().st_size + _BLOCK for file in self._packs("*"))
 
     def _examine(self, listing: bytes) -> int:
-        """Take in the output of `ls-tree`, and return the space that the files need. Raises ComposeError."""
+        """Parse the output of `ls-tree`, and return the disk space that the files need. Raises ComposeError."""
         files, total, submodules, attributes = 0, 0, [], hashlib.sha256()
         for entry in listing.split(b"\0")[:-1]:
             about, _, name = entry.partition(b"\t")
@@ -95,7 +95,7 @@ class Checkout:
         return list((self.folder / "git/objects/pack").glob(pattern))
 
     def version_of(self, folder: Path) -> bytes:
-        """A value that changes with anything in a folder that `inside` has accepted; empty if it is no folder."""
+        """Return a value that changes with the content of `folder`, which must pass `inside`; empty if not a folder."""
         name = os.fsencode(os.path.relpath(folder.resolve(), self.top))
         return self._attributes + self._trees[name] + name if name in self._trees else b""
 
@@ -124,7 +124,7 @@ class Checkout:
         return found
 
     def check_complete(self, path: Path) -> None:
-        """Raise ValueError if the commit only refers to the content of `path`. Also raises OSError."""
+        """Raise ValueError if `path` is a submodule or a Git LFS pointer. Also raises OSError."""
         if path in self.submodules:
             raise ValueError(f"{path} is a submodule, and those are not fetched")
         try:
@@ -135,7 +135,7 @@ class Checkout:
             raise ValueError(f"{path} is in Git LFS, whose files are not fetched")
 
     def holds_data(self, folder: Path) -> bool:
-        """False: all files of a commit are the project's."""
+        """Always False: a commit has only project files, never a service's data."""
         return False
 
     async def _git(self, *arguments: str) -> bytes:

@@ -1,4 +1,4 @@
-"""Tasks as Docker's client needs them to follow a service's progress. Pure.
+"""Adapts tasks so that Docker's client can follow a service's progress. Pure.
 
 The client lists a service's tasks with the filter `_up-to-date`, keeps one for each slot or node, and counts the
 running or completed ones (docker/cli, cli/command/service/progress).
@@ -31,7 +31,7 @@ def is_up_to_date(task: Task, service: Service | None, node: Node | None = None)
 
 
 def with_readiness(tasks: Collection[Task], services: Mapping[str, Service], nodes: Mapping[str, Node]) -> list[Task]:
-    """The tasks, with the state `starting` for running ones that the client must not count yet.
+    """Return the tasks. Running tasks that the client must not count yet get the state `starting`.
 
     These are unready tasks, and the first batch of a global service's update during its monitor time. The client does
     not know how many nodes are left, and would take that pause for the end of the update.

@@ -10,7 +10,7 @@ _DEFAULT_UMASK = "0022"
 
 
 def apply() -> None:
-    """Set them for this process. Where the host forbids a limit, use the highest that it allows. Raises OSError."""
+    """Apply the limits and umask to this process. Each limit is capped at the host's maximum. Raises OSError."""
     settings = dict(re.findall(r"^(UMask|Limit[A-Z]+)=(\S+)$", _UNIT.read_text(), re.MULTILINE))
     os.umask(int(settings.pop("UMask", _DEFAULT_UMASK), 8))
     for name, value in settings.items():

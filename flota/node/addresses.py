@@ -202,7 +202,7 @@ def _join(host: str, port: int) -> str:
 
 
 async def _resolve(field: str, text: str, host: str, interfaces: Interfaces, unspecified: bool = False) -> str:
-    """The IP address that `host`, an address or an interface's name, stands for."""
+    """Resolve `host`, an address or an interface name, to an IP address."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:

@@ -509,7 +509,7 @@ class Node:
 
 
 async def _remove_checkouts(paths: NodePaths) -> None:
-    """Remove the working trees that a crashed manager has left, when no manager process starts that would."""
+    """Remove the working trees that a crashed manager left. Used when no manager process will start to remove them."""
     if paths.checkouts.exists():
         try:
             await deep_trees.delete(paths.checkouts)

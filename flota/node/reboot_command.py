@@ -1,7 +1,7 @@
 """Chooses the command with which this node reboots when the leader tells it to.
 
 Only a daemon that runs as a systemd service has a default command. Any other daemon may run in a lab, in a test or on a
-workstation, where a reboot would hit a machine that is more than this node.
+workstation, where a reboot would take down more than this node.
 """
 
 import os
@@ -17,7 +17,7 @@ _SYSTEMD = Path("/run/systemd/system")
 
 
 def reboot_command(given: str | None, environment: Mapping[str, str] = os.environ) -> tuple[str, ...]:
-    """From --reboot-command, else FLOTA_REBOOT_COMMAND, else the default. Empty = none. Raises CannotStart."""
+    """Return --reboot-command, else FLOTA_REBOOT_COMMAND, else the default; empty for none. Raises CannotStart."""
     text = environment.get("FLOTA_REBOOT_COMMAND") if given is None else given
     if text is None:
         return _DEFAULT if _is_system_service(environment) else ()

@@ -19,7 +19,7 @@ from flota.base.restic.access import ResticError, parse_url, restic_settings
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
 from flota.v1.specs_pb2 import BackupPlan
 
-# Seconds. restic itself retries for minutes where a bucket's name is wrong.
+# Timeouts in seconds. restic itself retries for minutes if a bucket's name is wrong.
 _OPEN_TIMEOUT = 60.0
 _STALL_TIMEOUT = 900.0
 # Timeout in seconds for commands that report no progress.
@@ -201,7 +201,7 @@ class Repository:
         """After a backup: if `check`, verify a tenth of the data, or all with `full_check`. Then apply the retention.
 
         Records the outcome in `made`. Retention applies only to backups of the same swarm and service, and of
-        the same origin or one that it continues. It keeps the backups whose ids are `protected`.
+        the new backup's origin or `former_origins`. It keeps the backups whose ids are `protected`.
         """
         counts = {period: count for period in _PERIODS if (count := getattr(plan, f"keep_{period}"))}
         among = ["--host", made.snapshot.cluster_id]
@@ -305,8 +305,8 @@ class Repository:
 def choose(snapshots: Sequence[BackupSnapshot], id: str) -> BackupSnapshot:
     """Return the snapshot whose id begins with `id`, or the newest if `id` is empty. Raises ResticError.
 
-    An id is required unless the newest snapshot continues all other origins. Otherwise the newest could be the backup
-    of an empty volume that replaced a lost one.
+    An id is required if any snapshot's origin is neither the newest snapshot's origin nor in its `former_origins`. The
+    newest snapshot could then be the backup of an empty volume that replaced a lost one.
     """
     if not snapshots:
         raise ResticError("there is no backup")

@@ -84,7 +84,7 @@ async def _opened_containers(call: Call, since: Timestamp | None) -> tuple[Any, 
 
 
 async def _shown(call: Call, told: ContainerEvent) -> Event:
-    """The event as the user may see it. Docker's format has the command line of an exec in the action."""
+    """Convert an event. Docker's exec actions include the command line, which is hidden from unauthorized users."""
     action = told.action.partition(":")[0]
     if action in ("exec_create", "exec_start") and not await call.backend.may_read_commands(told.container.task):
         told.action = f"{action}: {HIDDEN}"

@@ -127,7 +127,7 @@ async def _inspected(call: Call, name: str) -> InspectImageResponse:
 
 
 def _check_platforms(call: Call, found: InspectImageResponse) -> None:
-    """Raise HttpFailure if the request is for another platform than the only one that the image is stored for."""
+    """Raise HttpFailure if the requested platform is not the image's. An image is stored for only one platform."""
     if (wanted := _other_platform(call, found.image.platform)) is not None:
         raise HttpFailure(
             404,

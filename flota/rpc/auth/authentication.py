@@ -1,7 +1,7 @@
 """Authenticates a client certificate by its *issuer*, never by what it claims.
 
-- A certificate signed by the cluster's root belongs to a node. So does one signed by an intermediate CA in its chain
-  that the root has signed, which is a new root during a rotation (manager/ca/rotation.py).
+- A certificate signed by the cluster's root belongs to a node. So does one whose chain leads to the root through an
+  intermediate CA. During a rotation, the new root is such an intermediate (manager/ca/rotation.py).
 - A node certificate's OU names a role, which counts only while the cluster stores the same role. A demoted manager is a
   worker at once, whatever certificates it keeps.
 - A certificate signed by a key derived from a join token belongs to a joining node with that token's role, whatever its

@@ -97,7 +97,7 @@ class Authenticator(Protocol):
     def __call__(self, chain_pem: bytes) -> Caller: ...
 
     def now(self, caller: Caller) -> Caller:
-        """The current identity and role of a caller that was authenticated before, or that another manager names."""
+        """Return the current identity and role of a caller that was authenticated earlier or forwarded by a manager."""
         ...
 
 
