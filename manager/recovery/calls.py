@@ -164,7 +164,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         return node
 
     async def _promote(self, index: int, volume: LostVolume, node: Node, recovery: Recovery) -> None:
-        """Turn the node's copy into the volume, in the newest state that all copies of its task have."""
+        """Promote the node's copy, using the newest sync cycle that the copies of all the task's volumes have."""
         name = volume.volume.name
         copied = (one for one in recovery.volumes if (one.source, one.holder_id) == (volume.source, node.id))
         names = sorted({name, *(one.volume.name for one in copied if are_mounted_together(one, volume))})

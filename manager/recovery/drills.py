@@ -1,4 +1,4 @@
-"""Lets a drill run all services on one machine, by dropping the placement rules that need more. Pure."""
+"""Drops the placement rules that would keep a recovery drill from running all services on one machine. Pure."""
 
 import copy
 from collections.abc import MutableSequence

@@ -59,7 +59,7 @@ def _end_task(task: Task, now: float) -> None:
 
 
 def _skip_due_runs(service: Service, now: float) -> None:
-    """Do not catch up on the times since the backup, which the lost swarm may have served."""
+    """Skip the runs that became due after the backup, because the lost swarm may have run them."""
     status = service.schedule_status
     if 0 < (due := status.queued.seconds or status.next_at.seconds) <= now:
         runs.pass_over(status, JobRun.STATE_MISSED, due, _UNKNOWN_START)

@@ -34,9 +34,7 @@ async def node_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -
 def _check_place_is_free(
     volume: LostVolume, lost: LostNode, node: Node, recovery: Recovery, tables: ReadTables
 ) -> None:
-    """Raise FailedPrecondition if the node replaces several lost nodes, and already has another's volume
-    of this name.
-    """
+    """Raise FailedPrecondition if a volume of this name from another lost node was already restored on `node`."""
     name = name_for(volume, recovery, tables)
     for other in recovery.volumes:
         is_there = other.done and other.node_id == node.id and other.lost_node_id != lost.id

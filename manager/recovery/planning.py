@@ -41,7 +41,7 @@ def update_access(tx: Transaction, op: Operation, name: str, access: BackupRepos
 
 
 def await_nodes(tx: Transaction, recovery: Recovery, hostnames: Mapping[str, str]) -> None:
-    """Store `--map` in `recovery`. Raises FailedPrecondition for a lost node that another one has replaced."""
+    """Store `--map` in `recovery`. Raises FailedPrecondition if a lost node already has a different replacement."""
     for lost in (one for one in recovery.nodes if one.id in hostnames):
         if (node := tx.nodes.get(lost.replacement_id)) is None:
             lost.awaited_hostname, lost.replacement_id = hostnames[lost.id], ""

@@ -1,6 +1,7 @@
 """Turns the state in a backup into the first state of a recovery. Pure.
 
-The change is made before a manager starts, so no loop ever runs on the lost nodes, and no task starts before its data.
+The change is made before a manager starts, so no control loop sees the lost nodes, and no task starts before its data
+is restored.
 """
 
 from collections import defaultdict

@@ -1,6 +1,6 @@
 """Asks the scheduler where the tasks of held services would run, so that their volumes are restored there.
 
-All held tasks are placed on a copy of the scheduler's view, those with the least choice first. Nothing is stored.
+All held tasks are placed on a copy of the scheduler's view, the most constrained first. Nothing is stored.
 """
 
 import asyncio
@@ -57,7 +57,7 @@ async def place(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> t
 
 class _Trial:
     def __init__(self, snapshot: NodeSnapshot, recovery: Recovery) -> None:
-        # Without the tables, the homes on lost nodes bind no task.
+        # Omit the tables, so that volume homes on lost nodes do not restrict placement.
         self._snapshot, self._nodes, self._recovery = replace(snapshot, tables=None), snapshot.nodes, recovery
         self._rng, self._count = Random(0), 0
         self._placement = Placement(self._nodes, self._rng)
@@ -77,7 +77,7 @@ class _Trial:
             task, demand = self._task(service, slot)
             names = (expand(mount.source, task, None) for mount in task.spec.container.mounts)
             if not (units := list(dict.fromkeys(filter(None, map(self.by_volume.get, names))))):
-                # A task without volumes goes wherever there is room, unless only one node can take it.
+                # Reserve capacity for a task without volumes only if exactly one node can run it.
                 if len(self._able(_Unit(demands=[demand]))) == 1:
                     self.stateless.append(_Unit(demands=[demand] * len(slots)))
                 return
@@ -101,7 +101,7 @@ class _Trial:
         return not unit.fixed_node_id, follows, len(able) > 1, not is_replaced, len(able), *size
 
     def place(self, unit: _Unit) -> str:
-        """Reserve room for the unit, if possible on its lost node's replacement. Return the node's id, or ""."""
+        """Reserve capacity for the unit, if possible on its lost node's replacement. Return the node's id, or ""."""
         able = [unit.fixed_node_id] if unit.fixed_node_id in self._nodes.nodes else self._able(unit)
         able = [id for one in unit.volumes if (id := replacement_of(one, self._recovery)) in able] or able
         if not able:

@@ -18,9 +18,9 @@ _REPORT_TIMEOUT = 30.0
 
 
 def makes_home(name: str, node_id: str, tables: ReadTables) -> bool:
-    """Whether accepting makes the node the home.
+    """Whether `--accept` makes the node the volume's home.
 
-    It does not if another node is the home, or there is no single writer.
+    False if another node is the home, or if the volume has no single writer.
     """
     if not lineages.is_stored(tables):
         return False

@@ -25,7 +25,10 @@ from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 
 
 def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
-    """The homes of the bind sources that only the task's slot writes to, or would create. Some may not be stored."""
+    """Return the homes of the bind sources that the task's slot writes exclusively or would create.
+
+    Some of these homes may not be stored yet.
+    """
     mounts = placing_binds(task.spec.container.mounts)
     if not mounts or (service := tables.services.get(task.service_id)) is None:
         return []
@@ -38,9 +41,9 @@ def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
 
 
 def _home_in_stack(path: str, task: Task, service: Service, tables: ReadTables) -> BindHome | None:
-    """Where another service of the stack wrote to the path, such as this one under an earlier name.
+    """Return the path's newest home among the stack's services, including this service under an earlier name.
 
-    An empty directory on a second node would pass for shared storage, and attract the writer in a drain.
+    An empty directory on a second node would be mistaken for shared storage, and a drain could move the writer there.
     """
     if not (stack := service.spec.annotations.labels.get(STACK)):
         return None
@@ -63,10 +66,14 @@ def paths_of(task: Task) -> set[str]:
 
 
 def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHome | None:
-    """The node of the last task that ran with the path. The stored home outlasts the task history, but lags behind."""
+    """Return the path's home: the node of the last task that ran with the path.
+
+    The stored home outlasts the task history, but may be out of date.
+    """
     name = service.spec.annotations.name
     stored = stored_home(name, path, tables)
-    # A first release command may have prepared the directory. It does not follow volumes, which take precedence.
+    # The first release command may have prepared the directory. Ignore its node if the service has volumes: the
+    # command's placement ignores volumes, and they take precedence.
     follows_release = stored is None and not lasting_volumes(service.spec.task.container.mounts)
 
     def counts(one: Task) -> bool:
@@ -92,13 +99,13 @@ def _runs(task: Task) -> bool:
 
 
 def _has_started(task: Task) -> bool:
-    """Whether the program may have written. A task with a health check does so before it is RUNNING."""
+    """Whether the task may have written data. A task with a health check can write before it is RUNNING."""
     is_started = TaskState.TASK_STATE_STARTING <= task.status.state <= TaskState.TASK_STATE_COMPLETE
     return is_started or task.HasField("running_since") or bool(task.status.container.pid)
 
 
 def left_homes(task: Task, volumes: Iterable[Binding], tables: ReadTables) -> list[BindHome]:
-    """The task's homes if it cannot run there, otherwise none. `volumes` are the bindings of its volumes."""
+    """Return the task's bind homes if the task cannot run on them, else []. `volumes` are its volume bindings."""
     homes = homes_of(task, tables)
     node_ids = {home.node_id for home in homes}
     if len(node_ids) != 1 or any(one.node_ids and node_ids.isdisjoint(one.node_ids) for one in volumes):
@@ -118,7 +125,7 @@ def _suits(task: Task, node: Node) -> bool:
 
 
 def candidates(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> list[Node]:
-    """The nodes that could take the task if they had its sources. A volume may bind it to a drained node."""
+    """Return the nodes that could run the task, ignoring bind sources. A volume may allow a drained node."""
     return [
         node
         for node in tables.nodes

@@ -1,6 +1,6 @@
 """The leader's loop that stores the homes of bind mounts, and finds their sources on other nodes.
 
-A task that cannot run on its home gets only a node in Task.bind_search (volumes/bind_homes.py).
+A task that cannot run on its home is restricted to the nodes in Task.bind_search (volumes/bind_homes.py).
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from flota.specs.volumes.writers import placing_binds
 from flota.v1 import features
 from flota.v1.objects_pb2 import BindHome, BindSearch, Cluster, Node, Service, Task
 
-# Seconds for a node's answer, and between two searches for each batch of nodes.
+# In seconds: the timeout for a node's answer, and the search interval, which is scaled by the number of node batches.
 _TIMEOUT, _INTERVAL = 5.0, 5.0
 _NODES_AT_ONCE = 32
 # Homes of removed services that are kept, so that a stack that is deployed again finds its data.
@@ -79,7 +79,7 @@ class BindTracker(KeyedController[str]):
         if self._check is None:
             return True
         if not features.supports(node, features.MOVE_BACK):
-            # Such a node cannot be asked. It rejects a task whose source is missing, unless it creates the source.
+            # An older worker lacks this check. It rejects a task whose source is missing, unless it creates the source.
             return checked == task
         try:
             async with asyncio.timeout(_TIMEOUT):

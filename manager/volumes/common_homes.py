@@ -1,7 +1,8 @@
 """Chooses the first node of new storage so that every service that mounts it will be able to run. Pure.
 
 Volumes that one service mounts together need one node, even if other services create them first. The same holds for a
-directory that flota creates for several services of a stack. Services that a running deploy has yet to write count.
+directory that flota creates for several services of a stack. The specs that a running deploy has not yet written are
+included.
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,7 +28,7 @@ def is_linked(task: Task, tables: ReadTables) -> bool:
 
 
 def bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
-    """Yield the binding of a task none of whose storage has a home yet, if other services limit its choice."""
+    """Yield a binding if other services restrict the task's node. Applies only while its storage has no home."""
     names, specs = _group(task, tables)
     if len(specs) < 2:
         return
@@ -48,7 +49,7 @@ def _group(task: Task, tables: ReadTables) -> tuple[list[str], list[ServiceSpec]
         return [], []
     own = {mount.source for mount in _storage(service.spec, tables)}
     if max_replicas(service.spec) > 1:
-        # Several replicas are bound only by a volume whose single writer exists already.
+        # For a service with several replicas, consider only the volumes that already have a single writer.
         own = {name for name in own if _has_writer(name, (one.spec for one in tables.services.by("volume", name)))}
     if not own or any(tables.volume_homes.by("name", name) for name in own) or bind_homes.homes_of(task, tables):
         return [], []
@@ -80,7 +81,7 @@ def _has_writer(name: str, specs: Iterable[ServiceSpec]) -> bool:
 
 
 def _linked(own: set[str], service: Service, tables: ReadTables) -> tuple[list[str], list[ServiceSpec]]:
-    """The storage that needs the same node as `own`, directly or through other services, and those services."""
+    """Return the storage that must share a node with `own`, directly or transitively, and its services."""
     stack = service.spec.annotations.labels.get(STACK, "")
     known = {one.spec.annotations.name: one.spec for one in tables.services.by("stack", stack)} if stack else {}
     known |= {spec.annotations.name: spec for spec in pending_specs(service, tables)}

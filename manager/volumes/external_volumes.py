@@ -42,7 +42,7 @@ def bindings(
 def _keeps(task: Task, node: Node, waits: bool) -> bool:
     """Whether the task must stay on the node.
 
-    A drain releases it. Without `waits`, so does an outage, reboot or pause.
+    The task may leave a drained node. Without `waits`, it may also leave a node that is down, rebooting or paused.
     """
     if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         return False

@@ -42,7 +42,7 @@ def _follows_home(mount: Mount, changes: Changes, tables: ReadTables) -> bool:
 
 
 def per_node_volumes(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> list[Mount]:
-    """The mounts for which the service's tasks follow no home, and use whatever directory their node has."""
+    """Return the service's mounts that follow no home. Each task uses its own node's directory for these mounts."""
     alone = {one.source for one in spec.task.container.mounts if is_only_writer(spec, one)}
     return [one for one in _local(spec, tables) if one.source not in alone and not _follows_home(one, changes, tables)]
 
@@ -60,7 +60,10 @@ def listed(nodes: list[Node]) -> str:
 
 
 async def _just_filled(name: str, tables: ReadTables, measure: Measure) -> list[Node]:
-    """The volume's home, unless it confirms that the volume is empty. Its report is up to a heartbeat old."""
+    """Return the volume's home node, unless that node confirms that the volume is empty.
+
+    The node is asked directly, because its stored report may be a heartbeat old.
+    """
     for node in filter(None, (tables.nodes.get(home.node_id) for home in tables.volume_homes.by("name", name))):
         try:
             async with asyncio.timeout(_MEASURE_TIMEOUT):
@@ -80,7 +83,7 @@ def _unbound(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> set[str
 async def empty_copies(
     spec: ServiceSpec, before: ServiceSpec | None, changes: Changes, tables: ReadTables, measure: Measure | None
 ) -> AsyncIterator[str]:
-    """Describe each volume with data of which the change from `before` to `spec` gives replicas an empty copy."""
+    """Yield a warning for each non-empty volume that would be empty for some replicas once `spec` replaces `before`."""
     for name in sorted(_unbound(spec, changes, tables)) if max_replicas(spec) else ():
         nodes = [node for node in tables.nodes if service_fits(spec, node)]
         if (
@@ -114,7 +117,7 @@ def separate_homes(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> I
 
 
 def separate_folders(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> Iterator[str]:
-    """Describe the new data folders that replicas share on one machine, but would not share here."""
+    """Yield a warning about new data folders that replicas on different nodes would not share."""
     mounts = [one for one in per_node_volumes(spec, changes, tables) if DATA_FOLDER in one.volume_labels]
     new = {
         one.volume_labels[DATA_FOLDER]

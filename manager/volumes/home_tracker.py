@@ -65,7 +65,7 @@ def tend(tx: Transaction, home_id: str) -> None:
     if (node := tx.nodes.get(home.node_id)) is not None:
         changed.used_in_epoch = _used_in_epoch(home, tx)
         if not lineages.is_stored(tx) or not features.supports(node, features.VOLUME_LINEAGE):
-            # Such a node does not report removals.
+            # Without lineage support, the node does not report volume removals.
             changed.ClearField("lineage")
         else:
             lineages.follow(changed, node)

@@ -252,7 +252,7 @@ def _hostnames(nodes: Iterable[Node]) -> dict[str, str]:
 def _is_lost(name: str, node: Node | None, tables: ReadTables) -> bool:
     """Whether the volume's node is lost.
 
-    It is not while it reboots, or while a task there with the volume is wanted.
+    False while the node is rebooting, or while a wanted task on the node mounts the volume.
     """
     if node is None:
         return True
@@ -272,7 +272,7 @@ def _may_take(task: Task, node: Node | None) -> bool:
 
 
 def awaited_copies(task: Task, tables: ReadTables) -> Iterator[tuple[str, Mount, list[Node]]]:
-    """The task's volumes of which only forgotten copies are left, with the nodes that have them."""
+    """Yield each of the task's volumes that exists only as untracked copies, with the nodes that hold the copies."""
     for service, name, mount, writers in _followed(task, tables):
         nodes = forgotten_copies.holders(name, mount, tables)
         if nodes and is_stored(tables) and _rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY:

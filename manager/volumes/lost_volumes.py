@@ -44,7 +44,7 @@ class Wait:
 
     @property
     def fix(self) -> str:
-        """The remedies, as the fix of a problem."""
+        """The remedies, formatted for `Problem.fix`."""
         return "; or ".join(f"{purpose}: {command}" if command else purpose for purpose, command in self.remedies)
 
 
@@ -74,7 +74,7 @@ def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> W
 
 
 def of_copies(name: str, nodes: list[Node]) -> Wait:
-    """Return the wait for a volume of which only the copies on these nodes are left."""
+    """Return the `Wait` for a volume that exists only as copies on `nodes`."""
     remedies = ("go on from it", f"flota volume promote {name}"), _start_empty(name)
     return Wait(Cause.ONLY_COPY, name, tuple(sorted(map(node_name, nodes))), "only a copy is left", remedies)
 

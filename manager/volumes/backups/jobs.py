@@ -135,9 +135,10 @@ class BackupJobs:
             self._running -= running
 
     async def _yields_target(self, series: Series) -> bool:
-        """Remove a default plan if only other swarms have saved their state at its target. Returns whether it did.
+        """Remove a default plan if its target holds only other swarms' state backups. Return whether it was removed.
 
-        Such a target was added to restore from it, and its own swarm's backups must remain the obvious ones to recover.
+        Such a target was added as a restore source. The original swarm's backups must remain the obvious choice for a
+        recovery.
         """
         if not series.by_default or self._status(series).HasField("last") or (cluster := self.store.cluster) is None:
             return False
@@ -244,7 +245,10 @@ class BackupJobs:
         return request
 
     def _cannot_protect(self, status: BackupStatus, node_id: str) -> bool:
-        """Whether tests fail, and an earlier release either ran the last one that passed or applies the retention."""
+        """Whether restore tests are failing, and retention cannot protect the last backup that passed.
+
+        Protection is unavailable if an earlier flota release ran the last successful test, or applies the retention.
+        """
         if not (status.restore_test.error and status.restore_test.HasField("passed_at")):
             return False
         node = self.store.nodes.get(node_id)

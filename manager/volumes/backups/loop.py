@@ -87,7 +87,7 @@ class BackupLoop(KeyedController[str]):
         return next_check - now
 
     def _all_series(self) -> dict[str, Series]:
-        """The planned series, and those with only manual backups whose volume was restored in place."""
+        """Return the planned series, plus the manual series that need a backup after an in-place restore."""
         found = planned(self._store)
         for status in self._store.backup_statuses:
             if status.unsaved_restore and status.id not in found:
@@ -101,7 +101,7 @@ class BackupLoop(KeyedController[str]):
             Cause.SCHEDULE: statuses.next_attempt(status),
             Cause.CHANGE: statuses.next_attempt_after_change(status, self._state_digest, now),
         }
-        # While a scheduled backup is owed, it also saves the change.
+        # A scheduled backup that is already due also covers the change.
         if times[Cause.CHANGE] is not None and 0 < seconds(status.due_at) <= now:
             return {Cause.SCHEDULE: min(at for at in times.values() if at is not None)}
         return {cause: at for cause, at in times.items() if at is not None}

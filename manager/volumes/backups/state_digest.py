@@ -48,7 +48,10 @@ class StateDigest:
         return hashlib.sha256(b"".join(sorted([*hashes.values(), *running_jobs]))).hexdigest()
 
     def _is_running_job(self, service: Service) -> bool:
-        """The end of a job counts as a change, so that a recovery does not repeat the job."""
+        """Whether the service is a job that has unfinished tasks and no schedule.
+
+        A job's completion changes the digest, so that a recovery does not repeat the job.
+        """
         if not is_job(service) or is_scheduled(service):
             return False
         return not all(map(is_terminal, self._store.tasks.by("service", service.id)))
@@ -93,7 +96,10 @@ def _of_home(home: VolumeHome) -> _Parts:
 
 
 def _of_backups(status: BackupStatus) -> _Parts:
-    """Which data a target has, and whether it is known to be bad. A recovery finds further backups by itself."""
+    """Return the fields that identify the backed-up data, and show whether it is known to be bad.
+
+    Further backups of the same data do not change the digest, because a recovery discovers them.
+    """
     if not status.volume or not status.HasField("last"):
         return ()
     return status.last.origin, status.unsaved_restore, *(one.backup_id for one in status.test_results if one.error)

@@ -21,7 +21,7 @@ _CHECK_INTERVAL = 7 * 86400.0
 # A full check downloads the whole repository, so schedules repeat it only this often.
 _FULL_CHECK_INTERVAL = 86400.0
 _MAX_EXPECTED_REPOSITORIES = 3
-# Seconds from one backup of the swarm to the next that a change causes, and between its retries at most.
+# In seconds: the minimum interval before a change triggers another swarm backup, and that backup's maximum retry delay.
 _CHANGE_INTERVAL, _MAX_CHANGE_RETRY = 30.0, 300.0
 
 
@@ -153,7 +153,7 @@ def next_attempt_after_change(status: BackupStatus, state_digest: str, now: floa
 def _lacks_state(status: BackupStatus, state_digest: str) -> bool:
     if not status.schedule or state_digest in ("", status.state_digest):
         return False
-    # A schedule that is as frequent needs no backups in between.
+    # A schedule that runs at least every _CHANGE_INTERVAL needs no extra backups.
     due = seconds(status.due_at)
     return (_next(status, due) or math.inf) - due > _CHANGE_INTERVAL
 

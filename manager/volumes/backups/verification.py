@@ -8,7 +8,7 @@ from flota.specs.volumes.restore_results import clears, state_of
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus, RestoreTestResult
 from flota.v1.objects_pb2 import RestoreTest
 
-# The limit for open failures, and for other results.
+# The number of results kept. The limit applies separately to open failures and to other results.
 _MAX_RESULTS = 20
 
 
@@ -46,7 +46,7 @@ def open_failure(status: BackupStatus) -> RestoreTestResult | None:
 def protected(status: BackupStatus) -> set[str]:
     """The ids of the backups that retention keeps: the last that passed each kind of test.
 
-    A backup that has also failed a test does not displace one that has not.
+    Backups without a failed test are preferred.
     """
     results = status.test_results
     passed = [one for one in results if not one.failed]

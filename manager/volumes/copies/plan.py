@@ -121,12 +121,12 @@ def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collecti
 
 
 def oldest_allowed(mount: Mount) -> float:
-    """The age from which a copy is behind."""
+    """Return the age in seconds at which a copy counts as lagging."""
     return max(_PERIODS * every(mount), _LEAST_AGE)
 
 
 def is_retiring(node: Node, group: Group) -> bool:
-    """Whether a move is about to put the node's former directory in the place of its copy."""
+    """Whether a move is about to turn the volume's former directory on this node into the node's copy."""
     return any(home.move.phase == VolumeMove.PHASE_ARRIVED and home.move.source_id == node.id for home in group.homes)
 
 

@@ -95,9 +95,9 @@ def _suits(home: VolumeHome, node: Node | None, tables: ReadTables) -> bool:
 
 
 def reboot_deadline(group: plan.Group, tables: ReadTables) -> float:
-    """Until when on-loss=copy waits for a home that is down after a clean shutdown.
+    """Return the deadline for a home node to return from a clean shutdown, under on-loss=copy.
 
-    Infinite while it is still shutting down, and 0 for any other home.
+    The deadline is infinite while the node is still shutting down, and 0 in all other cases.
     """
     node = tables.nodes.get(group.node_id)
     if group.mount.volume_on_loss != OnLoss.ON_LOSS_COPY or node is None or not node.description.shutting_down:

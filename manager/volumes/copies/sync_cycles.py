@@ -107,8 +107,8 @@ class Rounds:
         """Run one sync cycle and wait for the next. Return False if the link must be reopened."""
         group, time = self._stored(), asyncio.get_running_loop().time
         if any(plan.move_target(home) in self._targets for home in group.homes):
-            # A sync cycle implies to the node that the previous one was recorded, which is never true for a move's
-            # target.
+            # A node takes a new sync cycle as proof that the previous cycle was recorded. Cycles are never recorded for
+            # a move's target.
             return False
         recorded = max(
             (one.serial for home in group.homes for one in home.copies if one.serial < MOVE_SERIALS), default=0

@@ -101,7 +101,8 @@ def needs_host_paths(task: Task) -> bool:
 def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables) -> list[Node]:
     """Return all other nodes, best first: few tasks of the same services, then an existing copy, then few tasks.
 
-    Last come the target of two failed moves or of a failed start, and the node with the only complete copy.
+    The node with the only complete copy ranks last. So does the previous target, after two failed moves or a failed
+    start.
     """
     last = group.homes[0].move
     avoided = {home.copies[0].node_id for home in group.homes if len(home.copies) == 1}
