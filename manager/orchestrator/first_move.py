@@ -1,7 +1,8 @@
-"""A service's first move has to be ready for the monitor time before its other moves begin. Pure.
+"""Delays a service's further moves until its first moved task has been ready for the monitor time. Pure.
 
-This is the rule of an update's first batch, for drains, evictions, reboots and rebalancing. Moves have no stored
-beginning or end, so a moved task counts as proof only for a limited time: a later drain needs a proof of its own.
+Updates treat their first batch the same way. This module covers drains, evictions, reboots and rebalancing. The start
+and end of a series of moves are not stored, so a successful move unblocks others only for a limited time. A later drain
+must pass the check again.
 """
 
 import math
@@ -15,7 +16,7 @@ from flota.specs.rollout.updates import monitor_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_wanted
 
-# Seconds for which a proof lasts, in addition to the monitor time that the next moved task needs to renew it.
+# Seconds for which a successful move unblocks other moves, in addition to the next moved task's monitor time.
 _PROOF_LASTS = 60.0
 
 
@@ -27,13 +28,16 @@ class Unproven(NamedTuple):
 
 
 def has_failed_move(service: Service, task: Task) -> bool:
-    """Whether the task has ended within the monitor time, and no task has lasted in its slot since a move."""
+    """Whether a moved task, or a retry after a failed move, terminated on its own within the monitor time."""
     is_early = ended_by_itself(task) and (ran_for(task) or 0.0) < monitor_of(service.spec.update)
     return (task.moves or task.failed_move) and is_early
 
 
 def unproven_moves(service: Service, tasks: Iterable[Task], now: float) -> Unproven:
-    """The moved slots that have yet to last; none if another has just done so. `tasks` are those that fill slots."""
+    """Return the slots whose moved task has not yet been ready for the monitor time.
+
+    Return no slots if any moved task has recently passed that check. `tasks` are the slots' live tasks.
+    """
     monitor = monitor_of(service.spec.update)
     slots, until = set(), math.inf
     for task in tasks if monitor else ():

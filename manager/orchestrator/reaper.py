@@ -132,7 +132,7 @@ class TaskReaper(WatchLoop):
                         self._note_task(task)
             elif isinstance(event.object, Service):
                 if isinstance(event.old, Service) and event.old.update_status != event.object.update_status:
-                    # The tasks that the update was judged by may no longer be needed.
+                    # The tasks that were kept to evaluate the update may no longer be needed.
                     self._slots |= {slot_of(task): None for task in self._store.tasks.by("service", event.object.id)}
             elif event.kind == StoreAction.KIND_UPDATE:
                 do_at_once(self._begin())

@@ -89,7 +89,7 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
         plan = Plan.of(service)
         changing = {slot.key for slot in live if is_changing(service, slot, plan, world, decision)}
         free = (plan.parallelism or math.inf) - len(changing)
-        # A task that has to move again does not wait for itself.
+        # Exclude the slots that must move, so that a slot's previous move does not block its next one.
         to_move = paired | {slot.key for slot, _ in leaving}
         others = (task for slot in live if slot.key not in to_move for task in slot.live)
         unproven = unproven_moves(service, others, world.now)
@@ -141,7 +141,11 @@ def is_changing(service: Service, slot: Slot, plan: Plan, world: World, decision
 
 
 def _has_turn(old: Task, free: float, held: int, world: World) -> bool:
-    """`held` of the `free` places belong to unproven moves. A task on an unreachable node does not wait for those."""
+    """Whether `old` may move now.
+
+    `free` is the unused parallelism, and `held` is the part reserved for moves that are still being monitored. A task
+    on an unreachable node may use the reserved part.
+    """
     return free > (0 if is_away(world.node(old.node_id)) else held) or _cannot_wait(old, world)
 
 

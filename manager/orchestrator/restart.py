@@ -91,7 +91,7 @@ def should_restart(service: Service, task: Task, slot: Sequence[Task]) -> bool:
 
 
 def should_keep_running(task: Task) -> bool:
-    """Whether the task's slot has a long-running program: the task runs, or it replaced one and has not lasted."""
+    """Whether the slot's program is long-running: the task is running, or replaced a running task and ended early."""
     ended_early = task.replaces_running and not task.proven and (ran_for(task) or 0.0) < STABLE_AFTER
     return serves(task) or ended_early
 

@@ -382,7 +382,7 @@ def fill(service: Service, key: Key, world: World, node_id: str = "", why: str =
         task.replaces = before[-1].id
     last = max(world.in_slot(service.id, key), key=slot_order, default=None)
     if last is not None and ended_by_itself(last) and last.desired_state == TaskState.TASK_STATE_SHUTDOWN:
-        # A resumed update or a rollback tries the slot again, by the same rules.
+        # A resumed update or a rollback is retrying the slot. The new task must pass the same checks as the last one.
         task.replaces_running = should_keep_running(last)
         expect_ports(task, last)
     elif last is not None and isinstance(key, str):

@@ -26,7 +26,7 @@ def fits_its_node(service: Service | None, task: Task, node: Node) -> bool:
 
 
 def awaits_update(service: Service, tasks: Iterable[Task], node: Node) -> bool:
-    """Whether one of the tasks may stay on a node that only its service's newer constraints exclude."""
+    """Whether the node meets the constraints of a wanted, outdated task. Such a task may stay until it is updated."""
     return any(
         task.desired_state <= TaskState.TASK_STATE_RUNNING
         and is_outdated(service, task, node)

@@ -88,7 +88,8 @@ class Demand:
     devices: tuple[str, ...] = ()
     # Whether the task is on an unencrypted overlay network, which may or may not run through a tunnel.
     plain_networks: bool = False
-    # Ignore node pressure, because the task adds no load to the candidate node, or is a job or a command for it.
+    # Ignore node pressure, because the task adds no load to the candidate node, is a job task pinned to that node, or
+    # is a one-off task with a volume.
     despite_pressure: bool = False
     # Allow the system's memory reserve, because the task reserves no more than its predecessor on the candidate node.
     # Tasks from before an upgrade or a promotion may be using that reserve.

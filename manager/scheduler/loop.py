@@ -346,7 +346,7 @@ class Scheduler(WatchLoop):
         demand = self._affinities.of(task, Demand.of(task, strategy, self._tables.networks.get))
         demand = homes.bound(demand, task, self._tables)
         if is_one_off(task) and any(mount.type == Mount.TYPE_VOLUME for mount in task.spec.container.mounts):
-            # Its command may be the one that frees the disk, and another node would have other data.
+            # Ignore pressure: the command may be meant to free disk space, and another node would have different data.
             demand = replace(demand, despite_pressure=True)
         return avoiding(demand, self._avoided_by(task))
 

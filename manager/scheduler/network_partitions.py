@@ -15,7 +15,7 @@ _FAR, _BARE = Standing(is_inside=False), Standing(has_key=False)
 
 
 class Sides:
-    """The ready nodes by their standing."""
+    """The ready nodes, grouped by whether they have a WireGuard key and are on the private network."""
 
     def __init__(self) -> None:
         self._nodes: dict[Standing, set[str]] = {one: set() for one in (Standing(), _FAR, _BARE, ALONE)}

@@ -136,7 +136,7 @@ class NodeSet:
         self.holders: dict[str, set[str]] = {}
         # Incremented whenever the results of the task-independent filters may have changed.
         self.epoch = 0
-        # Changes whenever a task that found no node may find one.
+        # Changes whenever an unschedulable task may have become schedulable.
         self.room = 0
         # The services that others must be near. A new task of one of them may unblock pending tasks.
         self.attracting: set[str] = set()

@@ -314,7 +314,7 @@ def work(job: Job, network: Network) -> None:
         # In a successful response, Retry-After is a polling interval and does not apply to the next order.
         is_long = isinstance(error, Pending) and network.retry_after > _LIMIT
         retry_after = network.retry_after if is_long or network.status >= HTTPStatus.BAD_REQUEST else 0.0
-        # A rate limit on an order may be that of one domain.
+        # A rate limit on an order may apply to only one domain.
         for_all = bool(retry_after) and (not is_ordering or network.status == HTTPStatus.SERVICE_UNAVAILABLE)
         say(error=" ".join(explained(error).split())[:500], retry_after=retry_after, for_all=for_all)
 

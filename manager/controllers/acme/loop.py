@@ -72,7 +72,7 @@ class _View:
         return one.facts.begin <= self.now
 
     def good(self, internal: bool) -> list[Facts]:
-        """The current certificates for internal hosts, or for others."""
+        """Return the current certificates. Certificates from the internal CA are included only with `internal`."""
         return [
             one.facts for one in self.certificates if (internal or not one.facts.is_internal) and self.is_current(one)
         ]
@@ -157,7 +157,7 @@ class CertificateLoop:
         return [Stored.of(secret, facts) for secret in secrets if (facts := self._facts[secret.spec.data])]
 
     async def _tidy(self, view: _View) -> bool:
-        """Bring the store's records up to date; whether anything was written."""
+        """Update the stored records. Return whether anything was written."""
         steps: list[Callable[[], Awaitable[None]]] = []
         for one in view.certificates:
             if one.is_managed and not one.facts.is_internal and not one.label(records.SOURCE):

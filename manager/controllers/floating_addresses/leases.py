@@ -22,7 +22,7 @@ from flota.v1.floating_addresses import LEASE, MARGIN
 from flota.v1.objects_pb2 import FloatingAddress
 
 Key = tuple[str, int]
-# Seconds for which a node that let a lease run out, or stopped, is the last choice.
+# Seconds for which a node has the lowest priority after it stops or lets a lease expire.
 _AVOIDED_SECONDS = 30.0
 _SUCCESSORS = 2
 
@@ -45,7 +45,7 @@ class Grants:
         self._confirmed: dict[Key, float] = {}
         self._withdrawn: set[Key] = set()
         self._released: set[Key] = set()
-        # Until when a node is the last choice.
+        # By node id: the time until which the node has the lowest priority.
         self._unreachable: dict[str, float] = {}
 
     def confirm(self, one: FloatingAddress, now: float) -> bool:

@@ -171,7 +171,7 @@ def _with_proxies(nodes: list[Node], cluster: Cluster) -> list[Node]:
 
 
 def _stays(node: Node) -> bool:
-    """Whether the node is to stay in service."""
+    """Whether the node is neither drained nor about to reboot."""
     return availability(node) != NodeAvailability.NODE_AVAILABILITY_DRAIN and not awaits_reboot(node)
 
 

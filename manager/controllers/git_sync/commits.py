@@ -91,7 +91,10 @@ def baseline(
 
 
 def still_different(since: Baseline, live: Mapping[str, ServiceSpec], fields: Fields) -> list[str]:
-    """The services of `fields` that differ from the running commit in those fields, or in whether they exist."""
+    """Return the services in `fields` that still differ from the running commit.
+
+    A service differs if one of its listed fields differs, or if it exists in only one of `since` and `live`.
+    """
 
     def differs(name: str) -> bool:
         if name not in since.services or name not in live:

@@ -178,7 +178,7 @@ def drift_of(plan: Plan, paused: Collection[str] = ()) -> list[str]:
 
 
 def released_spec(image: str, services: Iterable[Service]) -> ServiceSpec | None:
-    """The spec with the digest of `image` that has passed a release command or canary; None if there is none."""
+    """Return a spec that pins `image` to a digest and has passed its release command or canary, or None."""
     for service in sorted(services, key=lambda one: (not has_release_task(one.spec), one.spec.annotations.name)):
         spec = service.previous_spec if service.gate.stage else service.spec
         if (has_release_task(spec) or spec.canary.steps) and keeps_digest(image, spec):

@@ -75,7 +75,7 @@ class StackSyncer:
         self._webhook_due = 0.0
         # When the repository last answered this leader.
         self.looked_at = 0.0
-        # The commit that is being read, and the stack for which that began.
+        # The commit that is being read, and the stack as it was when the read began.
         self.preparation: Preparation | None = None
         self._reading_for: FollowedStack | None = None
         # The number of consecutive builds cancelled by newer commits, and an event that wakes their watcher.

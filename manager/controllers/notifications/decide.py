@@ -3,7 +3,8 @@
 A condition becomes an alert. The alert puts one notice into the outbox at once, and another when the condition has been
 absent for a while. Alerts are stored, so a new leader neither repeats nor forgets one.
 
-A consequence is named in the notice of its cause, if the notifier gets that. Its alert only records this.
+A consequence is a condition caused by another condition. If the notifier receives the cause, the cause's notice lists
+the consequence. The consequence's alert then only records that it was listed.
 """
 
 import copy
@@ -46,7 +47,7 @@ def decide(
     for key, condition in sorted(wanted.items()):
         if not condition.unknown and key not in consequences.get(condition.cause, ()):
             _present(notifier, key, condition, consequences.get(key, {}), now)
-    # A consequence that outlasts its cause is new to the next decision.
+    # Drop the alert of a consequence that outlasts its cause, so that the next decision treats the condition as new.
     for key in [key for key, alert in notifier.alerts.items() if alert.cause and alert.cause not in notifier.alerts]:
         del notifier.alerts[key]
     for notice in announce(notifier, deploys, now):
@@ -107,7 +108,7 @@ def _has_escalated(alert: Alert, condition: Condition) -> bool:
 
 
 def _is_news(alert: Alert | None, consequence: Condition, cause: Condition) -> bool:
-    """Whether a consequence needs a notice. A further warning about the object of the cause does not."""
+    """Whether a consequence needs a notice. A warning about the same object as its cause needs none."""
     if consequence.unknown or (consequence.is_warning and consequence.subject == cause.subject):
         return False
     return alert is None or _has_escalated(alert, consequence)
@@ -128,7 +129,8 @@ def _absent(notifier: Notifier, key: str, wanted: Mapping[str, Condition], now: 
         alert.absent_since.CopyFrom(timestamp(now))
     if (due := seconds(alert.absent_since) + OVER_AFTER) > now:
         return due
-    # The end of a consequence is news only if it was critical and its cause lasts. A pager has no incident for it.
+    # Report a resolved consequence only if it was critical and its cause persists. Pagers have no incidents for
+    # consequences.
     is_news = not alert.cause or (alert.cause in wanted and not alert.warning and not is_pager(notifier))
     if alert.reported and is_news:
         post(notifier, Notice(key=key, text=alert.text, over=True), now)

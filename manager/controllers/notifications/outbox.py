@@ -23,7 +23,7 @@ BURST, PERIOD = 10, 300.0
 FIRST_RETRY, MAX_RETRY = 5.0, 600.0
 # healthchecks.io may ignore more than five requests a minute.
 HEARTBEAT_INTERVAL, HEARTBEAT_RETRY = 60.0, 15.0
-# A notifier must fit into a Raft entry many times over.
+# Keeps a notifier far below the size limit of a Raft entry.
 MAX_NOTICES = 200
 _MAX_LINES, _MAX_TEXT = 20, 300
 # PagerDuty refuses a longer summary.

@@ -197,7 +197,10 @@ def _counted(service: Service, node: Node, tables: ReadTables) -> list[Task]:
 
 
 def missing_tasks(node: Node, tables: ReadTables) -> str:
-    """Describe a service with fewer ready tasks than before the reboot, except by a user's change; empty if none."""
+    """Describe a service that has fewer ready tasks than before the reboot, or return "".
+
+    Tasks that are no longer desired, as after a scale-down, do not count as missing.
+    """
     for service_id, before in sorted(node.reboot.ready_before.items()):
         service = tables.services.get(service_id)
         if service is None or is_idle(service):

@@ -131,7 +131,7 @@ def _move(node: Node, at: Situation, plan: MaintenancePlan | None) -> Step:
 def _reboot(node: Node, at: Situation) -> Step:
     if not is_node_ready(node) or node.description.shutting_down:
         return Step(_wait(node.reboot, at, "it has not come back"))
-    # Check again: the previous leader may have died before it sent the reboot request, which costs a voter.
+    # Check again: if the previous leader died before it sent the reboot request, the quorum has one voter fewer.
     if why := next(checks.waits(node, at.tables, at.facts), ""):
         return Step(_wait(node.reboot, at, why))
     if _leads(node, at):

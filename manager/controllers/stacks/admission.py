@@ -89,7 +89,7 @@ class Submission:
         run.release.on_failure = ON_FAILURE_HOLD if goes_back else self.options.on_failure
         run.detach, run.unattended = self.options.detach, bool(self.followed_id)
         if run.unattended and not goes_back and features.supports(self.store.cluster, features.HELD_COMMITS):
-            # Nobody reads the warnings of a commit before it is applied.
+            # A commit deploys unattended, so a warning about empty volumes holds the release for promotion.
             run.release.awaits_promotion = bool(planned.empty_copies)
             run.release.reason = _text("; ".join(planned.empty_copies))
         needs_verdict = not run.detach or run.release.on_failure == ON_FAILURE_ROLLBACK

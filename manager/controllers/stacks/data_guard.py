@@ -1,4 +1,4 @@
-"""Refuses a deploy that would take a service away from the data of a relative bind mount (stacks/orphaned_data.py)."""
+"""Refuses a deploy that would orphan the data of a relative bind mount (stacks/orphaned_data.py)."""
 
 import asyncio
 
@@ -13,7 +13,10 @@ from flota.v1.types_pb2 import TaskState
 
 
 async def check_data_kept(store: Store, plan: Plan, state: StackState, *, is_rollback: bool) -> list[str]:
-    """Return warnings. Raises FailedPrecondition, except for a rollback, which must always be possible."""
+    """Return warnings about data that the plan would orphan. Raises FailedPrecondition if a remedy exists.
+
+    A rollback is never refused, because it must always be possible.
+    """
     tasks = {name: store.tasks.by("service", service.id) for name, service in state.services.items()}
     nodes = list(store.nodes)
     # The history of tasks is short, so rejected tasks alone do not prove that a service never ran.

@@ -17,7 +17,7 @@ _FORMER_WARNING = re.compile(r"network_mode \((.*?)( and \d+ more)?\) is ignored
 
 
 def check(stack: Stack, state: StackState, past: Sequence[StoredRevision]) -> None:
-    """`past` has the newest revision first. Raises FailedPrecondition. Slow."""
+    """Raise FailedPrecondition if a service newly sets the network mode. `past` is sorted newest first. Slow."""
     for spec in stack.services:
         name, mode = spec.annotations.name, spec.annotations.labels.get(LABEL)
         stored = state.services.get(name)
@@ -26,7 +26,10 @@ def check(stack: Stack, state: StackState, past: Sequence[StoredRevision]) -> No
 
 
 def _had_key(name: str, past: Sequence[StoredRevision]) -> bool:
-    """Whether the service's last complete deploy may have had the key. Docker and release 0.2.0 leave no evidence."""
+    """Whether the service's last complete deploy may have set `network_mode`.
+
+    Docker and release 0.2.0 do not record whether it was set.
+    """
     stored = next((one for one in past if one.outcome in ("", CONVERGED) and not one.incomplete), None)
     stored = stored or next(iter(past), None)
     if stored is None or (revision := unpack(stored.content)) is None:

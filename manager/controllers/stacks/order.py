@@ -85,7 +85,8 @@ class _Order:
         self._rolling = unfinished | {step.name for step in steps if step.restarts or step.action == "create"}
         jobs = {name for name in self._changed if name in live and is_scheduled(live[name])}
         if (self._changed & live.keys()) - jobs:
-            # A new scheduled job must not run beside the old version either, unless another service waits for it.
+            # Defer new scheduled jobs too, so that they do not run alongside the old version. Jobs that another service
+            # depends on are exempt.
             new = self._changed - live.keys() - self._dependencies_of(self._writes)
             jobs |= {name for name in new if asks_for_runs(self._writes[name].service)}
         self._deferred = jobs if self._changed - jobs else set()

@@ -50,7 +50,7 @@ class Planned:
     state: StackState
     plan: Plan
     warnings: list[str]
-    # The warnings about storage, and those of them that hold a commit.
+    # All storage warnings, and the subset about empty volumes, which holds a commit's release for promotion.
     storage_warnings: Sequence[str] = ()
     empty_copies: Sequence[str] = ()
     # As in StackChange.
@@ -147,7 +147,7 @@ async def make_plan(
     in_use = {secret for secret in state.secrets if store.followed_stacks.count(INDEX, (SECRET_NAME, secret))}
     past = store.stack_revisions.by("stack", name)
     seen.converts_to_jobs = not rollback and features.supports(store.cluster, features.SERVICES_TO_JOBS)
-    # Undoing drift is no rollback: it returns to the current commit.
+    # Undoing drift does not count as a rollback, because it restores the current commit.
     leaves_jobs = rollback and since is None
     completed = {one.number for one in past if one.outcome in ("", CONVERGED) and not one.incomplete}
 

@@ -22,7 +22,7 @@ def runs_once(tables: ReadTables, service: Service) -> bool:
 
 
 def is_under_way(tables: ReadTables, task: Task) -> bool:
-    """Whether a node that is not down runs the task, or may start it at any moment."""
+    """Whether the task is running or may start at any moment. False if its node is down."""
     is_wanted = task.desired_state in (TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE)
     cannot_start = task.status.state < TaskState.TASK_STATE_STARTING and bool(task.status.error)
     return is_wanted and not cannot_start and not is_gone(task, tables.nodes.get(task.node_id))
@@ -33,7 +33,7 @@ def interrupted_by(tables: ReadTables, old: Service, new: Service | None) -> lis
     if new is None:
         ends_run = is_job(old) or runs_once(tables, old)
     else:
-        # An update lets a release command and a scheduled run finish by itself.
+        # An update does not interrupt a release command or a scheduled run.
         is_new_run = old.job_status != new.job_status if is_job(new) else is_new_version(old.spec, new.spec)
         if not (ends_run := is_new_run and runs_once(tables, old)):
             return []

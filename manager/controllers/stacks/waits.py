@@ -97,7 +97,7 @@ async def _services_of(store: Store, run: StackRun, wait: Wait) -> dict[str, Con
             raise _removed(id, names.get(id, id))
         services[id] = convergence_of(store, service, deployed.get(id))
         services[id].goal = wait.goals.get(id, Goal.STABLE)
-        # The judge recognizes the rollback of a member by its spec version.
+        # `Judge` detects a release member's rollback from the service's spec version.
         services[id].rollback_wanted = id in wait.judged
         await asyncio.sleep(0)
     return services

@@ -45,7 +45,7 @@ def evaluated(store: Store, service: Service, now: float) -> Evaluation:
 
 
 def evaluation_steps(store: Store, service: Service, now: float) -> Steps[Evaluation]:
-    """`evaluated` in steps, by the tasks that the service has at the time of this call."""
+    """Like `evaluated`, but in steps. The service's tasks are read at the time of this call."""
     tasks, previous = store.tasks.by("service", service.id), store.rollouts.get(service.id)
     return evaluate_in_steps(service, tasks, store.nodes, previous, now, awaits_volume=partial(awaits_volume, store))
 

@@ -96,9 +96,9 @@ def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
 
 
 def _is_still_expected_to_run(service: Service, old: Task, world: World) -> bool:
-    """Whether a new version inherits from `old` that it has to keep running.
+    """Whether the task that replaces `old` is expected to keep running, rather than run to completion.
 
-    Otherwise one run that hung would fail all later versions of a program that runs once.
+    The expectation is not always inherited, or one hung run of a one-shot program would fail all later versions.
     """
 
     def keeps_running(task: Task) -> bool:

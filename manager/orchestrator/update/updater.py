@@ -151,10 +151,10 @@ class _Step:
         return not self._has_passed(ran_since(task) + self.plan.delay)
 
     def _first_batch(self) -> set[Key]:
-        """The slots that count against parallelism, although their tasks run, because the version is not proven yet."""
+        """Return the slots whose running tasks count against parallelism until the version passes the monitor time."""
         verdicts = self.verdicts
         if any(map(_serves, self.dirty)):
-            # A task that exits with 0, in an added slot for example, does not show that it can replace one that runs.
+            # A task that exits with 0, as in an added slot, does not prove that the version can replace a running task.
             verdicts = {key: one for key, one in verdicts.items() if not ended_as_expected(self.service, one.task)}
         outcomes = [verdict.outcome for verdict in verdicts.values()]
         # An update that was reopened for a node that missed it has already proven its version.
@@ -255,7 +255,10 @@ class _Step:
         return has_started and self._has_passed(reported_by(clean, self.world))
 
     def _retire(self, slots: list[Slot], free: int) -> None:
-        """Stop a global service's tasks on the nodes that its new constraints exclude, last, at the update's pace."""
+        """Stop a global service's tasks on the nodes that its new constraints exclude.
+
+        These slots come last in the update, and follow its parallelism and delay.
+        """
         service, world = self.service, self.world
         began = seconds(service.update_status.started_at)
         keys = {slot.key for slot in self.live}

@@ -97,7 +97,7 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
     if (task := _inherited_task(service, slot, plan, world)) is None:
         return None
     if is_terminal(task) and is_wanted(task):
-        # The change may repair this failure, for example with new registry credentials, so the replacement decides.
+        # Evaluate the replacement instead: the update may fix this failure, for example with new registry credentials.
         return Verdict(Outcome.STARTING, task)
     return _judge_task(service, slot, task, plan, world, decision)
 
@@ -110,7 +110,10 @@ def is_unproven(task: Task, monitor: float, at: float) -> bool:
 
 
 def _inherited_task(service: Service, slot: Slot, plan: Plan, world: World) -> Task | None:
-    """The slot's task if an earlier attempt left it up to date but unproven. It belongs to the first batch."""
+    """Return the slot's up-to-date task from an earlier attempt, if the task had not yet passed the monitor time.
+
+    The task counts as part of this update's first batch.
+    """
     task, status = slot.live[0], service.update_status
     if len(slot.live) > 1 or not is_unproven(task, plan.monitor, seconds(status.started_at)):
         return None
