@@ -31,8 +31,9 @@ def is_asked(task: Task) -> bool:
 
 
 def asked(task: Task, now: float) -> Task:
-    """Return a copy with a confirmation request. Never replace an open request: its answer would confirm the later
-    time.
+    """Return a copy of the task with a confirmation request.
+
+    Do not call this while a request is pending: the answer to the old request would confirm the new time.
     """
     changed = copy.deepcopy(task)
     changed.confirmation_asked_at.CopyFrom(timestamp(now))

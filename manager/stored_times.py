@@ -65,11 +65,11 @@ _TICK = 1e-6
 
 
 async def clamp(store: Store, now: float, reached: float = 0.0) -> int:
-    """Rewrite the waits of all objects that were written in the future, and return how many objects there were.
+    """Clamp the timestamps of objects written by a clock that was ahead, and return the number of such objects.
 
-    An event in the future is moved to now, and a due time stays as far ahead as it was when it was written. So a
-    wait may start again, but is never cut short. A credential keeps the life that it had left at `reached`, the
-    leader's time before the step, or else at the last transaction.
+    A future event time becomes `now`. A deadline stays as far ahead as when it was written. A wait may thus restart,
+    but is never cut short. A credential keeps the lifetime that it had left at `reached` (the leader's time before the
+    clock step) or at the last transaction, whichever is later.
     """
     reached = max(reached, store.proposed_at)
     ahead: list[StoreObject] = []

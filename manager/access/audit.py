@@ -241,9 +241,9 @@ def write_own(tx: Transaction, id: str, action: Action, at: float) -> None:
 
 
 def write(tx: Transaction, records: Iterable[AuditRecord]) -> bool:
-    """Merge `records` and the pages that are not full into full ones, and drop the oldest pages beyond PAGES.
+    """Merge `records` and the partial pages into full pages, and drop the oldest pages beyond PAGES.
 
-    Returns whether more small pages are left than one transaction merges.
+    Return whether partial pages remain for another transaction.
     """
     pages, new = _pages(tx.audits), list(records)
     full = [page for page in pages if len(page.records) >= PAGE]

@@ -13,7 +13,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 
 
 def shared_images(tx: Transaction, stacks: Collection[str]) -> dict[str, set[str]]:
-    """Map the `image_key` of each image of a service that is shared with `stacks` to the stacks that share it."""
+    """Map each image's `image_key` to the stacks that use the image in a service shared with `stacks`."""
     found: dict[str, set[str]] = {}
     for service in (one for name in ("*", *stacks) for one in tx.services.by("shared_with", name)):
         if stack := stack_of(service.spec.annotations):
@@ -32,7 +32,7 @@ def check_images(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Ser
 
 
 def limit_images(tx: Transaction, caller: Caller, service: Service, stored: Service | None, *, goes_back: bool) -> None:
-    """Set `service.image_limits`, against which nodes check the images that the references resolve to.
+    """Set `service.image_limits`. Nodes check each resolved image against these limits.
 
     An image set by a user who is not limited to stacks has no limit, unless a rollback merely restores it.
     """

@@ -67,7 +67,7 @@ def _check_references(tx: Transaction, caller: Caller, spec: ServiceSpec, before
     kept = {thing.id for _, thing in _references(tx, before)} if before is not None else set()
     for word, thing in _references(tx, spec):
         annotations = thing.spec.annotations
-        # Networks of no stack, such as the default one, are for everybody.
+        # Any user may use a network that belongs to no stack, such as the default network.
         common = word == "network" and not stack_of(annotations)
         if thing.id not in kept and not common and not may_use(caller, annotations):
             raise not_own(caller, f"the {word} {annotations.name}", stack_of(annotations), sharing_advice(caller))

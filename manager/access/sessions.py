@@ -267,7 +267,7 @@ def _session_of(user: User, end: Timestamp, is_link: bool) -> BrowserSession:
 
 
 def _invitation(cluster: Cluster, secret: str) -> BrowserSession | None:
-    """An invitation with this secret, as a link."""
+    """Return a login link for the user whose invitation has this secret, or None."""
     digest = bytes.fromhex(_digest(secret))
     user = next((one for one in cluster.users.values() if one.invitation.secret_hash == digest), None)
     return _session_of(user, user.invitation.expires_at, is_link=True) if user is not None else None

@@ -14,7 +14,7 @@ from flota.v1.task_states import task_name
 
 
 def check_own_task(tx: Transaction, caller: Caller, task: Task) -> None:
-    """Raises PermissionDenied unless the task is of a stack that the caller may change."""
+    """Raise PermissionDenied unless the caller may change the task's stack."""
     service = tx.services.get(task.service_id)
     annotations = service.spec.annotations if service is not None else task.service_annotations
     check_stack(caller, stack_of(annotations), f"the task {task_name(task)}")

@@ -24,7 +24,7 @@ from flota.v1.types_pb2 import Annotations, PortConfig
 
 _TCP, _UDP = PortConfig.PROTOCOL_TCP, PortConfig.PROTOCOL_UDP
 _Port = tuple[int, int]
-# The ports of docs/reference/configuration.md that the cluster's state does not name.
+# Node ports that are not stored in the cluster state. See docs/reference/configuration.md.
 NODE_PORTS: dict[_Port, str] = {
     (_TCP, 22): "the nodes' SSH",
     (_TCP, 2377): "the managers",

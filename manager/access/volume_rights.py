@@ -71,7 +71,7 @@ def _uses(tx: Transaction, name: _Name) -> Iterator[_Use]:
     for service in tx.services:
         for mount in filter(_is_named, service.spec.task.container.mounts):
             other = _name_in(service.spec, mount)
-            # A name that is all template, such as {{.Task.Name}}, claims nothing but the volumes that nodes report.
+            # A name with no known prefix, such as {{.Task.Name}}, claims only the volumes that nodes report.
             if other.text and name.overlaps(other):
                 stack = stack_of(service.spec.annotations)
                 yield _Use(other.text, mount.volume_labels, mount.volume_driver.options, stack)
@@ -90,7 +90,7 @@ def _is_node_path(options: Mapping[str, str]) -> bool:
 
 
 def _check_usable(tx: Transaction, caller: Caller, name: _Name, shown: str) -> bool:
-    """Raises PermissionDenied for a volume of somebody else. Returns whether the name is free."""
+    """Return whether the volume name is free. Raises PermissionDenied if the caller may not use the volume."""
     stacks, uses = known_stacks(tx), list(_uses(tx, name))
     if name.is_prefix and any(f"{stack}_".startswith(name.text) for stack in stacks - caller.stacks):
         raise PermissionDenied(f"the volume {shown} may be another stack's: begin its name with that of your stack")

@@ -37,7 +37,7 @@ from flota.v1.control_pb2 import (
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.specs_pb2 import CaConfig
 
-# Subnets that a refusal names.
+# The maximum number of subnets listed in an error.
 _FEW = 5
 
 

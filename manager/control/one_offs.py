@@ -191,7 +191,10 @@ def _apply(tx: Transaction, process: ProcessOptions, container: ContainerSpec) -
 
 
 def _place_with_data(tx: Transaction, service: Service, task: Task) -> None:
-    """Bind the task to a node that has its volumes, if they have no home. Elsewhere it would get new, empty ones."""
+    """Pin the task to a node that has its volumes, unless the volumes already restrict its placement.
+
+    On any other node, the task would get new, empty volumes.
+    """
     names = local_volumes(task, tx)
     if not names or follows_volumes(task, tx):
         return

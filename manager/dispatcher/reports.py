@@ -21,7 +21,7 @@ from flota.v1.dispatcher_pb2 import (
     WorkerReport,
 )
 
-# Status reports of a worker that may wait for the store.
+# The maximum number of uncommitted status reports per worker.
 _UNANSWERED = 2
 
 

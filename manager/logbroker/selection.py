@@ -10,7 +10,8 @@ from flota.v1.types_pb2 import TaskState
 
 # Limits on the search text's length, and on a search's tail: a worker keeps each task's last matches in memory.
 MAX_TEXT, MAX_SEARCH_TAIL = 1000, 10_000
-# Limits on the texts of a search, the context lines on each side of a match, and those of a whole tail.
+# Limits on the number of search texts, the context lines on each side of a match, and the total context lines in a
+# tail.
 MAX_TEXTS, MAX_CONTEXT, MAX_TAIL_CONTEXT = 20, 1000, 50_000
 
 

@@ -19,13 +19,13 @@ _MAX_LISTED = 20
 
 
 async def refusals_of(service: Service, store: Store, nodes: NodeCalls) -> ListRefusalsResponse:
-    """The sums over all running tasks, canaries included. The warnings name tasks that do not enforce the list."""
+    """Sum the denied traffic of all running tasks, including canaries. Warn of tasks that do not enforce the policy."""
     answer = ListRefusalsResponse(warnings=policy_warnings(service.spec, store.services, store.nodes))
     if set(enforced := enforced_allow_from(service)) != set(service.spec.allow_from):
         answer.warnings.append("the previous version's senders stay allowed until the rolling update begins")
     if not enforced:
         return answer
-    # A debug task is behind the filter of its target.
+    # Skip debug tasks, which share their target's packet filter.
     tasks = (one for one in store.tasks.by("service", service.id) if not one.one_off.target_id)
     running = [one for one in tasks if one.status.state == TaskState.TASK_STATE_RUNNING]
     packets: Counter[tuple[str, str, int]] = Counter()

@@ -54,7 +54,10 @@ def _own_ports(node: Node) -> Iterator[CheckedPort]:
 
 
 def ports_of(tables: ReadTables, node: Node) -> list[CheckedPort]:
-    """Return the ports that the node should serve, each with any reason not to probe it. First ports sort first."""
+    """Return the ports that the node should serve, each with any reason not to probe it.
+
+    The reverse proxy's ports come first, then each service's first port, then each service's second port, and so on.
+    """
     ranked = sorted(set(_published(tables, node.id)))
     taken = {port for _, port, _, untried in ranked if not untried}
     found = [(port, THE_DOOR, "") for port in _proxy_ports(tables, node) if port not in taken]

@@ -67,7 +67,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
     async def Attach(self, requests: AsyncIterator[AttachRequest], context: Any) -> AsyncIterator[AttachResponse]:
         """Raises the same errors as Exec."""
         first, caller = await _first("an attach", requests), current_caller()
-        # A client that resumes may still miss the last output of a task that has ended.
+        # Allow resuming on a terminated task, because the client may not have received its last output.
         task = await self._named(first.start, any_task if first.start.HasField("resume_at") else running_task)
         if not is_one_off(task) and not is_admin(caller):
             raise needs_role(caller, "attach")

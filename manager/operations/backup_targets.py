@@ -94,7 +94,7 @@ def _check(tx: Transaction, target: BackupTarget) -> None:
 
 
 def _reserve(tx: Transaction, op: Operation, secret: Secret) -> None:
-    """Restrict the secret to admins, since it opens every stack's backups and those with the swarm's root key."""
+    """Restrict the secret to admins. It opens all stacks' backups, and swarm backups, which contain the root key."""
     if BACKUP_SECRET in secret.spec.annotations.labels:
         tx.require(secret)
         return

@@ -14,7 +14,7 @@ class DiskFull(ResourceExhausted):
 
 
 def refuse_growth(store: Store, tx: Transaction) -> None:
-    """Raises DiskFull if `tx` creates an object, or gives a service more tasks or new ones."""
+    """Raise DiskFull if `tx` creates an object, starts or scales up a service, or changes a service's task spec."""
     for (word, id), action in tx.actions.items():
         if action.kind == StoreAction.KIND_CREATE:
             # Exempt record configs, because even `stack rm` creates one as the stack's lock.

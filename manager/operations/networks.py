@@ -84,7 +84,10 @@ def remove_network(tx: Transaction, op: Operation, reference: str) -> None:
 
 
 def _holds_networks(tx: Transaction, task: Task) -> bool:
-    """A node that is down cannot report that an unwanted task has stopped. It stops the task when it returns."""
+    """Whether the task still counts as using its networks.
+
+    An unwanted task on a down node does not count. The node cannot report on the task, and stops it on reconnecting.
+    """
     node = tx.nodes.get(task.node_id)
     is_down = node is not None and node.status.state == NodeState.NODE_STATE_DOWN
     is_unwanted = task.desired_state > TaskState.TASK_STATE_COMPLETE

@@ -77,7 +77,7 @@ class Operation:
         self.manager_addresses, self.measure_volumes = shared.manager_addresses, shared.measure_volumes
         self.check_task = shared.check_task
         self.proofs: Proofs = {}
-        # Images whose optional proof failed.
+        # Images whose optional signature check failed.
         self.unproven: set[Wanted] = set()
         self._commits_unlocked = False
         # The audit actions and writes of the current attempt.

@@ -80,8 +80,9 @@ def is_scaling(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def _version_before(revisions: Sequence[ServiceRevision], spec: ServiceSpec) -> int:
-    """Return the number of the newest revision with a different task spec, else with any change but a
-    scaling, else 0.
+    """Return the number of the newest revision with a different task spec.
+
+    Fall back to the newest revision that differs in more than its replica count, and then to 0.
     """
     others = [each for each in revisions if not is_scaling(each.spec, spec)]
     return max(((each.spec.task != spec.task, each.number) for each in others), default=(False, 0))[1]

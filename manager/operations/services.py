@@ -185,7 +185,7 @@ def _note_follower(tx: Transaction, op: Operation, service: Service, stored: Ser
 def _with_update_status(changed: Service, stored: Service, now: float) -> Service:
     """Set the update status. A new task spec supersedes an unfinished update, while other changes let it continue."""
     new, old = changed.spec, stored.spec
-    # A failed version must prove itself again if it returns with new credentials, or as another client encodes it.
+    # Retry a failed update if the new task spec differs only in its credentials or in a client's encoding.
     is_same_version = not is_another(old.task, new.task) and new.task.placement == old.task.placement
     same_tasks = is_same_version if update_status.has_failed(stored) else new.task == old.task
     same_tasks &= (new.endpoint, new.stopped) == (old.endpoint, old.stopped)

@@ -32,7 +32,7 @@ SAME_OBJECT: dict[str, tuple[str, ...]] = {
     "load-balancer-loss": ("node-firewall-drops", "network-not-applied", "node-connection-table-full"),
     "data-path-loss": ("network-not-applied", "node-connection-table-full"),
 }
-# The same for problems of any object of the same stack.
+# For each code, the problems anywhere in the same stack that explain it.
 SAME_STACK: dict[str, tuple[str, ...]] = {
     "deploy-stalled": ("update-stalled", "service-replicas"),
     "update-failed": ("rollback-failed",),

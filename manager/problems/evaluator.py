@@ -87,7 +87,8 @@ class Evaluator:
         elif abs(view.now - self._swept_at) >= SWEEP_INTERVAL:
             self._services.sweep(store.services)
             self._nodes.sweep(store.nodes)
-            # A node that is away sends no events, and must not wait for its turn in a large swarm.
+            # Recheck all nodes with undecided findings. An unreachable node causes no events, and a full sweep of a
+            # large swarm is slow.
             self._nodes.dirty.update(id for id, found in self._nodes.findings.items() if Undecided in map(type, found))
             self._swept_at = view.now
         async for node_id in each(list(self._changed_nodes)):

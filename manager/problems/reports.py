@@ -38,7 +38,7 @@ def by_service(view: View, code: str) -> list[tuple[Service, list[Report]]]:
 def finding(
     code: Code, thing: Subject | Node | Service, reports: Sequence[Report], text: str, fix: str, cause: str = ""
 ) -> Finding:
-    """The problem for `reports`. It is undecided while all their nodes register again, as they do with a new leader."""
+    """Build the problem for `reports`. It is undecided while no reporting node is READY, as after a leader change."""
     if all(one.node.status.state != NodeState.NODE_STATE_READY for one in reports):
         return code.undecided(thing)
     worst = WARNING if all(one.condition.degraded for one in reports) else CRITICAL

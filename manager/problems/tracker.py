@@ -128,7 +128,7 @@ class Tracker:
         for id, entry in list(self._entries.items()):
             record = records.get(id)
             is_stored = record is not None and record.episode == entry.problem.episode
-            # Planned work moves the start time forward. A stored time is rounded.
+            # Rewrite the record if planned work has moved the start time forward. Allow a second for rounding.
             is_stored &= record is not None and entry.since < seconds(record.since) + 1
             if not is_stored and entry.absent_since is None and now >= entry.stored_at:
                 yield record_of(entry.problem, entry.since)

@@ -554,7 +554,10 @@ class RaftNode:
             self._on_reserve.clear()
 
     def _catch_up(self) -> None:
-        """Pass the elapsed ticks to the core, which times from each message. The final tick is left to `_tick`."""
+        """Pass the elapsed ticks to the core, so that its timers count from a message's arrival.
+
+        The final tick is left to `_tick`.
+        """
         now = time.monotonic()
         while self._ticks_ahead > 1 and now >= self._tick_ends:
             self._ticks_ahead -= 1

@@ -169,7 +169,7 @@ def _task_keys(task: Task) -> list[Iterable[Hashable]]:
     ]
 
 
-# The keys under which the indices "lease" and "copied" have all their objects.
+# Catch-all keys that match every object in the "lease" and "copied" indices.
 ANY_LEASE = ANY_COPIED = ""
 
 

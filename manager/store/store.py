@@ -381,7 +381,7 @@ def _unknown_table(tables: dict[str, Table[Any]], word: str) -> Table[Any]:
 
 
 def _is_clamped(created_at: Timestamp, stored: Timestamp, now: float) -> bool:
-    """Whether an update moves a creation time back that lay in the future, as stored_times.py does."""
+    """Whether an update moves a future creation time back, as stored_times.py does."""
     return created_at.seconds > 0 and seconds(stored) > max(now, seconds(created_at))
 
 

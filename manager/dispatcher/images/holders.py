@@ -151,7 +151,7 @@ class ImageHolders:
         return list(islice(self._reachable(order), MAX_HOLDERS))
 
     def means(self, reference: str, image_id: str) -> bool:
-        """Whether an id, a digest or a name with its tag stands for an image, on any platform."""
+        """Whether `reference` (an id, a digest or a tagged name) resolves to `image_id` on any platform."""
         indexes = self._by_name, self._by_pulled_name
         return reference == image_id or any(image_id in index.get(reference, ()) for index in indexes)
 

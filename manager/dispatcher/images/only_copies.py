@@ -25,7 +25,7 @@ class OnlyCopies:
         self._differing: dict[str, float] = {}
 
     async def store(self, found: Mapping[str, str]) -> None:
-        """`found` are images as specs name them, each with the hostname of the only node that has it."""
+        """Store the single-copy images in their services. `found` maps each image reference to its node's hostname."""
         if not standby.is_known_in(self._store):
             return
         now, groups, differing = asyncio.get_running_loop().time(), [], {}

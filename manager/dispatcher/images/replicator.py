@@ -60,7 +60,7 @@ class ImageReplicator:
         self._needed = NeededImages(store)
         # The inputs and result of the last `_wanted` call.
         self._known: tuple[object, dict[str, _Wanted]] = None, {}
-        # Images that are being copied, and node and image → when that node may be asked again.
+        # The images that are being copied, and the earliest retry time for each (node, image).
         self._copying: set[str] = set()
         self._failed: dict[tuple[str, str], float] = {}
         # The number of copies requested from each node, used to spread the copies.

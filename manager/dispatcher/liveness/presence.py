@@ -95,8 +95,8 @@ class _Node:
     quiet: float = -math.inf
     restarts: bool = False
     loss: Loss | None = None
-    # For a node that became unreachable together with most others: when its tasks may be replaced, and whether it has
-    # already had its second chance.
+    # For a node that became unreachable together with most others: when its tasks may be replaced, and whether
+    # `_expect_doubted` has already given it extra time to reconnect.
     turn: float | None = None
     second_chance: bool = False
 
@@ -386,7 +386,10 @@ class Presence:
         self._down(node_id, node, reason)
 
     def _are_most_unreachable(self, now: float) -> bool:
-        """Whether most nodes are unreachable. Overdue nodes count too, so that the first is judged like the last."""
+        """Whether most nodes are unreachable.
+
+        Overdue nodes count too, so that the first node to time out is treated like the last.
+        """
         if now >= self._counted + _COUNT_EVERY:
             unreachable = answering = 0
             for node_id, node in self._nodes.items():

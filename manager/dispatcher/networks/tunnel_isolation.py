@@ -1,6 +1,6 @@
-"""Hides tasks from each other's nodes if those nodes need a tunnel and have none. No I/O.
+"""Hides peer endpoints between nodes that need a tunnel but cannot set one up. No I/O.
 
-A node of any release exchanges no traffic with a node whose endpoint it does not know.
+In every release, a node exchanges traffic only with nodes whose endpoints it knows.
 """
 
 import copy

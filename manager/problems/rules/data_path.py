@@ -37,7 +37,7 @@ BALANCER_LOSS = Code(
 def path_findings(view: View) -> Findings:
     """Report each lossy path once, although both of its ends usually report it."""
     nodes: dict[str, Node] = {}
-    # For each end of a path: the other ends, with the more severe condition of each path.
+    # Node id → peer node id → the more severe of the conditions that the two nodes report for their path.
     ends: dict[str, dict[str, NodeCondition]] = {}
     for node in view.store.nodes:
         for condition in node.description.conditions:

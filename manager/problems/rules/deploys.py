@@ -98,7 +98,7 @@ def _outcome_of_failure(service: Service) -> str:
 
 
 def failed_update_id(view: View, service: Service) -> str:
-    """The id of the problem of a failed update whose tasks the service still has; empty if there is none."""
+    """Return the problem id for the service's failed update, or "" if none failed or the update was rolled back."""
     if not service.update_status.failure or is_rolled_back(service):
         return ""
     stack = view.store.followed_stacks.by_name(Subject.of(service).stack)

@@ -14,7 +14,7 @@ from flota.v1.objects_pb2 import Node, NodeCondition
 from flota.v1.types_pb2 import NodeState
 
 _READ_LOG = "journalctl -u flota"
-# More conditions of one code on one node are only counted.
+# The maximum number of conditions quoted per node and code. The rest are only counted.
 _MAX_QUOTED = 2
 
 NETWORK_NOT_APPLIED = Code(

@@ -1,4 +1,4 @@
-"""Problems of nodes that the managers see without the node's help."""
+"""Node problems that the managers detect themselves, without a report from the node."""
 
 from flota.manager.availability import availability, is_overdue
 from flota.manager.ca.service import certificate_end
@@ -24,7 +24,7 @@ from flota.v1.node_reach import is_private
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 
-# A manager that starts with a new address finds its nodes down within this many seconds.
+# An outage is attributed to the managers' address change if the two are within this many seconds of each other.
 _DOWN_AFTER_MOVE = 120
 
 DOWN = Code(
@@ -38,7 +38,7 @@ DOWN = Code(
     delay=10,
     short_id=True,
 )
-# It shares its id with `node-down`, so the alert escalates when the node is declared down.
+# This code shares its problem id with `node-down`, so the alert escalates when the node is declared down.
 DISCONNECTED = Code(
     "node-disconnected",
     "node",

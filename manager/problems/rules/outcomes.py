@@ -1,4 +1,4 @@
-"""Failures that nodes observe while all tasks run: of requests, connections, name lookups and single processes.
+"""Failed requests, connections, name lookups and processes that nodes observe although all tasks are running.
 
 Each problem belongs to the service or server that fails, however many nodes observe it.
 """
@@ -69,7 +69,7 @@ def failing_services(view: View) -> Findings:
         text = f"service {name} hangs or is overloaded on {observers(reports)}: {reports[0].condition.cause}"
         yield finding(NOT_ACCEPTING, service, reports, text, f"flota service update --force {name}")
     for service, reports in by_service(view, ROUTE_FAILING.name):
-        # A program that hangs or does not listen has a more precise problem.
+        # Skip programs that hang or do not listen, because more specific codes report them.
         if service.id not in hung and not is_idle(service) and not any(backends.check(view, service)):
             name, routes = service.spec.annotations.name, some_of(one.condition.subject for one in reports)
             text = f"route {routes} of service {name} fails on {observers(reports)}: {reports[0].condition.cause}"
@@ -84,7 +84,7 @@ def _broken_path(view: View, service: Service, reports: Iterable[Report]) -> str
     for node, _ in reports:
         for one in node.description.conditions:
             if one.code == PATH_LOSS.name and not one.degraded and one.subject in hosts:
-                # The path is listed under one of its ends.
+                # The path's problem is listed under only one of its two nodes.
                 ends = {PATH_LOSS.id_of(end) for end in (node, view.store.nodes.get(one.subject) or node)}
                 return next((found.id for found in path_findings(view) if found.id in ends), "")
     return ""

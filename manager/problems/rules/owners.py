@@ -1,4 +1,4 @@
-"""Problems of things that run with a user's rights."""
+"""Problems of delegations and notifiers whose owner was removed or has lost a required right."""
 
 from flota.manager.access import delegations
 from flota.manager.access.delegations import Delegation

@@ -76,7 +76,7 @@ def replicas(view: View, service: Service) -> Findings:
     tasks = tasks_of(view.store, service.id, ORCHESTRATED)
     status = status_of(service, tasks, view.store.nodes.get, view.now)
     ready = sum(is_replica(task) and is_ready(task, view.store.nodes.get(task.node_id)) for task in tasks)
-    # Tasks of unknown state may well serve. `node-disconnected` reports them.
+    # Tasks in an unknown state may still be serving. `node-disconnected` reports them.
     unready, wanted = status.running_tasks + status.unknown_tasks - ready, status.desired_tasks
     name = service.spec.annotations.name
     if service.spec.HasField("global"):
@@ -145,7 +145,7 @@ def _follows_failure(view: View, task: Task) -> bool:
 
 
 def _lost_nodes(view: View, tasks: Sequence[Task]) -> list[Node]:
-    """For each replica that is missing because its node is down, that node."""
+    """Return the down nodes that cause missing replicas, with one entry per replica."""
     served = {place_of(task) for task in tasks if _is_running(view, task)}
     lost = {}
     for task in tasks:
