@@ -1,4 +1,4 @@
-"""Finds the local tasks that do not listen on the target port of a route or a published port, or accept nothing there.
+"""Finds local tasks that have no listener, or a full accept queue, on the target port of a route or published port.
 
 The check reads each task's listening sockets from the kernel, so programs see no connection. Every node checks its own
 tasks, whether or not it runs the reverse proxy.
@@ -29,7 +29,8 @@ INTERVAL, _MAX_FAILURES = 5.0, 3
 _MAX_URGENT, _MAX_ROUTINE = 16, 8
 # This many consecutive ports count as a range. Programs such as passive FTP servers open such ports on demand.
 _MIN_RANGE = 3
-# Seconds for which a full queue stays reported. It must outlast the loss that it causes in all nodes' load balancers.
+# Seconds for which a full accept queue stays reported. The report must outlast the probe loss that the queue causes in
+# all nodes' load balancers.
 _FULL_QUEUE_TTL = 30.0
 
 

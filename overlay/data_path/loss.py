@@ -61,7 +61,7 @@ class LossHistory:
 
 
 class SteadyLoss:
-    """The last trains on one suspect path."""
+    """The loss counts of the latest probe trains on one suspect path."""
 
     def __init__(self) -> None:
         self._lost: deque[int] = deque(maxlen=_TRAINS)
@@ -75,7 +75,7 @@ class SteadyLoss:
     @property
     def has_recovered(self) -> bool:
         last = list(self._lost)[-_CLEAN_BURSTS:]
-        # A reported loss needs better evidence, or it would end and return by chance.
+        # A path that is already reported as lossy has a stricter threshold, so that its condition does not flap.
         return sum(last) < _MIN_LOST if self.is_lossy else max(last, default=0) < _MIN_LOST
 
     @property

@@ -51,13 +51,13 @@ Ready = Mapping[str, Mapping[str, NetworkPeer]]
 # Seconds between samples, and between bursts to suspects.
 INTERVAL, _BURST_INTERVAL = 10.0, 4.0
 _BURST_SIZE = 5
-# Limits of suspects, and of those that also get trains of small echoes.
+# The maximum number of suspects, and the maximum number of suspects that also get trains of small echoes.
 _MAX_SUSPECTS, _MAX_TRAINS = 8, 2
 # A sample has at least this many echoes, so that it is likely to notice a loss of a few percent.
 _MIN_ECHOES = 28
-# The TCP probes of one sample, for each network.
+# The maximum number of TCP probes per network in one sample.
 _MAX_CONNECTIONS = 16
-# Limits of one sample: balancers of services, and probes to each of them.
+# Limits of one sample: the number of service load balancers, and the number of probes per load balancer.
 _MAX_BALANCERS, _MAX_BACKENDS = 6, 16
 
 
@@ -186,7 +186,7 @@ class DataPathProber:
         return task_id in self._ready.get(network_id, {})
 
     def _versions(self, network_id: str) -> tuple[int, ...]:
-        """The IP versions in use. The ingress network always has IPv6, but only some nodes have clients for it."""
+        """Return the IP versions to probe. The ingress network always has IPv6, but not every node has IPv6 clients."""
         network = self._model.networks.get(network_id)
         if network is None:
             return ()
@@ -322,7 +322,7 @@ class DataPathProber:
             conditions.clear(Code.BALANCER_LOSS, self._balancer_name(balancer))
 
     def _admits_tcp(self, peer: NetworkPeer, source: str) -> bool:
-        """`allow_from` would drop a TCP probe from another task, and list it as a denial."""
+        """Whether `peer` accepts TCP probes. `allow_from` would drop a probe from a task and count it as a denial."""
         service = self._model.by_id(peer.network_id)[1].get(peer.service_id)
         return service is not None and not (source and service.allow_from)
 

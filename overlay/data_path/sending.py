@@ -30,7 +30,7 @@ _CLOSED_PORT = 0
 
 
 class Probes(Generic[T]):
-    """The probes of one kind, in groups that each have a key."""
+    """The probes of one kind, grouped by key."""
 
     def __init__(self) -> None:
         self.all: list[T] = []
@@ -60,7 +60,10 @@ class Round:
     async def send(
         self, threads: NamespaceThreads, namespace: Path, near: Mapping[int, str], sizes: Mapping[int, int]
     ) -> None:
-        """`near` has this node's addresses for SYNs, and `sizes` their sizes. Raises OverlayError, OSError."""
+        """Send the probes and record which were answered. Raises OverlayError, OSError.
+
+        For each IP version, `near` has the node address that SYNs use, and `sizes` has the SYN packet size.
+        """
         with ExitStack() as stack:
             echoes = stack.enter_context(closing(EchoBatch(_MARKER, self.echoes.all)))
             connections: list[socket.socket] = []

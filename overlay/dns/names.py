@@ -60,7 +60,7 @@ class NameTable:
         self._starting_hosts: dict[str, dict[str, tuple[str, ...]]] = {}
         # Pending changes by task ID: (peer in the tables, current peer). None means that the peer is absent.
         self._changed: dict[str, tuple[NetworkPeer | None, NetworkPeer | None]] = {}
-        # The stack and the service of each task and service, by id; and the services' NetworkService.name_claims.
+        # `_owners` maps a task or service ID to (stack, service). `_claims` has each service's `name_claims`.
         self._owners: dict[str, tuple[str, str]] = {}
         self._claims: dict[str, Mapping[str, int]] = {}
 
@@ -246,7 +246,7 @@ def _peer_names(peer: NetworkPeer) -> Iterable[tuple[str, bool]]:
 
 
 def names_of_all_tasks(peer: NetworkPeer, service: NetworkService | None) -> set[str]:
-    """The names that lead to the addresses of all tasks of the peer's service."""
+    """Return the DNS names that resolve to the task addresses of the peer's service."""
     names = _service_names(peer.service_name, peer.aliases)
     has_address = service is not None and virtual_addresses(service)
     return {f"tasks.{name}" for name in names}.union(() if has_address else names)

@@ -25,33 +25,34 @@ class _Outage:
     missed: int = 0
     # The last two labels of the names that got an error.
     domains: set[str] = field(default_factory=set)
-    # Whether another server has resolved a name for which this one was silent.
+    # Whether another server has resolved a query that this server did not answer.
     is_at_fault: bool = False
 
 
 class Outages:
-    """The outages of the node's name servers, or with `service_id`, of a task's own."""
+    """Tracks outages of the node's name servers. With `service_id`, tracks a task's custom name servers instead."""
 
     def __init__(self, clock: Callable[[], float], service_id: str) -> None:
         self._clock, self._service_id = clock, service_id
         self._outages: dict[str, _Outage] = {}
 
     def answered(self, server: str) -> None:
-        """End the server's outage, and those for which broken domains may be to blame.
+        """Record a good answer: clear this server's outage, and any outage that a broken domain could explain.
 
-        A fallback server gets only the queries that the first one fails, so it may never send a good answer itself.
+        A fallback server gets only the queries that failed on the first server, so it may never send a good answer.
         """
         self.retain([other for other, outage in self._outages.items() if other != server and outage.is_at_fault])
 
     def retain(self, servers: Collection[str]) -> None:
-        """Forget the outages of all other servers."""
+        """Clear the outages of all servers that are not in `servers`."""
         for server in self._outages.keys() - servers:
             del self._outages[server]
             conditions.clear(Code.NAME_SERVER_DOWN, server)
 
     def missed(self, server: str, servers: Collection[str], refused_name: str, is_resolved: bool) -> None:
-        """Count a query that one of `servers` has not answered, or for whose `refused_name` it has sent an error.
+        """Count a failed query to `server`, which is one of `servers`.
 
+        `refused_name` is the queried name if the server returned an error, and empty if it did not answer.
         `is_resolved` says whether another server had a good answer.
         """
         now = self._clock()

@@ -67,9 +67,9 @@ class Resolver:
 
     @contextmanager
     def with_own_name(self, task: Task, *, is_checked: bool) -> Iterator[None]:
-        """During the block, the names of its service lead the task to itself, as under Compose, where it needs that.
+        """During the block, resolve the task's service name to the task's own address if needed, as Compose does.
 
-        An only replica may listen on the name. A health check may connect to it while the task gets no traffic.
+        A service's only replica may bind to that name. A health check may connect to the name before the task is ready.
         """
         self._replicas[task.id] = task, is_checked
         try:
@@ -81,7 +81,7 @@ class Resolver:
     def with_starting_tasks(self, task_id: str) -> Iterator[None]:
         """During the block, answers to this task include the starting tasks of its own service.
 
-        A program may look up itself and its peers before it listens, while it counts as starting until it listens.
+        A task counts as starting until it listens, and its program may look up itself and its peers before then.
         """
         self._seeing_starting_tasks.add(task_id)
         try:
@@ -130,7 +130,7 @@ class Resolver:
         return wire.reply(question, wire.NOERROR, known, limit)
 
     def _with_itself(self, question: wire.Question, known: list[bytes], task: Task, is_checked: bool) -> list[bytes]:
-        """If the answer leads to the task's service, put the task's address first, and drop the virtual address."""
+        """If the query is for the task's own service, put the task's address first and drop the virtual address."""
         for place in task.networks:
             peers, services = self._model.by_id(place.network_id)
             own, service = peers.get(task.id), services.get(task.service_id)
@@ -147,7 +147,7 @@ class Resolver:
         return known
 
     def _starting_tasks(self, name: str, networks: Sequence[str], task_id: str) -> list[str]:
-        """The addresses of the starting tasks of the asking task's service, if `name` leads to that service's tasks."""
+        """If `name` resolves to the tasks of the client's own service, return the addresses of its starting tasks."""
         for network_id in networks:
             peers, services = self._model.by_id(network_id)
             if (own := peers.get(task_id)) is None:

@@ -31,7 +31,7 @@ class TaskServers:
         """Answer the task's queries on these sockets."""
         # The server must not forward queries to itself.
         nameservers = [one for one in task.spec.container.dns.nameservers if one != ADDRESS]
-        # The own servers of a standalone container must not be reported as the node's.
+        # A standalone container's custom name servers must not be reported as the node's name servers.
         owner = task.service_id or task.id
         server = self._servers[task.id] = Server(
             sockets,

@@ -1,7 +1,7 @@
 """Finds the nftables chains that drop every new connection from a client to a task. Pure.
 
-The rules (libnftables-json(5)) are evaluated for a packet of which only the interfaces and the connection's state are
-known. A rule that may accept it counts as accepting it, because an administrator's allow list must raise no alarm.
+The rules (libnftables-json(5)) are evaluated for a partly known packet: a new TCP connection between given interfaces.
+A rule that might accept the packet counts as accepting it, so that an administrator's allow list causes no false alarm.
 """
 
 from collections import defaultdict
@@ -34,7 +34,7 @@ def dropping_chains(table: Sequence[Json], outside: str) -> Iterator[str]:
 
 
 def is_unmanaged_forward_chain(item: Json) -> bool:
-    """Whether the item is a chain for forwarded IPv4 packets to which foreign_firewalls.py adds no exception."""
+    """Whether the item is an IPv4 forward chain that gets no exception from foreign_firewalls.py."""
     chain = item.get("chain", {})
     if chain.get("hook") != "forward" or chain["family"] not in ("ip", "inet"):
         return False
@@ -54,7 +54,7 @@ def _without_verdict_map(rule: Sequence[Json]) -> list[Sequence[Json]]:
 
 
 def _verdicts(chain: str, rules: Mapping[str, Iterable[Sequence[Json]]], packet: Mapping[str, str]) -> set[str]:
-    """What a chain may do with the packet other than drop it: `accept` and `return`. The kernel forbids loops."""
+    """Return which of the verdicts `accept` and `return` the chain may give. The kernel forbids jump loops."""
     found: set[str] = set()
     for rule in rules[chain]:
         is_certain = True
@@ -76,7 +76,7 @@ def _verdicts(chain: str, rules: Mapping[str, Iterable[Sequence[Json]]], packet:
 
 
 def _matches(match: Json, packet: Mapping[str, str]) -> bool | None:
-    """None if the result depends on something unknown."""
+    """Whether the packet matches the expression; None if that cannot be determined."""
     left, right = match["left"], match["right"]
     if "payload" in left:
         if left["payload"].get("protocol") in ("icmp", "icmpv6"):

@@ -38,9 +38,9 @@ class NodeNamespace:
         # The VXLAN identifiers of this node's networks, and the VTEPs that may send frames for them.
         self._known: tuple[Set[int], Set[str]] = (frozenset(), frozenset())
         self._lookalikes: Set[str] | None = None
-        # The peers at tunnel addresses for which the rules are loaded.
+        # The peers in the loaded rules that have a tunnel address.
         self._tunnelled: Set[str] = frozenset()
-        # Those of them that may still have conntrack entries from before the rules.
+        # Tunnelled peers that may still have conntrack entries from before the rules were loaded.
         self._stale: Set[str] = frozenset()
         # flota's rules as the kernel lists them.
         self._listing = ""
@@ -119,9 +119,10 @@ class NodeNamespace:
         self._end_stale_flows()
 
     def _end_stale_flows(self) -> None:
-        """End the flows that began while the rules were missing: they are not masqueraded, and traffic keeps them.
+        """Delete the conntrack entries of VXLAN flows that began while the rules were missing.
 
-        A failure is not raised, because the caller must still fill the maps of reloaded rules. `repair` retries.
+        Such flows are not masqueraded, and traffic keeps their entries from expiring. A failure is only logged, because
+        the caller must still fill the maps of reloaded rules. `repair` retries.
         """
         if not self._stale:
             return

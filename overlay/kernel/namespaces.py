@@ -142,7 +142,7 @@ def has_ipv6() -> bool:
 
 
 def has_global_ipv6_address(ignored_prefix: str) -> bool:
-    """Whether clients can reach the calling thread's namespace by IPv6, apart from interfaces with this prefix."""
+    """Whether the calling thread's namespace has a global IPv6 address. Skips interfaces named `ignored_prefix`*."""
     # The columns: address, interface index, prefix length, scope, flags, interface.
     lines = _ADDRESSES_IPV6.read_text(errors="replace").splitlines() if _ADDRESSES_IPV6.exists() else []
     return any(words[3] == "00" and not words[-1].startswith(ignored_prefix) for words in map(str.split, lines))

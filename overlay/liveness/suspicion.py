@@ -35,7 +35,7 @@ class Suspicion:
 
     @property
     def is_calm(self) -> bool:
-        """Whether no verdict is pending."""
+        """Whether no task is waiting for an out-of-turn probe."""
         return not self._urgent
 
     def choose(self, peers: Peers, alone: bool) -> list[Place]:

@@ -27,7 +27,7 @@ class _Loaded:
     rows: Rows = field(default_factory=dict)
     seen: set[str] = field(default_factory=set)
     has_ipv6: bool = False
-    # Whether the rules were compared with the desired state since their creation, during which it may have changed.
+    # Whether the rules have been compared with the desired state, which may have changed during their first load.
     is_checked: bool = False
 
 

@@ -2,7 +2,7 @@
 
 Without pacing, every task on the network would reload its rules for each new backend. The loaded rules stay correct
 during the delay; new tasks just get no connections yet. The removal of a service can wait too, because most of the
-tasks that would drop its address are its own, which are stopping.
+affected tasks belong to that service and are stopping.
 """
 
 from flota.overlay.load_balancing.rules import Balance, only_grows

@@ -20,7 +20,8 @@ from flota.v1.node_reach import MAX_UNREACHED, TUNNEL_RANGES, is_private, probe_
 PROBE_EVERY, UNREACHABLE_TIMEOUT = 2.0, 16.0
 # Seconds to try a new peer's private address, and to try each address afterwards (two handshake attempts).
 _FIRST_TRY, _TRY = 1.0, 11.0
-# For a new peer that may be a neighbour. A retry is lost if it crosses a packet of the peer on the public path.
+# Retries of the private address of a new peer that may be a neighbour. A retry is lost if a packet from the peer
+# arrives over the public path at the same time.
 _PRIVATE_RETRIES = 3
 _INTERNET_MTU = 1500
 # The sizes in bytes of one to three handshake initiations (section 5.4.2). Short data messages are multiples of 16.
@@ -170,7 +171,7 @@ class Links:
         return sorted(unreachable, key=lambda one: (not self.peers[one].relay, one))[:MAX_UNREACHED]
 
     def is_settling(self, now: float) -> bool:
-        """Whether a new peer is about to answer."""
+        """Whether a peer was added in the last few seconds and has not answered yet."""
         return any(link.last_received < link.began > now - 4 * _FIRST_TRY for link in self._links.values())
 
     def _is_reachable(self, peer: WanNode, now: float) -> bool:

@@ -27,8 +27,8 @@ class Encryption:
     def __init__(self, model: Model, key_life: float = LIFE, key_settle: float = SETTLE) -> None:
         self._model = model
         self._key_times = (key_life, key_settle)
-        # The peer keys that had a session at the last check during a peer's key rotation, and whether a new key lacked
-        # one.
+        # Results of the last check during a peer's key rotation: the peer keys that had a session, and whether any new
+        # key still had no session.
         self._keys_with_session: frozenset[bytes] = frozenset()
         self._awaits_sessions = False
         # Whether tunnels may exist. Initially true, because a previous worker may have left some.
