@@ -1,7 +1,7 @@
-"""Checks periodically what the worker has read from the host or set on it, and repairs it or reports a condition.
+"""Periodically checks the host state that the worker depends on, and repairs it or reports a node condition.
 
-docs/reference/host.md lists all such things, including those that other parts check: HAProxy (reverse_proxy/), and the
-network's settings and rules (overlay/kernel_repair.py).
+docs/reference/host.md lists all of that state. Other components check HAProxy (reverse_proxy/) and the network's
+settings and rules (overlay/kernel_repair.py).
 """
 
 import asyncio
@@ -26,7 +26,7 @@ class HostChecks:
     """One instance per worker, in a swarm or not."""
 
     def __init__(self, runtime: Runtime, helpers: HelperGroups) -> None:
-        # Each check returns or raises what it could not repair.
+        # A check that cannot repair a problem returns a description of it, or raises an error.
         self._checks: dict[str, Callable[[], Awaitable[str | None]]] = {
             "the setup of control groups": runtime.repair_cgroups,
             "limiting the memory of helper programs": partial(asyncio.to_thread, helpers.repair),
@@ -42,7 +42,8 @@ class HostChecks:
         """Repeat `check` until cancelled."""
         while True:
             await asyncio.sleep(_INTERVAL)
-            # A repair that outlived its task could recreate groups that the stopping worker has removed.
+            # Finish the checks even if cancelled. A late repair could recreate cgroups that the stopping worker has
+            # removed.
             await to_the_end(self.check())
 
     async def check(self) -> None:

@@ -10,7 +10,7 @@ from flota.base.memory_budgets import total_memory
 
 _log = structlog.get_logger("host")
 _OWN_FILE = "60-flota.conf"
-# As in sysctl.d(5), a file hides those of the same name in the directories before it.
+# As in sysctl.d(5), a file in a later directory overrides a file of the same name in an earlier one.
 _DIRECTORIES = ("usr/lib/sysctl.d", "usr/local/lib/sysctl.d", "run/sysctl.d", "etc/sysctl.d")
 _SETTING = re.compile(r"^[ \t]*-?(\w[\w./]*)[ \t]*=[ \t]*([0-9]{1,18})[ \t]*$", re.MULTILINE)
 # An entry takes about 320 bytes, so a full table takes 2 % of the memory.

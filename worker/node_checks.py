@@ -27,7 +27,7 @@ _INTERVAL = 10.0
 # Writes fail before the last block is used. A disk counts as full below a fifth of the threshold for "nearly full", or
 # below these bytes and inodes if that is less.
 _FULL_SHARE, _FULL_BELOW = 5, (16 << 20, 200)
-# The shares of the connection table at which the condition begins and ends.
+# The conntrack table usage, as a fraction, at which the condition is reported and at which it is cleared.
 _TABLE_FULL, _TABLE_RELIEVED = 0.9, 0.8
 _CONNTRACK = "/proc/sys/net/netfilter/nf_conntrack_"
 # A task is reported after this many OOM kills within this many seconds.
@@ -82,7 +82,7 @@ class OomKills:
         """`services` maps the running tasks to their services. `total` counts the kills on the whole machine."""
         if total != self._total:
             before, self._counts = self._counts, {task_id: self._kills_of(task_id) for task_id in services}
-            # The kills that the first check finds may be of any age.
+            # Ignore the OOM kills that the first check finds, because their age is unknown.
             for task_id, count in self._counts.items() if self._total is not None else ():
                 if new := count - before.get(task_id, 0):
                     self._times.setdefault(task_id, deque(maxlen=_KILLS)).extend([now] * min(new, _KILLS))
@@ -122,8 +122,8 @@ class NodeChecks:
 
     async def _check_connections(self) -> None:
         used, limit = _connections(), read_number(f"{_CONNTRACK}max")
-        # The limit applies to each namespace. That of the ingress network also has the reverse proxy's connections to
-        # tasks, so it may fill first.
+        # The limit is per namespace. The ingress network's namespace also tracks the reverse proxy's connections to
+        # tasks, so it may reach the limit first.
         if used > limit // 100:
             with suppress(OverlayError, OSError):
                 if await self._ingress.namespace() is not None:

@@ -280,7 +280,8 @@ class Membership:
             self._logged_kind = ""
             self._resume = message.session_id
             self._managers.succeeded(self._address)
-            # An older leader does not name itself, but only the same leader can resume a session.
+            # A leader of an older release sends no ID. The session ID identifies it too, because no other leader can
+            # resume the session.
             self._timeout.opened(message.leader_id or message.session_id)
             metrics.SESSION.set(1)
             _log.info("session", session=message.session_id, manager=self._address)

@@ -91,7 +91,7 @@ class Session:
         description: Description,
         timeout: HeartbeatTimeout,
     ) -> None:
-        """`timeout` limits the wait for the answer to a heartbeat. A longer heartbeat period replaces it."""
+        """A heartbeat times out after `timeout` or one heartbeat period, whichever is longer."""
         self.id = ""
         self._stub = DispatcherStub(channel)
         self._channel = channel

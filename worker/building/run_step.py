@@ -83,7 +83,7 @@ async def run(build: Build, draft: Draft, one: Instruction, origins: Origins, se
             read = [await in_thread(sources.source, await space.readable(it.tree), at.source) for at, it in bound]
             key = build.key(draft, described, await in_thread(sources.digest_of, read))
             async with build.group.turn(key):
-                # Without bind mounts, another build of the group has cached the step under the first key only.
+                # Another build may have cached the step meanwhile. Without bind mounts, it used only `keys[0]`.
                 if not await build.cached(draft, key if bound else keys[0], keys):
                     await _execute(build, space, draft, wanted, origins, settings)
                     await build.commit(draft, [key, *keys] if bound else keys, space.upper)

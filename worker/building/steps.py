@@ -92,7 +92,8 @@ class Build:
     # Keys of the cache mounts that stay pinned until `pins` is closed at the end of the build.
     pinned: set[str] = field(default_factory=set)
     pins: ExitStack = field(default_factory=ExitStack)
-    # The cache key under which all builds of a series record the current instruction's result; empty without a series.
+    # The cache key for the current instruction's latest result in a series (the successive builds of one service).
+    # Empty if the build is in no series.
     position: str = ""
     # How often each instruction has occurred so far.
     seen: Counter[str] = field(default_factory=Counter)
@@ -121,14 +122,15 @@ class Build:
             # A layer may contain data from secrets and cache mounts, which its key does not cover.
             description = ("of the stack", stack, *description)
         key = _digest(_KEY_VERSION, draft.snapshot.id, draft.last_run, description)
-        # A step that is repeated after a revert gets a new key, because other services' images still have the old one.
+        # A step that reruns after a source revert gets a new key, because other services' images still use the old key.
         while self.use_cache and 0 < self.layers.created(key) < self.layers.created(self.position):
             key = _digest(key)
         return key
 
     async def cached(self, draft: Draft, key: str, also: Sequence[str] = ()) -> bool:
         """Apply a cached step, and return whether it was found. A hit is also recorded under the keys `also`."""
-        # After a revert, the older step would bring back older file times, and `make` would keep the newer program.
+        # Ignore steps older than the previous build's step. After a source revert they would restore old mtimes, and
+        # `make` would not rebuild the program.
         not_before = self.layers.created(self.position)
         found = self.layers.find(key, draft.snapshot, self.group.running, not_before) if self.use_cache else None
         if found is None:

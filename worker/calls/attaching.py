@@ -54,12 +54,12 @@ class _Connection:
     exit: asyncio.Task[ExecExit | None]
     # Closes the socket, and cancels the asyncio tasks that serve it.
     resources: AsyncExitStack
-    # Whether the program has waited for this connection.
+    # Whether the program started only after this connection was attached.
     from_start: bool = False
 
 
 class HeldConnections:
-    """The connections whose clients may resume, as after a change of leader. Each outlives its client by a minute."""
+    """Keeps a connection open for a minute after its client leaves, so that it can resume, as after a failover."""
 
     def __init__(self) -> None:
         self._held: dict[str, tuple[_Connection, Clients]] = {}
@@ -67,7 +67,7 @@ class HeldConnections:
         self._opening: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def task_to_resume(self, start: AttachStart) -> Task | None:
-        """The task whose held connection `start` asks for. It may have ended."""
+        """Return the task that `start` resumes, if its connection is still held. The task may have exited."""
         held = self._held.get(start.task) if start.HasField("resume_at") else None
         return held[0].task if held else None
 

@@ -14,13 +14,13 @@ _OVERHEAD = 64
 
 
 class Replay:
-    """Numbers the messages of `source` from 0. It reads only on demand, so without a client the writer waits."""
+    """Buffers the messages of `source`, numbered from 0. Reads on demand, so the writer blocks without a client."""
 
     def __init__(self, source: Pipe[bytes], limit: int) -> None:
         self._source, self._limit = source, limit
         self._kept: deque[bytes] = deque()
         self._first = self._size = 0
-        # The handler of a broken connection may still be reading when the client is back.
+        # The handler of a broken connection may still be reading when the client reconnects.
         self._reading = asyncio.Lock()
 
     def nearest(self, position: int) -> int:
@@ -28,7 +28,7 @@ class Replay:
         return min(max(position, self._first), self._end)
 
     async def read(self, position: int) -> AsyncIterator[bytes]:
-        """Yield the messages from `position` on. Raises the source's error, and Unavailable if one is not kept."""
+        """Yield messages from `position` on. Raises the source's error, or Unavailable if a message was evicted."""
         while position < self._end or await self._fetch(position):
             if position < self._first:
                 raise Unavailable("another connection has read the task's output")

@@ -294,7 +294,7 @@ def _signal(name: str) -> int:
 def running_task(known: Iterable[tuple[Task, TaskStatus]], wanted: str, hostname: str = "") -> Task:
     """The task of this node named `wanted`. Raises InvalidArgument, NotFound, FailedPrecondition."""
     known = list(known)
-    # Managers name tasks by id, which needs no copies of the other tasks.
+    # Fast path: managers pass a task ID, so the other tasks need not be copied.
     tasks = [_observed(*one) for one in [one for one in known if one[0].id == wanted] or known]
     try:
         candidates = TaskResolver.of_node(tasks, hostname).resolve(wanted).tasks

@@ -6,25 +6,25 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-# The space is a two-hundredth of the disk up to _MAX_BYTES. A container also needs inodes.
+# The reserve is 1/_SHARE of the disk, at most _MAX_BYTES. It includes _FILES files, as a container also needs inodes.
 _SHARE, _MAX_BYTES, _FILES = 200, 4 << 20, 64
 
 
 class SpareSpace:
-    """The space is held by the files in `directory`. Neither method raises, because tasks usually start without it."""
+    """A disk reserve, held as files in `directory`. No method raises, because most tasks do not need the reserve."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._is_held = False
 
     async def hold(self) -> None:
-        """Allocate the space, unless that has been done."""
+        """Allocate the reserve, unless it is already held."""
         if not self._is_held:
             self._is_held = True
             await asyncio.to_thread(self._allocate)
 
     async def release_if_needed(self) -> None:
-        """Free the space if the disk has less than that left."""
+        """Release the reserve if the disk has fewer free bytes or inodes than the reserve holds."""
         with suppress(OSError):
             disk = await asyncio.to_thread(os.statvfs, self._directory)
             if disk.f_bavail * disk.f_frsize < _size(disk) or (disk.f_files and disk.f_favail < _FILES):

@@ -189,8 +189,9 @@ class PullPolicy:
         return known
 
     def may_take_tag(self, name: ImageReference, image: StoredImage) -> bool:
-        """Whether a copy from another node may take this tag: the tag is unused, or the image runs here and replaces a
-        copy.
+        """Whether `image`, copied from another node, may take the tag `name`.
+
+        The tag must be unused, or else it must name another such copy and `image` must be able to run on this node.
         """
         try:
             return self._runs(image) and self._is_copy(self._index.catalogue.find(str(name)).image.id)

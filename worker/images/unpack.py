@@ -296,7 +296,7 @@ class _Layer:
         if target != path:
             self._place(path, lambda: os.link(target, path, follow_symlinks=False))
         status = os.lstat(path)
-        # An unnecessary chown would clear capabilities, which not every writer repeats for a link.
+        # A needless chown would clear file capabilities, and some tar writers omit them from hard link entries.
         if (status.st_uid, status.st_gid) != (entry.uid, entry.gid):
             chown(path, entry.uid, entry.gid)
         self._set_xattrs(path, entry)

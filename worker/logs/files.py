@@ -269,7 +269,7 @@ class LogFile:
         last, end = len(paths) - 1, None
         if self._until is not None and count and paths:
             last, end = self._place_since(paths, self._until + 1)
-            # The first later line is at most a chunk and a line further.
+            # The first line after `until` is at most one chunk plus one line past `end`.
             end += 2 * CHUNK
         for index in range(last, -1, -1):
             try:

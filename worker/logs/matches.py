@@ -11,7 +11,7 @@ from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.search import LineFilter, WholeLines
 
-# A line's number among those that were added, the line, and its LogMessage.ordinal.
+# (sequence number from `add`, line, LogMessage.ordinal)
 _Line = tuple[int, LogEntry, int]
 
 
@@ -21,7 +21,7 @@ class Matches:
     def __init__(
         self, options: LogOptions, parser: Parser, tail: int | None, send: Callable[[LogEntry, int], None]
     ) -> None:
-        """With `tail`, only that many last matches are sent, by `release_tail`."""
+        """With `tail`, only the last `tail` matches are kept, and `release_tail` sends them."""
         search, ignore_case = options.search, options.ignore_case
         literals = LineFilter(search.texts or [options.text], ignore_case=ignore_case)
         needs_re2 = search.regex or (ignore_case and not "".join(search.texts).isascii())
@@ -57,7 +57,7 @@ class Matches:
         self._recent.append(line)
 
     def skip(self, entry: LogEntry) -> None:
-        """Take a line before the position of a resumed stream. If it matches, a part of its context may be due."""
+        """Process a line before a stream's resume position. A match there may still have trailing context to send."""
         self._after_left = self._after if self._is_match(entry) else max(0, self._after_left - 1)
 
     def release_tail(self) -> None:

@@ -15,7 +15,8 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_one_off, is_release, slot_name
 from flota.v1.types_pb2 import TaskState, TaskStatus
 
-# Only this many of a service's newest first runs are preferred. Otherwise a job that always fails would keep no others.
+# The number of first runs per service, newest first, that are evicted last. Without this limit, the first runs of a job
+# that always fails would displace all its other logs.
 MAX_FIRST_RUNS = 10
 # The length of a task ID as `flota logs` prints it.
 _SHORT_ID = 12
@@ -45,7 +46,7 @@ class Origin:
         if not selector.task_name:
             return False
         place, ids = f"{self.service_name}.{slot_name(self.slot)}", (self.task_id, self.task_id[:_SHORT_ID])
-        # The id decides in a full name, which ends with @NODE in the prefix of a log line.
+        # A full task name is matched by its ID. A name copied from a log line's prefix also ends with @NODE.
         rest, _, id = selector.task_name.partition("@")[0].rpartition(".")
         is_of_service = not rest or rest.startswith((f"{self.service_name}.", f"{self.service_id}."))
         return selector.task_name == place or (id in ids and is_of_service)
@@ -65,7 +66,7 @@ class ArchivedLog(Origin):
 
 
 def is_first_run(task: Task, status: TaskStatus) -> bool:
-    """Whether the task crashed and did not follow another short run, so that it is the first of any crash loop."""
+    """Whether the task may be the first run of a crash loop: it crashed, and no short run preceded it."""
     if is_one_off(task):
         return False
     is_to_complete = task.HasField("job_iteration") or is_release(task)

@@ -1,8 +1,8 @@
 """Detects whether a service has used its restored data, or has initialized new data instead.
 
-A database image that finds no database creates an empty one, and then passes its health check. There are two signs of
-this. The service creates files without reading any restored file. Or it adds many files to a volume that it has not
-read or that had fewer files than it added.
+A database image that finds no database creates an empty one, and then passes its health check. Two signs reveal this.
+First, the service creates files without reading any restored file. Second, it adds many files to a volume, and either
+has not read that volume or has more than doubled its file count.
 """
 
 import stat

@@ -90,7 +90,7 @@ def load() -> None:
 
 def _save(content: bytes) -> None:
     if not _FILE.exists() or _FILE.read_bytes() != content:
-        # AppArmor ignores hidden files, so a full disk leaves it no partial profile.
+        # Write a hidden file first. AppArmor ignores it, so a write to a full disk leaves no partial profile.
         (new := _FILE.with_name(f".{NAME}")).write_bytes(content)
         new.replace(_FILE)
 

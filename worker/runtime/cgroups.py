@@ -108,7 +108,7 @@ class Cgroups:
             self.remove_if_unused(stack.name)
 
     def adopt(self, container_ids: Set[str]) -> None:
-        """Find these containers in the stacks' groups, and remove the stacks' groups that have none of them."""
+        """Record which stack cgroup holds each container, and remove the stack cgroups that hold none."""
         for top in self._tops():
             for group in top.glob(f"{stack_shares.PREFIX}*/"):
                 stack = self._stacks.setdefault(group.name, _Stack(group.name))
@@ -147,7 +147,7 @@ class Cgroups:
                 _write(self._memory / stack.name / "memory.low", str(share.memory_bytes))
 
     def missing_controllers(self) -> list[str]:
-        """The controllers that limits need, and that containers' groups cannot have."""
+        """Return the controllers that resource limits need but that are unavailable to containers."""
         if self._unified:
             return sorted(_NEEDED.difference(_text(self._memory / "cgroup.subtree_control").split()))
         return sorted(name for name in _NEEDED if not any(_controls(one, [name]) for one in self._hierarchies))

@@ -10,7 +10,7 @@ from flota.specs.syntax.units import format_size
 from flota.worker.runtime.memory_groups import read_limit
 from flota.worker.runtime.usage import read_number, read_table
 
-# Seconds for which a kill stays listed.
+# Seconds for which an OOM kill stays reported.
 _LISTED = 90.0
 
 
@@ -72,7 +72,7 @@ def _raise_to(file: Path, wanted: int) -> int:
 
 
 def _kills_at_limit(group: Path, is_unified: bool) -> int:
-    """Count the OOM kills in a group that has reached its own limit. Others are due to a full node."""
+    """Count the OOM kills that the cgroup's own limit caused, excluding those from a node-wide memory shortage."""
     if is_unified:
         events = read_table(f"{group}/memory.events")
         return min(events.get("oom", 0), events.get("oom_kill", 0))

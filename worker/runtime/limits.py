@@ -93,7 +93,7 @@ def numbers(text: str) -> set[int]:
 
 
 def own_swap(wanted: ResourceRequirements, *, most: int) -> int:
-    """The bytes of swap that a container's own limits grant it; `most` if they grant any amount."""
+    """Return the bytes of swap that a container's limits allow, or `most` if its swap is unlimited."""
     limit, both = wanted.limits.memory_bytes, wanted.memory_swap_bytes
     return most if both < 0 else max(0, (both or 2 * limit) - limit)
 

@@ -72,8 +72,8 @@ class MemoryGroups:
     def limit_swap(self, limit: int, granted: int) -> bool:
         """Count swap toward the `limit` of `limit_all`. Returns False if the containers use too much. Raises OSError.
 
-        v2 limits swap separately. There the containers get the swap that their own limits have `granted`, as far as
-        they leave memory unused. A leak therefore ends at the limit, and does not fill the swap space first.
+        cgroup v2 limits swap separately. The swap limit is then `granted`, the swap that the containers' own limits
+        allow, capped at the unused part of `limit`. A leak therefore stops at `limit` without first filling the swap.
         """
         file = self._parent / ("memory.swap.max" if self._unified else _WITH_SWAP)
         if self._contains_flota or not file.exists():

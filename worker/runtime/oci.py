@@ -32,7 +32,7 @@ _HYBRID = (
     "Unmount it where the daemon is started (unshare -m, then umount /sys/fs/cgroup/unified), or boot with cgroup v2 "
     "alone"
 )
-# How crun and runc say that a command's program or directory is unusable, or that the container is at its limits.
+# Errors of crun and runc for an unusable program or working directory, or for a container at its resource limits.
 _CONTAINERS_FAULT = re.compile(
     r'executable file|open executable|exec: \\?"|exec format|chdir|temporarily unavailable|oom-killed', re.IGNORECASE
 )
@@ -70,7 +70,7 @@ class Program:
         await self.refresh()
 
     async def refresh(self) -> None:
-        """Switch to the installed file if it has changed. Raises RuntimeUnavailable, and then keeps the last copy."""
+        """Reload the runtime binary if it has changed. On RuntimeUnavailable, the previous copy stays in use."""
         installed = shutil.which(self.name)
         if installed is None:
             raise RuntimeUnavailable(f"{self.name} is not installed: apt-get install {self.name}")
@@ -90,7 +90,7 @@ class Program:
                 if self._sealed < 0:
                     self._sealed = os.dup(copy.fileno())
                 else:
-                    # The path stays valid for the commands that are about to execute it.
+                    # Reuse the descriptor number, so that `path` stays valid for commands that are about to start.
                     os.dup2(copy.fileno(), self._sealed, inheritable=False)
                 self.path = f"{descriptors}/{self._sealed}"
                 return True

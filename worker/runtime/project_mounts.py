@@ -1,4 +1,4 @@
-"""Makes image mounts and volumes behave like the folders of a project that they replace. Blocks; raises OSError.
+"""Makes image mounts and volumes behave like the project folders that they replace. Blocks; raises OSError.
 
 On one machine, such a folder belongs to the user who runs the project, and missing folders are created.
 """
@@ -45,7 +45,7 @@ def give_files(top: Path, account: Account, users: UserNamespace | None) -> None
 
 
 def make_folder(root: Path, path: str, writer: Account | None) -> None:
-    """Create `path` below `root`, which containers may be using. If it is empty and root's, give it to `writer`."""
+    """Create `path` below `root`, which may be in use. If `path` is empty and owned by UID 0, chown it to `writer`."""
     reached = "."
     for name in (*PurePosixPath(path).parts, ""):
         folder = mounts.open_inside(root, reached, os.O_RDONLY | os.O_DIRECTORY)

@@ -12,7 +12,7 @@ from flota.v1.objects_pb2 import Task
 
 PREFIX = "stack-"
 _NAME_MAX = 255
-# The kernel's default on cgroup v2. Each reserved CPU adds as much again.
+# The default weight on cgroup v2. A stack gets this weight, plus the same amount per reserved CPU.
 _BASE_WEIGHT = 100
 
 

@@ -140,7 +140,8 @@ class Bridges:
 
     def held(self) -> list[str]:
         """Return the automatically chosen IPv4 subnets that cannot be renumbered for a swarm network."""
-        # Omit Docker's default subnet, or every first and last container would change the node's description.
+        # Omit Docker's default subnet. Otherwise the node's description would change whenever `bridge` gets its first
+        # container or loses its last.
         is_stuck = self._networks[BRIDGE].ipam[0] != subnets.PREDEFINED and self._is_bridge_used()
         staying = (one for one in self.all() if (is_stuck or one.id != BRIDGE) and is_chosen(one))
         return sorted(one.ipam[0].subnet for one in staying)

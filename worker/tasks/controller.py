@@ -86,7 +86,7 @@ _MAX_PAUSE = 20.0
 _STORAGE_POLL_INTERVAL = 5.0
 # Seconds between checks of whether the task's predecessor has stopped.
 _POLL_INTERVAL = 0.05
-# Errors with a message for users; the permanent ones among them; and the subclasses of those that are worth a retry.
+# _FAULTS have a message for users. A fault is not retried if it is in _PERMANENT and not in _TRANSIENT.
 _FAULTS = (ContainerError, OverlayError, FlotaError)
 _PERMANENT = (BadContainer, BadAddress, FlotaError)
 _TRANSIENT = (Unavailable, DeadlineExceeded, ResourceExhausted)
@@ -370,7 +370,7 @@ class Controller:
                 return failed(str(error), await self._stop())
             except _FAULTS as error:
                 if isinstance(error, BadProgram) and self.task.HasField("one_off"):
-                    # Viewers read this error, and the program's name may be a whole command line in quotes.
+                    # Omit the program's name: it may be a whole quoted command line, and viewers can read task errors.
                     return failed(f"the program {error.problem}", Exit(error.code))
                 is_permanent = isinstance(error, _PERMANENT) and not isinstance(error, _TRANSIENT)
                 if isinstance(error, WrongStorage) and not self._parts.again:

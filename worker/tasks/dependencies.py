@@ -168,5 +168,5 @@ class TaskDependencies:
     leases: Leases | None = None
     # May be None if no task has an HTTP or TCP health check.
     dialer: Dialer | None = None
-    # Without it, tasks neither report their ports nor wait until they listen.
+    # If None, tasks do not report their listening ports, and readiness does not wait for them.
     listeners: Listeners | None = None

@@ -199,7 +199,7 @@ class Health:
         return f"exit code {done.code}" + (f": {output}" if output else "")
 
     async def _result(self) -> Completed:
-        """Run the check. One that the node could not start says nothing about the task, and is tried again."""
+        """Run the check. Retry if the node could not start it, because that says nothing about the task's health."""
         is_logged = False
         while True:
             try:

@@ -139,7 +139,7 @@ class Journal:
         data = b"".join(_entry(record) for known in self._tasks.values() for record in _records(known))
         new = self._path.with_name(f"{self._path.name}.new")
         new.write_bytes(data)
-        # Otherwise a power loss could replace entries that were synced by an empty file.
+        # Sync before the rename. Otherwise a power loss could leave an empty journal and lose synced entries.
         _sync(new)
         new.rename(self._path)
         self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)

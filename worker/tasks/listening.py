@@ -1,4 +1,4 @@
-"""Readiness without a health check: a replacement task has started when it listens where its predecessor did.
+"""Readiness without a health check: a replacement task counts as started once it listens on its predecessor's ports.
 
 Every replica reports its listening TCP ports in its status, and the leader copies them into the task that replaces it
 (`Task.predecessor_ports`). The ports are read from the kernel, so the program sees no connection. Every wait has a
@@ -21,10 +21,10 @@ from flota.worker.tasks.dependencies import TaskDependencies
 
 _log = structlog.get_logger("tasks")
 
-# Seconds after which a task counts as started anyway. The long timeout is for a published or routed port, while the
-# program listens on nothing at all. It is below the default deadline of an update, which therefore never fails by it.
+# Seconds after which a task counts as started anyway. LONG_TIMEOUT applies while a published or routed port is expected
+# and the program listens on no port. It is shorter than the default update deadline, so it does not fail an update.
 SHORT_TIMEOUT, LONG_TIMEOUT = 60.0, 300.0
-# Seconds after which the wait is also the task's error, which is all that `service ps` and Docker's client show.
+# Seconds after which the wait is also reported as the task's error. `service ps` and Docker's client show only errors.
 _SLOW_START = 10.0
 # Limits in seconds of the pause between polls of a starting task.
 _MIN_PAUSE, _MAX_PAUSE = 0.02, 0.5
@@ -43,7 +43,7 @@ class Expectation:
 
     @classmethod
     def of(cls, task: Task) -> "Expectation | None":
-        """None if the task need not listen."""
+        """Return the ports to wait for, or None if the task need not listen."""
         if not task.predecessor_ports or not is_server(task):
             return None
         published = (one.target_port for one in task.endpoint.spec.ports if one.protocol == PortConfig.PROTOCOL_TCP)
@@ -95,7 +95,7 @@ class PortMonitor:
                 await asyncio.sleep(min(max(waited / 10, _MIN_PAUSE), _MAX_PAUSE))
 
     async def follow(self, on_change: Callable[[], None]) -> None:
-        """Keep `ports` current until cancelled. The pauses grow with the task's age, so old tasks cost nothing."""
+        """Keep `ports` current until cancelled. The poll interval grows with the task's age, so old tasks are cheap."""
         age = pause = _FIRST_POLL
         while True:
             await asyncio.sleep(pause)
@@ -107,7 +107,7 @@ class PortMonitor:
             age += pause
 
     async def _poll(self) -> set[int] | None:
-        """The ports on which the task listens now; None if the kernel does not tell."""
+        """Return the task's listening ports, or None if they cannot be read."""
         task, listeners = self._task(), self._parts.listeners
         assert listeners is not None
         try:

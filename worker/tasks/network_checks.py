@@ -33,7 +33,8 @@ _OWN_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
 async def check_over_network(check: Check, task: Task, dialer: Dialer) -> Completed:
     """Run one check. Raises TimeoutError.
 
-    A late tick still counts as one, so a stalled worker does not fail a task that answered in time.
+    The timeout is counted in ticks instead of elapsed time, so a stalled worker does not fail a task that answered in
+    time.
     """
     tick = min(_TICK, check.timeout / 4)
     checking = asyncio.create_task(_check(check, task, dialer), name=f"health check of {task.id}")

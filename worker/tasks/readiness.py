@@ -53,7 +53,7 @@ class ReadinessMonitor:
         self._reads_ports = parts.listeners is not None and is_server(task())
 
     async def until_listening(self) -> Exit | None:
-        """Wait until the task listens where its predecessor did; return the exit if the program exits first."""
+        """Wait until the task listens on its predecessor's ports; return the exit if the program exits first."""
         expected = Expectation.of(self._task())
         if expected is None or not self._reads_ports:
             return None
@@ -88,9 +88,9 @@ class ReadinessMonitor:
                     self._observe(status.state, status.message, f"{error}; {_SPARED}", unready=status.unready)
 
     def _spared_for(self) -> float:
-        """Seconds for which its health check does not fail a task that has never been healthy.
+        """Return the grace period in seconds before health checks may fail a task that has never been healthy.
 
-        A database that is killed while it loads its initial data takes that data for complete at its next start.
+        A database that is killed while loading its initial data treats the partial data as complete at its next start.
         """
         task = self._task()
         if self._is_standalone or not any(map(is_written_storage, task.spec.container.mounts)):
@@ -99,7 +99,7 @@ class ReadinessMonitor:
         return UPDATE_DEADLINE_SECONDS if task.moves else math.inf
 
     def resolving_itself(self, prepared: PreparedTask | None) -> AbstractContextManager[None]:
-        """During the block, the name of its service may lead a replica to itself. Commands reach the replicas."""
+        """During the block, a replica's service name may resolve to its own address. One-off tasks are excluded."""
         task = self._task()
         if self._listeners is None or not task.service_id or not (is_replica(task) or is_canary(task)):
             return nullcontext()

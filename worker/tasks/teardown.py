@@ -23,7 +23,7 @@ from flota.worker.tasks.hooks import STEP_SUFFIX, HookFailed, run_commands, step
 _log = structlog.get_logger("tasks")
 _DEFAULT_GRACE_PERIOD = 10.0
 _RETRY_INTERVAL = 1.0
-# Seconds after SIGKILL from which a task counts as stuck. Freeing the memory of a large process takes a few.
+# Seconds after SIGKILL until a task counts as stuck. Freeing the memory of a large process takes a few seconds.
 KILL_TIMEOUT = 10.0
 # The same timeout for detaching a task, and for unmounting and deleting its files. Hundreds of tasks may be queued.
 CLEAN_UP_TIMEOUT = 120.0

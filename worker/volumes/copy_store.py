@@ -74,7 +74,7 @@ class Copies:
         return self.volumes.mountpoint(name)
 
     async def mark_as_sent(self, name: str, epoch: int) -> None:
-        """Mark a volume before a move. Only the marked directory may then become a copy, not a later namesake."""
+        """Mark a volume before a move. Only the marked volume may become a copy, not a newer one of the same name."""
         async with self.volumes.lock(name):
             await asyncio.to_thread(write_durably, self.volumes.directory / name / _SENT, str(epoch).encode())
 

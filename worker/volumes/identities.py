@@ -55,7 +55,7 @@ class Identities:
             self._removed = parse_message(self._removed_file.read_bytes(), NodeDescription, self._removed_file)
         # Name → the identity that a user last requested. Kept in memory, so that a foreign disk cannot carry it.
         self._requested: dict[str, str] = {}
-        # By name: why the last use failed, and the records that were found to be older than their copies.
+        # By volume name: `_refusals` has the error of the last use, and `_outdated` has a record older than its copies.
         self._refusals: dict[str, str] = {}
         self._outdated: dict[str, Volume] = {}
         # The inputs of the last report, for `have_changed`. `_mounted` is None if no volume has a mark.

@@ -1,4 +1,4 @@
-"""Records which earlier volumes a restored volume continues, so that their backups form one series with its own.
+"""Records the predecessors of a restored volume, so that the backups of all these volumes form one series.
 
 The record is an extended attribute, which moves and copies preserve. It starts with the volume's identity, so it does
 not apply to another volume that gets the same storage. Without a record, retention keeps the earlier backups.

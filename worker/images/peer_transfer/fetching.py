@@ -147,10 +147,10 @@ class Source:
                 await attempts.failed(holder, error)
                 continue
             by_registry = self._reference.startswith("sha256:") and self._reference != self._id
-            # The manifests mark the copy of a pulled image as the registry's, so that it does not shadow a newer image.
+            # The manifests record that the image came from a registry, so that this copy does not shadow a newer image.
             by_tag = self._or_pulled and not self._reference.startswith("sha256:") and len(answer.manifests) > 0
             digest = self._reference if by_registry else digest_of(answer.manifests[0]) if by_tag else ""
-            # The digest may be the manifest's own, although the other node pulled the image through an index.
+            # The digest may name the manifest directly, even if the other node pulled the image through an index.
             digests = [digest_of(one) for one in answer.manifests]
             del answer.manifests[: digests.index(digest) if digest in digests else None]
             if digest_of(answer.configuration) == self._id and (

@@ -91,7 +91,7 @@ class Destination:
     def __init__(self, order: Order) -> None:
         self._order = order
         self.sources: dict[str, Source] = {}
-        # The number of each stack's last turn.
+        # Stack → the sequence number of its last read, for round robin between stacks.
         self._last_turn: dict[str, int] = {}
         self._turns = count(1)
         self.woken = asyncio.Event()

@@ -78,7 +78,7 @@ def _is_frozen(group: str) -> bool:
     try:
         return is_all_frozen(group)
     except FileNotFoundError:
-        # A container's group and its stack's may have been removed, but the group above them must still exist.
+        # The container's and the stack's cgroups may have been removed, but their parent must still exist.
         if not os.path.isdir(os.path.dirname(os.path.dirname(group))):
             raise
         return True

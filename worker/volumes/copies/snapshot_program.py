@@ -27,8 +27,8 @@ _MIN_TRACKED_FILES = 2000
 def main(next_order: Callable[[], Order]) -> None:
     """Serve the worker's requests.
 
-    The first request lists the sources and snapshots. Each snapshot then takes two: its budget, and the containers to
-    freeze.
+    The first request lists the sources and snapshots. Each snapshot then takes two requests: one with the freeze
+    budget, and one with the containers to freeze.
     """
     volumes = [(Path(source), Path(snapshot)) for source, snapshot in next_order()["volumes"]]
     mirrors = [Mirror(source, snapshot) for source, snapshot in volumes]
