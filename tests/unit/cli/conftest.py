@@ -34,7 +34,7 @@ Flota = Callable[..., Ran]
 
 
 def with_defaults(defaults: tuple[str, ...], *argv: str) -> list[str]:
-    """Put those pairs of flag and value before `argv` that it lacks. A repeated flag would cause a warning."""
+    """Prepend the flag-value pairs of `defaults` that `argv` lacks. A repeated flag would cause a warning."""
     pairs = zip(defaults[::2], defaults[1::2], strict=True)
     return [*(word for pair in pairs if pair[0] not in argv for word in pair), *argv]
 

@@ -42,7 +42,7 @@ def test_every_list_has_filter_format_and_quiet() -> None:
     assert lacking([*lists, "audit", "backup fetch"], "--filter", "-f", "--format", "--quiet", "-q") == []
 
 
-# Commands that act, and print at most what they have done. All others report.
+# Commands that perform an action and print at most its result. All other commands are reports.
 ACTIONS = """
     abort ack add attach build completion cp create credentials daemon dashboard debug demote exec follow forward
     handover heartbeat invite kill leave login logout move pause promote prune push replace restart restore resume rm
@@ -72,7 +72,7 @@ def test_every_preview_is_spelled_dry_run() -> None:
 
 
 def test_every_command_that_waits_has_timeout() -> None:
-    # These last as long as the user's program.
+    # These commands need no timeout: they run until the user's program exits.
     attached = ("exec", "run", "debug")
     waits = [name for name, one in COMMANDS.items() if options(one).keys() & {"--detach", "--wait", "--in-place"}]
     assert lacking([name for name in waits if name not in attached], "--timeout") == []
@@ -111,7 +111,7 @@ def test_every_duration_and_size_is_read_by_the_one_parser(swarm: Daemon, flota:
         "user create": "--role viewer",
         "user invite": "--role viewer",
     }
-    # These two replace the process.
+    # `simulate` and `daemon` are skipped because they would replace the test process.
     for name in sorted(COMMANDS.keys() - {"simulate", "daemon"}):
         arguments = ["x" for each in COMMANDS[name].params if isinstance(each, click.Argument) and each.required]
         for flag, option in options(COMMANDS[name]).items():
@@ -160,7 +160,7 @@ def test_every_flag_in_a_help_text_exists() -> None:
 
 
 def strings_with_flags() -> Iterator[tuple[str, str]]:
-    """The string literals of the source that have a flag. X stands for each replacement field."""
+    """Yield the source's string literals that contain a flag. X stands for each f-string replacement field."""
     for path in (
         path for room in ("flota", "manager", "worker", "overlay", "stacks") for path in (ROOT / room).rglob("*.py")
     ):

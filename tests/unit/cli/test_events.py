@@ -119,7 +119,7 @@ async def test_a_reconnect_before_the_first_event_asks_for_the_missed_ones() -> 
     assert asked[0] == 0 < asked[1] <= opened[0]
 
 
-async def test_a_reconnect_brings_the_events_of_a_leader_whose_clock_is_behind() -> None:
+async def test_a_reconnect_loses_no_events_if_the_leaders_clock_is_behind() -> None:
     history, printed = [SwarmEvent(id="a", version={"index": 1}, at={"seconds": 1000})], []
 
     async def stream(request):

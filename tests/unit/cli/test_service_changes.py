@@ -106,7 +106,7 @@ class TestAConcurrentChange:
         create(flota, "--name", "web", "busybox")
         flota("service", "update", "--replicas=2", "web")
 
-    def test_of_the_status_does_not_fail_a_command(self, working, flota, monkeypatch, command, replicas) -> None:
+    def test_a_status_change_does_not_fail_a_command(self, working, flota, monkeypatch, command, replicas) -> None:
         before = spec_of(working, "web")
         merge_after_the_next_read(monkeypatch, working, decisions=[{}])
         done = flota("service", *command)
@@ -114,7 +114,7 @@ class TestAConcurrentChange:
         assert spec_of(working, "web").meta.version != before.meta.version
         assert spec_of(working, "web").spec.replicated.replicas == replicas
 
-    def test_of_the_spec_is_not_overwritten(self, working, flota, monkeypatch, command, replicas) -> None:
+    def test_a_spec_change_is_not_overwritten(self, working, flota, monkeypatch, command, replicas) -> None:
         async def scale(session) -> None:
             await services.change(session, "web", lambda spec: services.set_replicas(spec, 5))
 

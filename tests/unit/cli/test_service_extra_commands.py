@@ -153,7 +153,7 @@ def test_a_drain_timeout_lists_the_remaining_tasks_with_the_reason(working: Daem
     )  # fmt: skip
 
 
-def test_zero_ends_a_drains_wait_at_once_only_as_wait_timeout(working: Daemon, flota: Flota) -> None:
+def test_a_drain_times_out_at_once_with_wait_timeout_0_but_not_with_timeout_0(working: Daemon, flota: Flota) -> None:
     create(flota, "--name", "web", "--update-order", "start-first", "--constraint", "node.hostname==w1", "busybox:1")
     drain = ("node", "update", "--availability", "drain", "w1")
     done = flota(*drain, "--wait-timeout", "0s")

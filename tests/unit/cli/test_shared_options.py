@@ -1,4 +1,4 @@
-"""What the options do that test_conventions.py requires."""
+"""The behaviour of the shared options that test_conventions.py requires."""
 
 import asyncio
 import json
@@ -127,7 +127,7 @@ def test_a_wait_ends_at_its_timeout_and_the_operation_goes_on(swarm: Daemon, flo
 
 
 @pytest.mark.parametrize(("typed", "stored"), [("512MiB", "512m"), ("1.5G", "1536m"), ("10MB", "10MB")])
-def test_a_log_size_is_stored_as_every_release_reads_it(
+def test_a_log_size_is_stored_in_a_format_that_every_release_can_parse(
     swarm: Daemon, flota: Flota, tmp_path: Path, typed: str, stored: str
 ) -> None:
     flota(*CREATE, "web", "--log-opt", f"max-size={typed}", "busybox")
@@ -145,7 +145,7 @@ def test_quiet_leaves_out_rows_without_a_name(capsys) -> None:
     assert capsys.readouterr().out == "data\n"
 
 
-async def test_a_timeout_fails_a_wait_that_ctrl_c_would_end_with_success() -> None:
+async def test_a_timeout_is_an_error_even_if_the_wait_handles_cancellation() -> None:
     async def wait() -> None:
         try:
             await asyncio.Event().wait()
@@ -157,7 +157,7 @@ async def test_a_timeout_fails_a_wait_that_ctrl_c_would_end_with_success() -> No
             await wait()
 
 
-def test_a_timeout_before_the_request_promises_no_removal_and_skips_no_stack(swarm: Daemon, flota: Flota) -> None:
+def test_an_early_stack_rm_timeout_reports_every_removal_as_unconfirmed(swarm: Daemon, flota: Flota) -> None:
     done = flota("stack", "rm", "--timeout", "1ns", "shop", "blog")
     assert done.status == 1
     assert all(f"flota: the removal of stack {name} was not confirmed" in done.err for name in ("shop", "blog"))

@@ -1,4 +1,4 @@
-"""`stack deploy --ship-files` does not put an empty volume in the place of data."""
+"""`stack deploy --ship-files` does not replace existing data with an empty volume."""
 
 from pathlib import Path
 
@@ -9,7 +9,9 @@ from tests.unit.cli.daemon import Daemon
 
 
 @pytest.mark.parametrize("is_deployed", [True, False])
-def test_existing_data_refuses_the_deploy(swarm: Daemon, flota: Flota, tmp_path: Path, is_deployed: bool) -> None:
+def test_a_deploy_that_would_replace_data_with_an_empty_volume_is_refused(
+    swarm: Daemon, flota: Flota, tmp_path: Path, is_deployed: bool
+) -> None:
     (tmp_path / "compose.yml").write_text("services: {db: {image: busybox, volumes: [./data:/data]}}")
     deploy = ("stack", "deploy", "--detach", "--resolve-image=never", "-c", str(tmp_path / "compose.yml"), "shop")
     if is_deployed:

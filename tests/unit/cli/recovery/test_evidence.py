@@ -69,7 +69,7 @@ def test_a_volume_that_may_have_been_abandoned_needs_a_decision(loss, fields):
     assert loss.sources(data="a") == ["a", "b"]
 
 
-def test_a_later_backup_shows_which_services_the_state_gets_wrong(loss):
+def test_a_later_volume_backup_reveals_outdated_mounts_in_the_swarm_state(loss):
     loss.back_up("b", 110, "spare", users={})
     assert loss.sources() == ["a", "b"]
     loss.back_up("c", 120, "spare", users={"services": ["new"]})
@@ -86,7 +86,7 @@ def test_the_volume_of_an_added_slot_is_no_conflict():
     assert loss.sources() == ["a", "b"]
 
 
-def test_data_that_a_restore_in_place_has_rolled_back_does_not_return(loss):
+def test_data_discarded_by_an_in_place_restore_is_not_chosen_automatically(loss):
     loss.back_up("bad", 20)
     loss.state.statuses.append(BackupStatus(target="nas", volume="data", last={"time": {"seconds": 20}}))
     [home] = loss.state.homes
@@ -105,7 +105,7 @@ def test_data_that_a_restore_in_place_has_rolled_back_does_not_return(loss):
     assert "was being restored" in loss.sources()[0]
 
 
-def test_the_backup_of_a_removed_namesake_needs_a_decision(loss):
+def test_a_backup_of_a_removed_volume_with_the_same_name_needs_a_decision(loss):
     loss.state.homes[0].lineage.created_at.seconds = 50
     assert "its data was replaced" in loss.sources()[0]
     earlier = {"volume": {"name": "data"}, "node_id": "m1", "done": True, "snapshot_id": "a"}
@@ -113,7 +113,7 @@ def test_the_backup_of_a_removed_namesake_needs_a_decision(loss):
     assert loss.sources() == ["a"]
 
 
-def test_a_lost_target_needs_no_decision_but_a_backup_missing_from_a_readable_one_does(loss):
+def test_a_missing_backup_needs_a_decision_unless_its_target_is_lost(loss):
     loss.state.statuses.append(BackupStatus(target="first", volume="data", last={"time": {"seconds": 20}}))
     assert "is missing" in loss.sources()[0]
     loss.catalog.lost_targets["first"] = "no route"
@@ -138,7 +138,7 @@ def test_surviving_data_is_used_only_if_it_is_known_to_be_newer(loss, survivor, 
     assert loss.sources()[0].rpartition("decide with ")[2] == expected
 
 
-def test_nodes_that_join_change_automatic_choices_but_not_the_users(loss):
+def test_joining_nodes_change_automatic_choices_but_not_explicit_ones(loss):
     plans = [loss.plan(), loss.plan(data="copy"), loss.plan(data="a")]
     loss.survive("w1", "data.copy", 12)
     loss.survive("w2", "data.copy", 11)
@@ -207,7 +207,7 @@ def test_the_user_is_asked_until_the_answer_is_valid_or_empty(loss, monkeypatch,
     assert [one.source for one in ask(plan.volumes[0], plan, loss.catalog).values()] == sources
 
 
-def test_the_plan_names_the_data_that_returning_nodes_may_bring_with_its_age(loss):
+def test_the_plan_lists_volumes_and_copies_that_may_survive_on_returning_nodes(loss):
     loss.state.nodes = {one: Node(id=one, description={"hostname": one}) for one in ("m1", "w1")}
     loss.state.homes[0].copies.add(node_id="w1", taken_at={"seconds": int(wall_time()) - 3 * 3600})
     [volume] = loss.plan().volumes
@@ -217,7 +217,7 @@ def test_the_plan_names_the_data_that_returning_nodes_may_bring_with_its_age(los
     ]
 
 
-def test_a_namesake_on_another_node_is_not_set_aside_silently(loss):
+def test_a_different_volume_with_the_same_name_on_another_node_causes_a_warning(loss):
     loss.survive("w1", "data", 12)
     loss.survive("w2", "data", 1, created=200)
     loss.survive("w3", "data.copy", 11)
@@ -225,7 +225,7 @@ def test_a_namesake_on_another_node_is_not_set_aside_silently(loss):
     assert warning.startswith("w2 has another volume data")
 
 
-def test_the_advice_for_one_nodes_volume_does_not_decide_for_the_others():
+def test_the_suggested_volume_flag_names_the_node_if_several_nodes_had_the_volume():
     loss = Loss("data")
     loss.state.nodes = {one: Node(id=one, description={"hostname": one}) for one in ("m1", "w1")}
     loss.state.homes.append(VolumeHome(name="data", node_id="w1"))

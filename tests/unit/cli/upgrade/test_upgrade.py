@@ -123,7 +123,7 @@ def test_nodes_that_cannot_be_upgraded_are_reported(swarm: Daemon, flota: Flota)
     assert "timeout" in flota("upgrade", "--timeout", "soon").err
 
 
-def test_a_file_is_uploaded_once_and_is_on_all_nodes_before_the_first_installs(
+def test_a_package_is_uploaded_once_and_copied_to_all_nodes_before_any_installation(
     swarm: Daemon, flota: Flota, tmp_path: Path
 ) -> None:
     for name in ("w1", "w2"):
