@@ -37,7 +37,7 @@ WALL_CLOCK_READERS = {
 }
 
 
-def test_every_stored_timestamp_is_in_one_list_of_stored_times_py():
+def test_every_stored_timestamp_is_classified_exactly_once():
     lists = (WAITS, EXPIRIES, AGES, CALENDAR, DISPLAY)
     assert sorted(timestamp_fields(Object.DESCRIPTOR)) == sorted(name for names in lists for name in names)
 

@@ -102,7 +102,7 @@ async def test_a_node_that_withdraws_is_refused(swarm: Swarm) -> None:
         await swarm.certificate(Caller(Kind.CALLER_MANAGER, node_id))
 
 
-async def test_on_an_open_connection_only_known_nodes_outlive_their_certificate(swarm: Swarm) -> None:
+async def test_an_open_connection_with_an_expired_certificate_works_only_for_a_known_node(swarm: Swarm) -> None:
     node_id, shown = await swarm.certificate(Caller(Kind.CALLER_JOINER, role=WORKER))
     swarm.ahead = YEAR
     assert swarm.who(shown).node_id == node_id

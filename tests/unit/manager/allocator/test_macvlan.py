@@ -29,7 +29,7 @@ async def allocation(*networks: Network) -> tuple[Allocation, list[Network]]:
     return made, [given for one in networks if (given := made.allocate_network(one))]
 
 
-async def test_tasks_have_addresses_of_the_lan_and_their_service_has_none() -> None:
+async def test_tasks_get_lan_addresses_and_their_service_gets_no_virtual_ip() -> None:
     made, [network] = await allocation(lan())
     assert network.vni == 0
     later, nothing = await allocation(network)

@@ -57,7 +57,7 @@ async def test_sharing_a_service_shares_its_image_and_no_other(swarm):
         await swarm.update("ben", "look", runs(f"{NAME}@{DIGEST}"))
 
 
-async def test_a_limit_outlasts_an_admins_update_and_rollback_until_the_image_is_shared(swarm):
+async def test_an_image_restriction_survives_an_admins_update_and_rollback_until_the_image_is_shared(swarm):
     await swarm.create("ben", "look", runs("bank-web"))
     await swarm.update("", "look", runs("busybox"))
     await swarm.do("", services.roll_back_service, "look")

@@ -359,7 +359,7 @@ async def test_an_operator_debugs_as_root_unless_the_node_would_ignore_the_user(
         await debug(swarm, process={"user": "0"})
 
 
-async def test_a_run_task_goes_to_a_replicas_volume_if_that_has_no_home(swarm):
+async def test_a_run_task_is_pinned_to_a_replicas_node_if_the_volume_has_no_home_node(swarm):
     await swarm.cluster.add_node("w1")
     await swarm.create("ben", "web", volume("data") + " replicated { replicas: 2 }")
     replica = await swarm.cluster.add_task("web", 1, "m1")

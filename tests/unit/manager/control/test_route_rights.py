@@ -43,7 +43,7 @@ async def test_an_empty_catch_all_route_counts_as_a_change(swarm):
         (f"{BANK} && PathPrefix(`/shop/p`)", 999, False),
     ],
 )
-async def test_a_router_stays_within_the_path_that_an_admin_gave(swarm, rule, priority, allowed):
+async def test_an_operators_router_must_stay_within_the_path_assigned_by_an_admin(swarm, rule, priority, allowed):
     await swarm.do("", services.create_service, routed("site", "bank", BANK))
     await swarm.do("", services.create_service, routed("pay", "bank", f"{BANK} && PathPrefix(`/shop/pay`)", 100))
     await swarm.create("", "web", "routes { host: 'bank.example.com' path: '/shop' }", "shop")

@@ -108,7 +108,7 @@ def test_an_overdue_session_yields_to_a_moved_machine_but_not_to_another_boot_id
     [(("b", "10.1.0.2"), "a"), (("b", "10.1.0.2"), "c"), (("b", "10.1.0.1"), "a"), (("a", "10.1.0.2"), "a")],
     ids=["it was cut off", "it was switched off to be cloned", "both have one address", "copied while it ran"],
 )
-async def test_an_original_that_returns_takes_the_node_back(swarm: Swarm, clone, original) -> None:
+async def test_a_returning_original_machine_reclaims_the_node_from_its_clone(swarm: Swarm, clone, original) -> None:
     first = await (await swarm.node("w1")).connect(ORIGINAL)
     await first.end_session()
     await swarm.until(lambda: swarm.state("w1") == DOWN)

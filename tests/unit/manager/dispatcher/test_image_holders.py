@@ -85,7 +85,7 @@ async def test_a_node_may_fetch_the_image_of_an_update_to_its_services(swarm: Sw
     assert [[source.node_id for source in claim.sources] for claim in claims] == [[], [], [], ["n2"]]
 
 
-def test_claims_form_a_tree_in_which_no_node_waits_for_a_later_one() -> None:
+def test_layer_claims_form_a_tree_and_nodes_fetch_only_from_earlier_claimants() -> None:
     claims, nodes = LayerClaims(), [f"n{number}" for number in range(100)]
     sources = {node: list(claims.claim("registry", ID, node)) for node in nodes}
     assert all(sorted(sources[node]) == sorted(nodes[:place]) for place, node in enumerate(nodes))

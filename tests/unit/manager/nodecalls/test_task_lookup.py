@@ -110,7 +110,9 @@ async def test_unknown_ambiguous_and_stopped_tasks_are_refused(
     ],
 )
 @pytest.mark.parametrize("slot", [0, 1])
-async def test_a_service_means_its_best_task_also_on_the_dashboard(store: Store, fault: dict, slot: int) -> None:
+async def test_a_service_name_resolves_to_its_best_task_on_managers_and_in_the_dashboard(
+    store: Store, fault: dict, slot: int
+) -> None:
     worse, better = task("x", "none", slot, RUNNING, "up"), task("y", "none", 2 * slot, RUNNING, "up2")
     worse.MergeFrom(Task(**fault))
     states = {"down": "NODE_STATE_DOWN", "up": "NODE_STATE_READY", "up2": "NODE_STATE_READY"}

@@ -123,7 +123,7 @@ class Tables:
         return found
 
     def wanted(self, service: str = "web") -> list[Task]:
-        """Tasks that are wanted, by slot."""
+        """Return the service's tasks whose desired state is at most COMPLETE, sorted by slot."""
         tasks = [task for task in self.tasks.by("service", service) if task.desired_state <= COMPLETE]
         return sorted(tasks, key=lambda task: (task.slot, task.node_id, task.meta.created_at.ToNanoseconds()))
 

@@ -43,7 +43,7 @@ def test_a_replacement_gets_the_ports_of_its_predecessor(tables: Tables, reason:
 
 
 @pytest.mark.parametrize(("state", "expected"), [("TASK_STATE_STARTING", [80]), ("TASK_STATE_RUNNING", [])])
-def test_only_a_task_that_never_started_passes_on_the_ports_it_waited_for(
+def test_a_replacement_inherits_expected_ports_only_from_a_task_that_never_started(
     tables: Tables, state: str, expected: list[int]
 ) -> None:
     tables.service(replicas=1)

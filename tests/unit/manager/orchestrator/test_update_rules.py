@@ -166,14 +166,14 @@ def test_failures_up_to_the_ratio_of_the_updated_slots_are_tolerated() -> None:
     assert update.state == UpdateStatus.STATE_PAUSED
 
 
-def test_action_continue_reaches_every_slot_but_is_not_completed_if_the_version_runs_nowhere() -> None:
+def test_failure_action_continue_updates_every_slot_and_pauses_if_all_new_tasks_fail() -> None:
     update = Update(3, failure_action=CONTINUE)
     update.image("bad")
     update.go(bad="bad", seconds=1, rounds=30)
     assert (update.state, update.new()) == (UpdateStatus.STATE_PAUSED, ["bad"] * 3)
 
 
-def test_action_rollback_goes_back_to_the_previous_spec_and_forgets_it() -> None:
+def test_failure_action_rollback_restores_the_previous_spec_and_clears_that_field() -> None:
     update = Update(3, failure_action=ROLLBACK)
     update.image("bad")
     update.go(bad="bad", rounds=4)
@@ -194,7 +194,7 @@ def test_a_rollback_is_never_rolled_back_it_pauses() -> None:
     assert update.state == UpdateStatus.STATE_ROLLBACK_PAUSED
 
 
-def test_after_the_last_slot_the_monitor_time_passes_before_completed() -> None:
+def test_an_update_completes_only_after_the_monitor_time_of_the_last_slot() -> None:
     update = Update(1, monitor=5)
     update.image("app:2")
     update.go(rounds=4)
@@ -237,7 +237,7 @@ def test_a_newer_spec_supersedes_an_update_in_progress() -> None:
     assert update.new() == ["app:3"] * 3
 
 
-def test_a_newer_spec_takes_over_the_slots_where_nothing_runs_before_it_touches_others() -> None:
+def test_a_newer_spec_first_updates_the_slots_without_a_running_task() -> None:
     update = Update(4, parallelism=2)
     update.image("app:2")
 

@@ -32,14 +32,14 @@ def test_a_chain_is_listed_under_its_root_cause():
 
 
 @pytest.mark.parametrize("flag", ["pending", "admin_only"])
-def test_a_cause_that_does_not_alarm_everybody_hides_nothing(flag):
+def test_a_pending_or_admin_only_cause_does_not_hide_its_consequences(flag):
     cause, outage = problem("service-crashing"), problem("service-replicas", severity=CRITICAL)
     setattr(cause, flag, True)
     causes.link([cause, outage])
     assert (outage.cause, cause.severity) == ("", WARNING)
 
 
-def test_one_of_two_problems_that_name_each_other_remains_an_alarm():
+def test_one_of_two_problems_that_cause_each_other_remains_a_root_cause():
     outage = problem("service-replicas")
     both = [outage, problem("service-crashing", cause=outage.id)]
     causes.link(both)

@@ -107,7 +107,7 @@ async def test_a_node_that_no_peer_can_reach_is_one_problem(swarm):
     assert await swarm.said() == [("data-path-loss", "traffic between node w3 and m1, w1, w2 is lost: why")]
 
 
-async def test_a_listed_path_is_not_resolved_when_its_other_end_turns_out_to_be_the_cause(swarm):
+async def test_a_lossy_path_stays_listed_as_a_consequence_when_its_target_node_is_the_cause(swarm):
     await swarm.loses("w2", "w3")
     [first] = await found(swarm.store, time.time(), Code.PATH_LOSS)
     await swarm.store.update(lambda tx: tx.create(first))
@@ -148,7 +148,7 @@ async def test_a_name_server_is_one_problem_with_the_severity_of_its_worst_repor
         assert await swarm.graded() == [("name-server-down", "192.0.2.53", severity)]
 
 
-async def test_a_slight_loss_is_a_warning_unless_the_other_end_finds_worse(swarm):
+async def test_slight_packet_loss_is_a_warning_unless_the_peer_reports_worse_loss(swarm):
     await swarm.report("w1", (Code.PATH_LOSS, swarm.node("w2").id, "3 %"), degraded=True)
     assert await swarm.graded() == [("data-path-loss", "w1", WARNING)]
     await swarm.loses("w2", "w1")

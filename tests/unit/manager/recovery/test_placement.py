@@ -22,7 +22,7 @@ async def lose(swarm, *volumes):
 
 
 @in_virtual_time
-async def test_volumes_go_where_their_tasks_have_room(swarm):
+async def test_volumes_are_restored_on_nodes_with_capacity_for_their_tasks(swarm):
     for name in "abc":
         await swarm.create(name, f"source=v{name}", **LARGE)
     await lose(swarm, "va", "vb", "vc")
@@ -37,7 +37,7 @@ async def test_volumes_go_where_their_tasks_have_room(swarm):
 
 
 @in_virtual_time
-async def test_a_volume_leaves_room_for_a_task_that_has_no_choice(swarm):
+async def test_volume_placement_leaves_capacity_for_a_task_constrained_to_one_node(swarm):
     await swarm.create("db", "source=data", **LARGE)
     await swarm.create("web", constraints=["node.hostname==w1"], **LARGE)
     await lose(swarm, "data")

@@ -242,7 +242,7 @@ async def test_a_service_avoids_the_replacement_of_a_node_that_it_avoided(swarm)
 
 
 @in_virtual_time
-async def test_a_node_that_also_replaces_an_allowed_node_is_not_avoided(swarm):
+async def test_a_node_that_replaces_both_an_excluded_and_an_allowed_node_is_not_excluded(swarm):
     await swarm.create("web", constraints=["node.hostname!=w1"])
     await swarm.lose()
     await swarm.replace(w1="n2", m1="n2")

@@ -72,7 +72,7 @@ def test_hosts_whose_tls_terminates_elsewhere_get_no_certificate() -> None:
     assert hosts_of([service, traefik]) == ["own.example.com"]
 
 
-def test_a_certificate_of_six_days_is_renewed_early_and_retried_often() -> None:
+def test_a_six_day_certificate_is_renewed_early_and_retried_often() -> None:
     short = Facts(("a.example.com",), 0.0, 6 * DAY)
     assert short.renew_at == 3 * DAY
     assert Failure(99, 0.0, "no", life=short.life).again_at == 3 * 3600
@@ -88,7 +88,7 @@ def test_the_servers_retry_and_renewal_times_are_followed_within_bounds() -> Non
     assert {int(time_in_window(f"key.{serial}", 10, 20)) for serial in range(200)} == set(range(10, 20))
 
 
-def test_hosts_of_labels_are_left_to_a_traefik_in_host_mode() -> None:
+def test_hosts_from_labels_get_no_certificate_while_traefik_runs_in_host_mode() -> None:
     app, proxy = Service(), Service()
     app.spec.routes.add(host="a.test").router.name = "r"
     port = proxy.spec.endpoint.ports.add(published_port=443)

@@ -103,7 +103,7 @@ async def test_hung_builds_yield_their_turn_after_five_minutes_and_waiting_commi
     await cancel(*queues.tasks.values())
 
 
-def test_a_commit_in_preparation_hides_no_error_or_failure():
+def test_errors_and_failures_stay_visible_while_a_commit_waits_to_build():
     waits = Preparation(commit="c1", stage=Preparation.STAGE_WAITING_TO_BUILD)
     assert state_of(FollowStatus(error="no branch", preparation=waits)) == ("error", f"no branch; {WAITING[1]}")
     failed = FollowStatus(failed_commit="c0", failure="bad", preparation=waits)
@@ -146,7 +146,7 @@ def test_a_build_for_another_architecture_goes_to_a_node_that_has_it_and_can_bui
     assert choose(nodes[:2], nodes[0], "shop", {}, "arm64") is None
 
 
-def test_a_reserved_node_builds_only_if_it_leads_and_no_other_can():
+def test_a_reserved_node_builds_only_if_it_is_the_leader_and_no_other_node_can():
     nodes = [node("m1"), node("m2"), node("w1")]
     for reserved, chosen in ((nodes[2], "m2"), (nodes[1], "m1"), (nodes[0], "m1")):
         reserved.node.spec.reserved_for = "db"

@@ -352,7 +352,7 @@ async def test_an_operator_runs_only_the_planned_test_of_its_own_stack(swarm: Sw
 
 
 @in_virtual_time
-async def test_a_restore_in_place_holds_the_task_until_a_later_leader_has_swapped_the_data(swarm: Swarm) -> None:
+async def test_an_interrupted_in_place_restore_blocks_the_task_until_a_new_leader_swaps_the_data(swarm: Swarm) -> None:
     nodes, request = Restores(swarm), RestoreVolumeRequest(location={"volume": "data"}, name="data", in_place=True)
     await swarm.holder("w1", "data")
     await swarm.create(plan="to=nas")

@@ -56,7 +56,7 @@ async def test_changes_are_backed_up_at_a_bounded_rate_and_under_their_own_reten
 
 
 @in_virtual_time
-async def test_a_new_leader_saves_a_change_during_the_last_backup_but_no_new_task(swarm):
+async def test_a_new_leader_backs_up_a_change_made_during_the_last_backup_but_ignores_new_tasks(swarm):
     await plan_swarm_backup(swarm)
     await swarm.create()
     swarm.takes = 10
@@ -98,7 +98,7 @@ async def test_volume_backups_without_a_backup_of_the_swarm_are_a_problem(swarm)
 
 
 @in_virtual_time
-async def test_the_backup_after_a_restore_in_place_needs_no_plan_and_survives_the_leader(swarm):
+async def test_the_backup_after_an_in_place_restore_needs_no_plan_and_survives_a_leader_change(swarm):
     nodes = Restores(swarm)
     await swarm.holder("w1", "data")
     await swarm.back_up()
