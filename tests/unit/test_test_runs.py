@@ -113,7 +113,7 @@ def test_a_run_updates_only_the_durations_of_its_own_files() -> None:
 
 
 @pytest.mark.parametrize(("column", "admitted"), [(0, False), (1, False), (3, True)], ids=["user", "nice", "idle"])
-def test_a_further_test_starts_only_while_the_cores_have_spare_time(
+def test_an_additional_test_starts_only_while_there_is_idle_cpu(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, column: int, admitted: bool
 ) -> None:
     stat, polls = tmp_path / "stat", []

@@ -36,7 +36,7 @@ def test_a_condition_is_listed_once_it_has_persisted_and_until_it_is_cleared():
     assert node.causes_after(1) == []
 
 
-def test_the_cause_of_a_listed_condition_changes_rarely():
+def test_the_cause_of_a_listed_condition_changes_at_most_once_per_interval():
     node = Node()
     node.report(CODE, "a", "first", after=0)
     node.now += 1
@@ -142,7 +142,7 @@ def test_a_slow_heartbeat_does_not_count_as_clock_skew(leader_time, ahead):
     assert skew(100.0, leader_time, 130.0) == ahead
 
 
-def test_a_condition_has_its_service_and_gets_worse_without_delay():
+def test_a_condition_names_its_service_and_changes_severity_immediately():
     conditions = Conditions()
     for cause, degraded in (("down", False), ("slow", True), ("down again", False)):
         conditions.report(Code.NAME_SERVER_DOWN, "192.0.2.53", cause, after=0, degraded=degraded, service_id="web")

@@ -111,7 +111,7 @@ def test_inspect_returns_each_given_field_and_changes_nothing_else(field: str) -
         assert changed <= {field, "MemorySwap", "NetworkMode"}
 
 
-def test_an_updated_quota_is_shown_and_counts_in_the_containers_own_period() -> None:
+def test_an_updated_cpu_quota_is_shown_and_uses_the_containers_cpu_period() -> None:
     plain = plain_container("c", Fields({"Image": "i", "HostConfig": {"CpuPeriod": 50000, "CpuQuota": 25000}}), IMAGE)
     request = update_of(plain, Fields({"CpuQuota": 50000}))
     assert request.resources.limits.nano_cpus == 10**9

@@ -1,4 +1,4 @@
-"""The tasks by which Docker's client judges a service's progress."""
+"""How tasks are presented to Docker's client, which derives a service's progress from them."""
 
 import pytest
 

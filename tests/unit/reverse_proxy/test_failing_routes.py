@@ -10,7 +10,7 @@ from flota.reverse_proxy.model import Target
 from flota.v1.routes_pb2 import HttpRoute
 
 COLUMNS = ("scur", "stot", "econ", "eresp", *(f"hrsp_{digit}xx" for digit in range(1, 6)))
-# The counters of the backend and of the server that one request raises.
+# For each kind of request: the backend counters and the server counters that it increments.
 EFFECTS = {
     "ok": ("hrsp_2xx", "hrsp_2xx"),
     "not_found": ("hrsp_4xx", "hrsp_4xx"),
@@ -34,7 +34,7 @@ class Route:
         self.rows = {"BACKEND": Counter(), "task": Counter()}
 
     def after(self, seconds, **requests):
-        """The reported cause, or "", after these requests in every five seconds."""
+        """Simulate `requests` every five seconds for `seconds`. Return the reported cause, or "" if there is none."""
         for _ in range(seconds // 5):
             self.now += 5
             lines = [",".join(("# pxname", "svname", *COLUMNS))]
@@ -98,7 +98,7 @@ def test_short_outages_add_up_to_one_report(down, up):
     assert not route.after(95, ok=5)
 
 
-def test_gaps_of_updates_single_failures_and_slow_answers_do_not_add_up():
+def test_update_downtime_isolated_errors_and_slow_responses_do_not_accumulate_into_a_report():
     updated, quiet, slow = Route(), Route(), Route()
     for number in range(30):
         updated.target = replace(updated.target, tasks={f"task{number}": "10.0.0.2"})
@@ -107,7 +107,7 @@ def test_gaps_of_updates_single_failures_and_slow_answers_do_not_add_up():
         assert not slow.after(25, waiting=5) + slow.after(15, ok=5)
 
 
-def test_what_raises_nothing():
+def test_minor_errors_long_requests_and_expected_refusals_are_not_reported():
     assert not Route().after(45, error=1)
     assert not Route().after(60, not_found=100)
     assert not Route().after(60, ok=60, error=40)

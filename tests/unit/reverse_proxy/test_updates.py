@@ -9,7 +9,9 @@ from flota.base.conditions import Conditions
 from flota.reverse_proxy import haproxy
 
 
-async def test_a_hung_update_is_cleared_once_its_program_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_hung_update_condition_is_cleared_once_the_new_haproxy_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (program := tmp_path / "haproxy").touch()
     monkeypatch.setattr(haproxy, "conditions", found := Conditions())
     monkeypatch.setattr(haproxy, "installed", lambda: str(program))

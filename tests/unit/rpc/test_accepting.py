@@ -15,7 +15,7 @@ CALLS = 200
 
 
 class Echo(grpc.aio.ServerInterceptor):
-    """Counts the calls that pass it."""
+    """An interceptor that counts calls."""
 
     passed = 0
 

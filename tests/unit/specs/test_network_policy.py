@@ -163,7 +163,7 @@ def test_an_allowed_network_that_contains_a_node_bypasses_allow_from(senders, ad
         (Gate.STAGE_OPEN, {"allow_from": ["old"]}, ["new"]),
     ],
 )
-def test_a_version_that_has_not_passed_its_gate_cuts_off_no_client(stage, old, sent):
+def test_clients_allowed_by_the_previous_spec_stay_allowed_until_the_rollout_gate_opens(stage, old, sent):
     service = Service(spec={"allow_from": ["new"]}, previous_spec=old, gate={"stage": stage})
     service.endpoint.virtual_ips.add(network_id="n1", address="10.0.1.2/24")
     assert [one.allow_from for one in services_of(service, "")] == [sent]

@@ -9,7 +9,7 @@ WEB = "services: {web: {image: x, %s}}\nvolumes: {data: }"
 
 
 @pytest.mark.parametrize("value", ["a.node/{{ .Device }}/{{ .Kind }}", "(uid={{username}})", "a{{{b", "{{{{- x }}"])
-def test_a_programs_own_template_reaches_it_as_written(value: str) -> None:
+def test_an_applications_own_template_syntax_is_passed_through_with_a_warning(value: str) -> None:
     made = stack(WEB % f"environment: {{A: '{value}'}}")
     assert Template(made.services[0].task.container.env[0], literal=True).render({}) == f"A={value}"
     assert made.warnings == ["service web: A is not a template of flota, so it is passed as written"]

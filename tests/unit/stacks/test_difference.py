@@ -87,7 +87,7 @@ def test_a_new_digest_of_the_same_image_name_is_not_a_change():
     assert Baseline({"shop_web": previous}).update_of(new, live) is None
 
 
-def test_a_revert_sets_the_fields_of_the_commit_that_did_not_complete():
+def test_a_revert_restores_the_fields_changed_by_an_incompletely_deployed_commit():
     good, bad = web("environment: [V=1]"), web("environment: [V=2, NEW=1]")
     since = Baseline({"shop_web": good}, unfinished={"shop_web": changed_fields(good, bad)})
     assert since.update_of(good, bad).spec == good
@@ -117,7 +117,7 @@ def test_a_manually_removed_service_is_recreated_only_when_a_commit_changes_it()
     assert since.update_of(web("user: app"), None).spec == web("user: app")
 
 
-def test_a_service_without_a_previous_revision_gets_the_file_but_stays_stopped():
+def test_a_service_without_a_previous_revision_gets_the_files_spec_but_stays_stopped():
     live = web("environment: [OLD=1]")
     live.stopped = True
     spec = Baseline({}).update_of(web("environment: [NEW=1]"), live).spec

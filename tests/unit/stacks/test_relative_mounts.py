@@ -63,12 +63,12 @@ def test_a_missing_file_is_refused_with_its_line(volume: str) -> None:
         stack_with(volume)
 
 
-def test_a_data_folder_without_a_writer_is_warned_of() -> None:
+def test_a_data_folder_without_a_writer_causes_a_warning() -> None:
     assert "no service writes to it" in stack_with("./certs:/a:ro").warnings[0]
     assert "no service writes to it" not in stack_with("./.db:/a:ro, ./.db/b:/b").warnings[0]
 
 
-def test_only_writable_files_warn_and_need_a_new_node() -> None:
+def test_only_writable_shipped_files_cause_a_warning_and_need_a_newer_worker() -> None:
     write("a")
     reading, writing = stack_with("./a:/a:ro"), stack_with("./a:/a")
     assert (reading.warnings, needed_feature(reading.services[0].task.container)) == ([], None)
@@ -86,7 +86,7 @@ def test_only_writable_files_warn_and_need_a_new_node() -> None:
         ("ln -sf g a/link", False),
     ],
 )
-def test_the_image_name_follows_what_git_would_store(change: str, is_same: bool) -> None:
+def test_the_image_name_depends_only_on_what_git_would_store(change: str, is_same: bool) -> None:
     write("a/f")
     Path("a/link").symlink_to("f")
     before = mounts("./a:/a:ro")
@@ -119,13 +119,13 @@ def remedies(old: Stack, new: Stack, volumes: tuple[str, ...] = (), never_ran: t
 
 
 @pytest.mark.parametrize(("volume", "service"), [("./data:/a", "db"), ("./data:/b", "db"), ("./data:/a", "renamed")])
-def test_a_deployed_bind_mount_becomes_only_a_volume_that_exists(volume: str, service: str) -> None:
+def test_a_deployed_bind_mount_becomes_a_volume_only_if_that_volume_exists(volume: str, service: str) -> None:
     old, new = stack_with("./data:/a", shipping=False), stack_with(volume, service=service)
     assert "flota volume create shop_data" in remedies(old, new)[0]
     assert remedies(old, new, volumes=("shop_data",)) == remedies(old, new, never_ran=("shop_db",)) == [""]
 
 
-def test_a_data_folder_stays_its_volume() -> None:
+def test_a_deployed_data_folder_must_keep_its_volume() -> None:
     old = stack_with("./data/db:/a")
     assert remedies(old, old) == remedies(old, stack_with("data-db:/a", "volumes: {data-db: {}}")) == []
     assert "--ship-files" in remedies(old, stack_with("./data/db:/a", shipping=False))[0]
@@ -134,14 +134,14 @@ def test_a_data_folder_stays_its_volume() -> None:
     assert "files from ./data/db, or declare data-db under volumes:" in remedies(old, stack_with("./data/db:/a"))[0]
 
 
-def test_a_written_bind_mount_becomes_only_a_read_only_copy() -> None:
+def test_a_writable_bind_mount_becomes_shipped_files_only_if_they_are_read_only() -> None:
     write("a/f")
     old = stack_with("./a:/a", shipping=False)
     assert "add :ro" in remedies(old, stack_with("./a:/a"))[0]
     assert remedies(old, stack_with("./a:/a:ro")) == []
 
 
-def test_a_data_folder_does_not_switch_to_an_older_volume_when_a_mount_above_it_comes_or_goes() -> None:
+def test_adding_or_removing_a_parent_mount_does_not_switch_a_data_folder_to_an_older_volume() -> None:
     alone, nested = stack_with("./data/db:/a"), stack_with("./data/db:/a, ./data:/all:ro")
     both = ("shop_data", "shop_data-db")
     assert "declare data-db under volumes:" in remedies(alone, nested, both)[0]
@@ -150,7 +150,7 @@ def test_a_data_folder_does_not_switch_to_an_older_volume_when_a_mount_above_it_
     assert remedies(nested, named, both) == []
 
 
-def test_a_data_folder_becomes_only_a_named_volume_that_exists() -> None:
+def test_a_data_folder_switches_to_a_named_volume_only_if_that_volume_exists() -> None:
     old, new = stack_with("./data/db:/a"), stack_with("db:/a", "volumes: {db: {}}")
     assert "declare data-db under volumes:" in "".join(remedies(old, new))
     assert remedies(old, new, ("shop_db",)) == [""]
@@ -168,7 +168,9 @@ def test_a_mistyped_path_does_not_replace_files_with_an_empty_volume(mode: str) 
 
 @pytest.mark.parametrize(("more", "warns"), [("", True), (", ./data/db:/all/db:ro", False)])
 @pytest.mark.parametrize("files", [["data/conf"], ["data/conf", "data/db/seed"]])
-def test_a_copy_that_lacks_what_another_service_writes_is_warned_of(files: list[str], more: str, warns: bool) -> None:
+def test_a_shipped_copy_that_misses_another_services_writes_causes_a_warning(
+    files: list[str], more: str, warns: bool
+) -> None:
     write(*files)
     stack = stack_with("./data/db:/a", f"  backup: {{image: busybox, volumes: [./data:/all:ro{more}]}}")
     said = "service backup: /all is a copy, and lacks what db writes to ./data/db"
@@ -186,12 +188,12 @@ def test_data_is_not_shipped_when_git_refuses_the_repository(monkeypatch: pytest
         stack_with("./data:/data")
 
 
-def test_the_files_of_a_dropped_service_do_not_refuse_the_data_folder_of_a_new_one() -> None:
+def test_a_dropped_services_shipped_files_do_not_block_a_new_services_data_folder() -> None:
     write("proxy/site")
     assert remedies(stack_with("./proxy:/config:ro"), stack_with("./wiki:/config", service="wiki")) == []
 
 
-def test_a_placeholder_makes_a_data_folder_of_a_path_that_is_named_like_a_file() -> None:
+def test_a_gitkeep_marks_a_path_with_a_file_extension_as_a_data_folder() -> None:
     with pytest.raises(CommandFailed, match=r"add a \.gitkeep"):
         stack_with("./graph.db:/a")
     write("graph.db/.gitkeep")

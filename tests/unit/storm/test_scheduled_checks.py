@@ -24,7 +24,7 @@ def test_a_repeated_lost_or_unrecorded_scheduled_run_is_a_finding(states, ran, f
 
 
 @pytest.mark.parametrize(("skipped", "lost"), [((20, 50), 0), ((50,), 3)])
-def test_scheduled_times_that_share_an_entry_are_in_the_history(skipped, lost):
+def test_skipped_runs_merged_into_one_history_entry_do_not_count_as_lost(skipped, lost):
     status, states = ScheduleStatus(active=JobRun(planned_at={"seconds": 10})), {}
     for scheduled_time in skipped:
         pass_over(status, JobRun.STATE_SKIPPED, scheduled_time, "the run before was still going")

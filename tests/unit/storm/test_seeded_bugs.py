@@ -25,6 +25,6 @@ def test_the_bug_applies_to_the_code(bug):
     compile(source.replace(bug.old, bug.new), bug.module, "exec")
 
 
-def test_the_short_history_of_the_year_applies_to_the_code():
+def test_the_short_history_patches_of_the_simulated_year_still_apply():
     for module, [(old, _)] in year.SHORT_HISTORY.items():
         assert Path(find_spec(module).origin).read_text().count(old) == 1

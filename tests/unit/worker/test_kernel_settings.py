@@ -64,5 +64,5 @@ def test_removed_modules_are_reported_only_for_a_kernel_that_uses_modules(tmp_pa
     assert kernel_settings.missing_modules(tmp_path) == ""
 
 
-def test_a_process_outside_the_unit_does_not_own_the_machine():
+def test_a_process_outside_the_systemd_unit_is_not_the_system_service():
     assert not is_system_service()

@@ -13,7 +13,7 @@ from flota.worker.node_checks import Disks, OomKills
 
 @pytest.fixture
 def listed(monkeypatch):
-    """Lists the test's own conditions, on a clock by which all of them have persisted."""
+    """A function that lists this test's conditions. The clock jumps 100 s per read, so they appear at once."""
     own = conditions.Conditions(count(step=100).__next__)
     for name in ("report", "retain"):
         monkeypatch.setattr(conditions, name, getattr(own, name))

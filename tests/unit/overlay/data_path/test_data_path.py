@@ -97,7 +97,7 @@ def test_a_listener_whose_queue_is_full_is_recognized():
 
 
 @pytest.mark.parametrize(("share", "least", "most"), [(0.005, 0, 0), (0.03, 80, 100), (0.05, 98, 100)])
-def test_a_few_percent_of_loss_are_reported_within_ten_rounds_and_less_is_not(share, least, most):
+def test_a_few_percent_of_loss_is_reported_within_ten_samples_but_half_a_percent_is_not(share, least, most):
     random, reported = Random(1), 0
     for _ in range(100):
         history = PathHistory()
@@ -109,7 +109,7 @@ def test_a_few_percent_of_loss_are_reported_within_ten_rounds_and_less_is_not(sh
     assert least <= reported <= most
 
 
-def test_a_short_outage_is_no_steady_loss():
+def test_a_short_outage_does_not_count_as_persistent_loss():
     history = PathHistory()
     for is_down in (1, 1, 1, 1, 0, 0, 0):
         history.record(PathResult(*(Burst(size, size * is_down) for size in (5, TRAIN_SIZE, 1))))

@@ -102,7 +102,9 @@ def test_a_task_that_waits_to_listen_finds_the_starting_tasks_of_its_service(vir
         (False, False, True, False, [1, 2]),
     ],
 )
-def test_its_services_name_leads_an_only_or_unhealthy_replica_to_itself(has_vip, single, is_checked, ready, expected):
+def test_a_single_or_unhealthy_replica_resolves_its_service_name_to_itself(
+    has_vip, single, is_checked, ready, expected
+):
     model, web = a_model(("n1", "db", "10.0.1.7/24")), {"network_id": "n1", "service_id": "web", "service_name": "web"}
     service = NetworkService(**web, virtual_ip="10.0.1.99/24" * has_vip, single_replica=single)
     peers = [NetworkPeer(**web, task_id=f"t{n}", addresses=[f"10.0.1.{n}/24"], ready=ready or n == 2) for n in (1, 2)]

@@ -62,7 +62,7 @@ def test_unaffected_parts_are_not_recomputed():
     assert (before["10.0.1.201"], state.balance["10.0.1.201"]) == ((), ("10.0.1.5",))
 
 
-def test_an_address_that_moves_here_and_back_leads_to_its_ready_task():
+def test_forwarding_follows_an_address_that_moves_to_this_node_and_back():
     state, there = NetworkState(HERE), {"a": a_peer("a", ready=False)}
     state.follow(there, {})
     before = state.table.wanted()

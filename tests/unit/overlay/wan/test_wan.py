@@ -120,12 +120,12 @@ def test_a_swarm_of_an_earlier_release_keeps_its_data_path_and_mtu():
     assert leader.wan.vtep_of(HOMES[0]) == "192.168.1.10"
 
 
-def test_homes_with_the_same_subnet_get_distinct_vteps():
+def test_home_nodes_with_the_same_subnet_get_distinct_vteps():
     leader = Leader(PUBLIC, *HOMES)
     assert len({one.vtep for one in leader.held["m1"].values()}) == 3
 
 
-def test_the_relay_is_a_node_that_homes_reach():
+def test_the_relay_must_be_reachable_from_home_nodes():
     leader = Leader(PUBLIC, CLOUD[0], *HOMES)
     assert leader.relays() == {"m1"}
     leader.set(node("h1", "192.168.1.10", "198.51.100.1", unreached=["m1"]))
@@ -149,7 +149,7 @@ def test_the_private_address_is_tried_first_and_kept_if_it_answers():
 
 
 @pytest.mark.parametrize(("name", "other", "tried"), [("c2", "c3", ["172.16.0.3"]), ("c3", "c2", [])])
-def test_one_of_two_neighbours_returns_to_the_private_address_once(name, other, tried):
+def test_only_one_of_two_neighbours_retries_the_private_address_and_only_once(name, other, tried):
     here, key = WireGuard(Leader(PUBLIC, *CLOUD), name), other.encode().ljust(32)
     here.step(0)
     here.endpoints[other].clear()
@@ -205,7 +205,7 @@ def test_both_ends_abandon_a_tunnel_that_works_in_only_one_direction() -> None:
     assert not hearing.links.ways(21)
 
 
-def test_the_learned_endpoint_of_a_home_is_never_overwritten():
+def test_the_learned_endpoint_of_a_home_node_is_never_overwritten():
     here = WireGuard(Leader(PUBLIC, CLOUD[0], HOMES[0]), "c2")
     here.step(0)
     here.step(1, ["h1"])

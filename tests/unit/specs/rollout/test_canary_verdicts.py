@@ -77,7 +77,7 @@ def test_errors_are_5xx_failed_connections_and_retries_but_not_4xx():
 
 
 def timed(new, old) -> Gate:
-    """A gate from two histograms of milliseconds."""
+    """Return a gate from the canary's and the baseline's latency histograms (milliseconds → requests)."""
     histograms = ({int(8 * math.log2(ms)): count for ms, count in one.items()} for one in (new, old))
     canary, baseline = (RequestCounts(requests=sum(one.values()), latencies=one) for one in histograms)
     return Gate(canary=canary, baseline=baseline)

@@ -55,7 +55,9 @@ def steps(route: HttpRoute) -> list[str | None]:
         ('PathPrefix("/only")', ["/only"]),
     ],
 )
-def test_each_alternative_is_a_route_that_earlier_releases_keep_closed(rule: str, places: list[str]) -> None:
+def test_each_rule_alternative_becomes_a_route_that_admits_no_client_on_earlier_releases(
+    rule: str, places: list[str]
+) -> None:
     routes = labelled(f"{R}r.rule={rule}").spec.routes
     assert [place_of(route) for route in routes] == places
     assert all(route.allowed == [LATCH] for route in routes)
@@ -109,7 +111,7 @@ def test_an_unsupported_router_is_closed_and_does_not_fall_through_to_another_ro
     assert re.search(rf"a\.b \(router r\) is closed \(403\): .*{why}", route_warnings(app, routes, Catalog())[0])
 
 
-def test_a_rule_that_is_not_understood_closes_no_host_of_another_service() -> None:
+def test_an_unsupported_rule_does_not_block_the_hosts_of_other_services() -> None:
     app = labelled(f"{R}r.rule=Moon(`full`)", f"{R}site.rule=Host(`a.b`)")
     assert {route.host for route in app.spec.routes} == {"a.b"}
 

@@ -242,7 +242,7 @@ def test_a_global_service_needs_tasks_only_on_available_nodes() -> None:
         node.status.state, node.spec.availability = state, availability
     progress = convergence.progress()
     assert (progress.done, progress.wanted, progress.converged) == (1, 1, True)
-    # A node that is still to get its task counts.
+    # A node that has no task yet prevents convergence.
     assert not watch(web, nodes={"n1": Node(id="n1")}).progress().converged
 
 

@@ -105,7 +105,7 @@ async def test_the_last_starting_task_is_reported_without_waiting_for_a_call_in_
 
 
 @virtual
-async def test_a_report_of_the_last_start_keeps_the_minimum_gap_between_calls() -> None:
+async def test_reporting_the_last_starting_task_keeps_the_minimum_gap_between_calls() -> None:
     reporter, managing = Reporter(), Managing()
     managing.takes = 0.5
     running = asyncio.create_task(reporter.run(managing.send))

@@ -407,7 +407,7 @@ async def test_a_heartbeat_timeout_resumes_the_session_with_a_longer_timeout(tmp
         assert one.membership._timeout.seconds > before
 
 
-async def test_a_node_whose_sessions_expire_under_overload_keeps_one_in_the_end(tmp_path: Path) -> None:
+async def test_a_node_eventually_keeps_a_session_with_an_overloaded_leader(tmp_path: Path) -> None:
     manager = Overloaded()  # type: ignore[abstract]
     async with facing(manager, tmp_path) as one, asyncio.timeout(TIMEOUT):
         await manager.answered.wait()
@@ -443,7 +443,9 @@ def test_the_timeout_grows_after_false_alarms_and_resets_with_a_new_leader() -> 
 
 
 @pytest.mark.parametrize(("answer_seconds", "timeout_seconds"), [(0.01, 1), (1.5, 2), (5, 8)])
-def test_the_timeout_shrinks_as_far_as_the_answers_allow(answer_seconds: float, timeout_seconds: float) -> None:
+def test_the_heartbeat_timeout_shrinks_but_stays_above_the_response_time(
+    answer_seconds: float, timeout_seconds: float
+) -> None:
     timeout = HeartbeatTimeout()
     for _ in range(9):
         timeout.timed_out()

@@ -68,7 +68,7 @@ async def test_a_local_image_that_hides_a_registrys_image_causes_a_warning(nodes
     assert (await one.refresh(other), one.here(other)) == ("", ONE.id)
 
 
-async def test_a_kept_copy_follows_its_tag(nodes) -> None:
+async def test_an_image_copied_from_another_node_follows_that_nodes_tag(nodes) -> None:
     one, two = nodes
     await one.load(parts(docker_save([(ONE, ["app"])])))
     await two.keep("app", ONE.id)
@@ -79,7 +79,7 @@ async def test_a_kept_copy_follows_its_tag(nodes) -> None:
         assert (await two.refresh("app"), two.here("app")) == ("", newer.id)
 
 
-async def test_a_kept_copy_does_not_overwrite_a_local_tag(nodes) -> None:
+async def test_an_image_copied_from_another_node_does_not_overwrite_a_local_tag(nodes) -> None:
     one, two = nodes
     await one.load(parts(docker_save([(ONE, ["app"])])))
     await two.load(parts(docker_save([(TWO, ["app"])])))

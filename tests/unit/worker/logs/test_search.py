@@ -97,7 +97,9 @@ def time_of(number: int) -> dict[str, int]:
     return {"seconds": BEGIN // 10**9, "nanos": number * 10**6}
 
 
-def test_the_order_is_time_range_search_tail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_time_range_applies_first_then_the_search_then_the_tail(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rng, log = random.Random(0), Conmon(tmp_path / "log")
     monkeypatch.setattr(files, "CHUNK", 300)
     lines = [f"{rng.choice(['hit', *['miss'] * 4])} {number}" for number in range(150)]

@@ -105,7 +105,7 @@ def test_the_common_limit_covers_swap(kernel: Kernel, monkeypatch: pytest.Monkey
         assert int(file.read_text()) == (swap if kernel.unified else 1816) * MIB
 
 
-def test_an_upgrade_leaves_containers_the_swap_that_they_depend_on(tmp_path: Path) -> None:
+def test_no_swap_limit_is_set_while_containers_depend_on_their_swap(tmp_path: Path) -> None:
     kernel = Kernel(tmp_path, unified=True)
     (kernel.use("", 600 * MIB) / "memory.swap.max").write_text("max\n")
     for swapped, limit in ((600, "max\n"), (100, "0")):

@@ -461,7 +461,7 @@ async def test_a_task_is_reported_unhealthy_before_it_is_stopped() -> None:
 
 @pytest.mark.parametrize("kind", [Mount.TYPE_VOLUME, Mount.TYPE_BIND])
 @virtual
-async def test_a_writer_is_killed_by_its_check_only_after_it_has_been_healthy(kind) -> None:
+async def test_a_health_check_kills_a_volume_writer_only_after_the_task_was_healthy(kind) -> None:
     attempts = iter(range(10**6))
     node, writer = Node(health=lambda: Completed(1, f"attempt {next(attempts)}")), mounting(kind)
     writer.spec.container.healthcheck.CopyFrom(health(interval=2))
@@ -680,7 +680,7 @@ def test_transitions_move_forward_and_fail_as_rejected_only_before_starting() ->
     ("condition", "syncs"), [(RestartPolicy.CONDITION_NONE, 1), (RestartPolicy.CONDITION_ON_FAILURE, 0)]
 )
 @virtual
-async def test_the_start_of_a_job_that_runs_at_most_once_is_synced_first(condition: Any, syncs: int) -> None:
+async def test_an_at_most_once_job_syncs_its_starting_status_before_the_launch(condition: Any, syncs: int) -> None:
     node, job = Node(), task()
     job.desired_state, job.spec.restart.condition = TaskState.TASK_STATE_COMPLETE, condition
 

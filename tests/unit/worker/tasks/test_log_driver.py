@@ -14,7 +14,7 @@ from flota.worker.tasks.log_driver import log_of
     ("text", "size"),
     [("-1", 0), ("500", 500), ("10k", 10 << 10), ("10M", 10 << 20), ("1gb", 1 << 30), ("7b", 7)],
 )
-def test_the_size_of_a_log(text: str, size: int) -> None:
+def test_max_size_is_parsed(text: str, size: int) -> None:
     assert log_of(Driver(name="json-file", options={"max-size": text})) == Log(size)
 
 
@@ -36,7 +36,9 @@ def test_the_size_of_a_log(text: str, size: int) -> None:
         ("local", {"max-size": "1m", "max-file": "1"}, Log(1 << 20)),
     ],
 )
-def test_how_many_files(name: str, options: dict[str, str], log: Log) -> None:
+def test_the_driver_and_its_options_set_the_size_and_number_of_log_files(
+    name: str, options: dict[str, str], log: Log
+) -> None:
     assert log_of(Driver(name=name, options=options)) == log
 
 
@@ -61,12 +63,14 @@ def test_how_many_files(name: str, options: dict[str, str], log: Log) -> None:
         (Driver(name="local", options={"tag": "x"}), "unknown option 'tag' of log driver local: one of"),
     ],
 )
-def test_a_log_that_cannot_be_kept(driver: Driver, why: str) -> None:
+def test_invalid_log_driver_settings_are_refused(driver: Driver, why: str) -> None:
     with pytest.raises(BadContainer, match=why):
         log_of(driver)
 
 
-def test_logs_that_are_no_files_or_more_than_that(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_none_driver_keeps_no_log_and_journald_needs_its_socket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert log_of(Driver(name="none", options={"max-size": "x"})) == Log(kept=False)
     monkeypatch.setattr(log_driver, "_JOURNAL", tmp_path / "socket")
     with pytest.raises(BadContainer, match="no journald listens on this node"):

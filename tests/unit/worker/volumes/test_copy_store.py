@@ -88,7 +88,7 @@ async def test_an_adoption_is_not_undone_after_a_container_has_used_the_volume(c
     assert list(contents(copies)) == ["data"]
 
 
-async def test_a_late_request_to_rename_a_former_home_spares_a_later_epoch(copies):
+async def test_a_stale_rename_request_does_not_rename_a_volume_of_a_later_epoch(copies):
     put(copies, "data", epoch=3)
     assert await copies.set_aside("data", epoch=2) == ""
     assert await copies.set_aside("data", epoch=3) == "data.diverged-3"

@@ -100,7 +100,7 @@ def test_a_failed_restore_names_the_file_and_the_cause():
 
 
 @pytest.mark.parametrize("entries", [[], ["lost+found", ".flota-restore.part"], [".flota-restore", "table"]])
-async def test_storage_that_is_empty_or_partly_restored_has_nothing_to_keep(entries, tmp_path, monkeypatch):
+async def test_require_files_refuses_empty_or_partly_restored_storage(entries, tmp_path, monkeypatch):
     async def mount(name, options, root):
         for entry in entries if name == "unusable" else ["table"]:
             (root / entry).mkdir()
