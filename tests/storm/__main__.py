@@ -57,7 +57,7 @@ def main():
 
 
 def _run(part, chosen, seed, minutes):
-    """Whether all counts are 0."""
+    """Run one storm, and return whether all its checks passed."""
     evidence = Path(f"build/storm/{seed}{'' if part == 'services' else f'-{part}'}")
     return checks.report(_storm(part, chosen, seed, minutes, evidence), _KINDS[part][1])[1]
 

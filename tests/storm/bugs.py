@@ -14,7 +14,8 @@ from tests.storm import faults, volumes, week
 @dataclass(frozen=True)
 class Bug:
     name: str
-    # The beginnings of the titles of the rows that must catch it, separated by |, and a pattern for their findings.
+    # `row` has the title prefixes of the rows that must catch the bug, separated by |. `finding` is a regular
+    # expression that a finding of each of these rows must match.
     row: str
     finding: str
     module: str
@@ -167,7 +168,7 @@ STORMS = {
 
 
 def table(seeded, record, rows):
-    """The table of each bug and the rows that caught it, and whether all were caught."""
+    """Return a table of the rows that caught each bug, and whether all bugs were caught."""
     findings = {row.title: [text for _, text in row.check(record)] for row in rows}
     lines, all_caught = [], True
     for bug in seeded.bugs:

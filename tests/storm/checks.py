@@ -14,9 +14,9 @@ from tests.storm.schedules import notices_repeated, scheduled_times_lost_or_doub
 from tests.storm.status import alarms_without_harm, failures_unreported, outages_without_alarm, problems_lingering
 from tests.storm.workloads import LOST_AFTER, WEB, WORKLOADS
 
-# Seconds after a fault begins or ends in which requests may fail: 3 s to notice it, and as much for a busy machine.
+# Requests may fail for this many seconds after a fault begins or ends: 3 s to detect it, plus 3 s for a busy machine.
 FAULT_SECONDS = 6.0
-# Seconds that can lie between a decision and its effect on a container.
+# The maximum delay between a decision and its effect on a container, in seconds.
 _LAG = 5.0
 # Seconds from the start of a container to the end of its monitor time: 3 s, after its first health check.
 _WATCHED = 5.0
@@ -57,7 +57,10 @@ def _had_to_stop(record, run, moment):
 
 
 def _times_of_decision(record, run, moment):
-    """When a stop may have been ordered: a node that returns carries out the orders given before it was missed."""
+    """Yield the times at which a stop may have been ordered.
+
+    A node that reconnects executes the stops that were ordered before its outage was detected.
+    """
     yield moment
     for event in record.events:
         if run.node in event.silent and event.covers(moment, _LAG):
@@ -66,7 +69,7 @@ def _times_of_decision(record, run, moment):
 
 def _lost_power(record, run, moment):
     return run.told is None and any(
-        # On a busy machine the storm needs several seconds to end a node.
+        # On a busy machine the storm needs several seconds to power a node off.
         run.node in event.powerless and run.started < event.began + _LAG and -_LAG < moment - event.began < 2 * _LAG
         for event in record.events
     )
@@ -103,8 +106,7 @@ def two_writers(record):
         for first, second in itertools.combinations(runs, 2):
             if second.started >= first.ended:
                 continue
-            # The default for a single replica allows a replacement task on another node, without knowing that the first
-            # ended.
+            # By default, a single replica may be replaced on another node before the old task is known to have ended.
             if first.node == second.node or not _given_up(record, first, second.started):
                 seconds = min(first.ended, second.ended) - second.started
                 yield second.started, f"{second} started while {first} ran: both for {seconds:.1f} s"
@@ -155,7 +157,7 @@ def is_excused(record, request):
     edges = [edge for event in record.events if event.disturbs for edge in (event.began, event.ended)]
     if request.node in away or any(edge <= request.ended and request.began <= edge + FAULT_SECONDS for edge in edges):
         return True
-    # Without managers nothing can start on the nodes that are left.
+    # Without managers, no task can start on the remaining nodes.
     blackouts = (event.began for event in during if event.powerless and request.node in event.silent)
     served_at = min([request.began - _LAG, *blackouts])
     runs = [run for run in record.runs_of(WEB.name) if run.serves(served_at)]
@@ -186,7 +188,7 @@ def _had_to_fail(record, deploy):
 
 @dataclass(frozen=True)
 class Row:
-    """`among` says how many things the check looked at. A check that had nothing to look at proves nothing."""
+    """One check in the report. `among` counts the items that it examined: a check of zero items proves nothing."""
 
     title: str
     check: Callable
@@ -225,7 +227,7 @@ _MAX_SHOWN = 5
 
 
 def report(record, rows=ROWS):
-    """The findings and the table as text, and whether all is well."""
+    """Return the findings and the table as text, and whether the storm passed."""
     details, table, well = [], [], True
     for row in rows:
         found = sorted(row.check(record))

@@ -1,7 +1,8 @@
-"""What a storm does to its lab. To add something, write a function of the storm and put it into FAULTS or WORK.
+"""The faults and operations of a storm. Each is a function that takes the storm and is listed in FAULTS or WORK.
 
-Each records an event that says what it excuses (record.Event), and returns when it is undone. All choices come from
-`storm.random`, and their number does not depend on the cluster's state, so that a seed always gives the same series.
+Each function records an event with the failures that it may cause (record.Event), and returns once the fault is undone.
+All random choices come from `storm.random`. The number of choices does not depend on the cluster's state, so a seed
+always gives the same series.
 """
 
 import os
@@ -128,7 +129,7 @@ def reboot(storm):
     node = storm.pick_node()
     with storm.event(f"{node} reboots in order", drained=(node,)):
         storm.flota("node", "handover", on=node)
-        # A load balancer in front of the cluster would stop asking the node now, until it answers again.
+        # An external load balancer would now take the node out of rotation until it responds again.
         with storm.event(f"{node} is off", silent=(node,), away=(node,)):
             storm.lab.kill(node)
             storm.lab.start(node)
@@ -171,7 +172,7 @@ def job(storm):
 
 
 def faulty_neighbour(storm):
-    """Routes of others that cannot work. They may be refused or closed, and must not change the answers of `web`."""
+    """Create services with broken routes. These may be refused or closed, but must not affect `web`'s responses."""
     name = f"{workloads.FAULTY}{len(storm.record.events)}"
     with storm.event("services with faulty routes are created"):
         storm.attempt("config", "create", "--label", "flota.front-door=page", name, "-", input="<p>sorry</p>" * 1700)

@@ -93,7 +93,7 @@ class Features:
             self._storm.record.feature_failures.append((now(), f"{use.__name__} does not work: {error}"))
 
     def _try(self, use):
-        """Returns the error of a use that may be repeated."""
+        """Use a feature once. Return the error if it is retryable, or else an empty string."""
         try:
             use(self, next(self._numbers))
         except Wrong as wrong:
@@ -152,7 +152,7 @@ class Features:
             expect(answer.read().decode().strip(), _PAGE, "the page")
 
     def encrypted_network(self, number):
-        """A request from one node to another must not be readable on the cable of the first."""
+        """Check that a request between two nodes is not readable on the sender's link."""
         node, marker = self._task("archive")[1], f"request-{number}-in-clear"
         with _sniffing(self._node(node), marker.encode()) as packets:
             page = self._flota("exec", "archive", "timeout", "10", "wget", "-qO-", f"http://vault:{_PORT}/?{marker}")
@@ -281,7 +281,7 @@ class Features:
 
 @contextmanager
 def _sniffing(node, marker):
-    """Collects the packets on the node's cable that contain the marker."""
+    """Capture the packets on the node's link that contain the marker."""
     packets, over = [], threading.Event()
 
     def open_cable():

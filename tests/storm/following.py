@@ -35,15 +35,15 @@ services:
 class Pushes:
     # The stack's revisions by number: when each was first seen, and its source.
     deploys: dict[int, tuple[float, str]] = field(default_factory=dict)
-    # A deploy that changes nothing records no revision. So also: each run by its id, with when it was first seen and
-    # its commit; and when each commit was first seen as deployed.
+    # A deploy that changes nothing records no revision, so runs are tracked too. `runs` maps a run's id to the time it
+    # was first seen and its commit. `completed` maps a commit to the time it was first seen as deployed.
     runs: dict[str, tuple[float, str]] = field(default_factory=dict)
     completed: dict[str, float] = field(default_factory=dict)
 
 
 @contextmanager
 def pushing(storm, repeated, control):
-    """Pushes while the block lasts. Afterwards a last commit and a last image have to come to run."""
+    """Push commits and images during the block. Afterwards, a final commit and a final image must be deployed."""
     from tests.storm.record import now
 
     host, numbers = storm.lab.plan.host_address, itertools.count(1)
@@ -97,7 +97,7 @@ def pushing(storm, repeated, control):
 
 
 def commits_doubled(record):
-    """Whether it works or fails, and whichever leader began it, a commit is deployed once."""
+    """Check that no commit is deployed twice, even if it fails or the leader changes."""
     seen = set()
     for _, (moment, source) in sorted(record.pushes.deploys.items()):
         if source.startswith("commit") and source in seen:

@@ -1,7 +1,7 @@
-"""Samples what a node's processes and folders hold, and finds growth that does not level off.
+"""Samples the resource usage of a node's processes and folders, and finds growth that does not level off.
 
-The samples are split into quarters, and each quarter counts by its minimum, so a peak is no growth. Caches and pools
-fill during the first quarter, and a feature's first use adds something once. A leak grows in every quarter.
+The samples are split into quarters. Only each quarter's minimum is compared, so peaks are ignored. Caches and pools
+fill during the first quarter, and a feature's first use causes a one-time increase. A leak grows in every quarter.
 """
 
 import itertools
@@ -20,7 +20,7 @@ _MODULE = re.compile(rb"\0-m\0flota\.([\w.]+)\0")
 
 
 def sample(node):
-    """Counts by (node, kind, place). Of several processes of one program, such as conmon, the largest counts."""
+    """Return counts by (node, kind, place). For a program with several processes, such as conmon, use the maximum."""
     counts = Counter()
     for program, process in _processes(node):
         with suppress(OSError, KeyError):
@@ -46,7 +46,7 @@ def _processes(node):
 
 
 def _count_files(top):
-    """Without the file systems of containers, and without restic's cache, which follows its repositories."""
+    """Count files, except in containers' file systems and in restic's cache, which grows with the repositories."""
     count = 0
     for folder, below, files in os.walk(top):
         count += len(below) + len(files)

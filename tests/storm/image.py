@@ -34,9 +34,9 @@ class Image:
     files: dict[str, str] = field(default_factory=dict)
     owned: tuple[str, ...] = ()
     user: int = 0
-    # Further keys of its configuration.
+    # Additional keys of the image configuration.
     config: dict[str, object] = field(default_factory=dict)
-    # A command that is run in its files when they are complete.
+    # A command to run in the image's root file system once all files are in place.
     finish: tuple[str, ...] = ()
 
 
@@ -49,7 +49,7 @@ _DATABASE = Image(
     owned=("data", "var/run/postgresql", "usr/share/zoneinfo"),
     user=_DATABASE_USER,
 )
-# What the manual needs of the official image's entrypoint.
+# The part of the official image's entrypoint that the manual relies on.
 _ENTRYPOINT = """
 export PGDATA=/var/lib/postgresql/data
 [ -e $PGDATA/PG_VERSION ] || { echo "$POSTGRES_PASSWORD" | initdb --no-locale --no-sync --pwfile=/dev/stdin || exit
@@ -166,7 +166,7 @@ def _libraries(debian: Path, program: str) -> list[str]:
 
 
 def _resolved(debian: Path, path: str) -> Path:
-    """The file behind symbolic links, of which absolute ones start at `debian`."""
+    """Resolve a symlink chain. Absolute links are resolved with `debian` as the root."""
     file = debian / path
     while file.is_symlink():
         link = file.readlink()

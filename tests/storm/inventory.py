@@ -16,7 +16,7 @@ _PROCESS = re.compile(rb"\0-m\0flota\.(node|worker|manager)\0")
 
 
 def take(lab, node):
-    """A count for each thing, by its description."""
+    """Return the counts of a node's resources, keyed by description."""
     pid = node.pid
     mounts = [line.split()[4] for line in Path(f"/proc/{pid}/mountinfo").read_text().splitlines()]
     things = Counter(_ID.sub("ID", f"mounts at {path}") for path in mounts if _is_of_flota(path, node))
@@ -45,14 +45,17 @@ def daemons(node):
 
 
 def _is_child_of_daemon(process, node):
-    """Or the daemon itself. A child that a worker has just forked still has the worker's command line."""
+    """Whether the process is the daemon or its direct child.
+
+    The command line is not enough: a worker's newly forked child still has the worker's.
+    """
     with suppress(OSError):
         return node.daemon in (process.name, (process / "stat").read_text().rpartition(")")[2].split()[1])
     return False
 
 
 def growth(before, after):
-    """Describe what a node has more of than before the storm."""
+    """Describe the resource counts that have grown since before the storm."""
     for thing, count in sorted(after.items()):
         kind, is_of_process, _ = thing.partition(" in its ")
         if is_of_process and thing not in before:

@@ -1,4 +1,4 @@
-"""Faults of a node's clock, disk, memory and cable. faults.py explains how a fault is written."""
+"""Faults of a node's clock, disk, memory and network link. faults.py explains how a fault is written."""
 
 import sys
 import time
@@ -6,10 +6,10 @@ import time
 from tests.cluster.problems.rows.conditions import HANGING_SHARE
 
 _SECONDS = (8, 15, 22)
-# After a leader's clock was ahead, scheduled runs pause for as long, so large steps go back first.
+# If a leader's clock was N seconds ahead, scheduled runs then pause for N seconds. So all large steps are backward.
 _CLOCK_STEPS = (-86400, -600, -30, 30, 90)
 _SPARE_MEMORY = 300 << 20
-# It asks for more than is spare, and for a fixed amount: it must be harmless without the limit.
+# Allocates more than the spare memory. The amount is fixed, so that the script is harmless without the memory limit.
 _GREEDY = "while sleep 1; do dd if=/dev/zero of=/dev/null bs=500M count=1; done"
 
 

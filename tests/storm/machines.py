@@ -50,7 +50,7 @@ class Disk:
 
     def unmount(self):
         """Removing the mount point also detaches the copies of the mount that other nodes have."""
-        # After a power loss the file system fails every call, including the one that tells a mount point.
+        # After a power loss, every call on the file system fails, including the check for a mount point.
         with suppress(OSError):
             kernel.detach(self._path)
         with suppress(FileNotFoundError):
@@ -86,7 +86,7 @@ class Disk:
             os.close(descriptor)
 
     def _check(self, descriptor):
-        """If the disk were not mounted, a fault would hit the file system of the machine."""
+        """Raise unless the descriptor is on this disk. If the disk is not mounted, a fault would hit the host."""
         device = os.fstat(descriptor).st_dev
         backing = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/loop/backing_file")
         if not backing.exists() or backing.read_text().strip() != str(self._file):

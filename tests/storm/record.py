@@ -59,15 +59,15 @@ class Event:
     powerless: tuple[str, ...] = ()
     # Nodes whose containers flota was asked to move.
     drained: tuple[str, ...] = ()
-    # Whether requests may fail in the seconds after it begins and ends. Planned work has no such excuse.
+    # Whether requests may fail in the seconds after the event begins and ends. False for planned work.
     disturbs: bool = False
-    # Whether requests may fail for as long as it lasts, because the load balancers cannot see it.
+    # Whether requests may fail throughout the event, because the load balancers cannot detect it.
     degrades: bool = False
     # Nodes on which new tasks may fail meanwhile.
     broken: tuple[str, ...] = ()
     # Seconds by which a node's wall clock is ahead meanwhile.
     clock_ahead: float = 0.0
-    # Whether it may raise an alarm, although it excuses no failure.
+    # Whether the event may raise an alarm, although it must cause no failure.
     alarms: bool = False
 
     @property
@@ -87,9 +87,9 @@ class Deploy:
     broken: bool
     began: float
     ended: float = math.inf
-    # "completed", "rollback_completed", …; empty while there is none.
+    # "completed", "rollback_completed", …; empty until the update has a result.
     verdict: str = ""
-    # Whether the managers have stored it. Until then they show the verdict of the update before.
+    # Whether the managers have stored the update. Until then they show the previous update's verdict.
     is_accepted: bool = False
 
 
@@ -111,7 +111,7 @@ class Record:
     deploys: list[Deploy] = field(default_factory=list)
     requests: list[Request] = field(default_factory=list)
     jobs: list[str] = field(default_factory=list)
-    # Rows that the database acknowledged, with the time; and those that it has in the end.
+    # When the database acknowledged each row, and the rows that it contains after the storm.
     acknowledged: dict[str, float] = field(default_factory=dict)
     stored: set[str] = field(default_factory=set)
     # The same for configs that the managers acknowledged just before they all lost power.

@@ -109,7 +109,7 @@ class _Drill:
         self.server_keys = [] if self.is_s3 else ["--server-keys", f"{folder}/host.pub"]
 
     def run(self):
-        """The findings."""
+        """Run the drill and return its findings."""
         token = self._deploy()
         wait_until(lambda: len(self._acknowledged()) >= _MIN_ROWS, "transactions", limit=300, step=0.5)
         promised = self._acknowledged()

@@ -96,7 +96,7 @@ def begin(storm):
 
 
 class Driver:
-    """Deploys the next version when the last has its verdict, and changes the load when the replicas have followed."""
+    """Deploys the next version after each verdict, and changes the load once the replica count has adapted."""
 
     def __init__(self, storm, services, away, now):
         self._storm, self._services, self._away, self._now = storm, services, away, now
@@ -125,14 +125,14 @@ class Driver:
         self._seen.starts = _starts(self._storm.folder)
 
     def finish(self):
-        """Faults excuse most failures, so go on without them until every kind of version and step has been judged."""
+        """Run without faults until every kind of version and load step is checked. Faults excuse most failures."""
         record = self._storm.record
 
         def is_judged():
             kinds = {version.name.rstrip(string.digits) for version in calm_versions(record)}
             return len(kinds) == len(_KINDS) and len({step.replicas for step in calm_steps(record)}) == 2
 
-        # A version or a step that never ends is a finding of the waits below.
+        # The waits below report an update or a load step that never ends.
         deadline = self._now() + 2 * self._storm.timeout
         while not is_judged() and self._now() < deadline and not self._is_stuck():
             time.sleep(1)
@@ -205,7 +205,11 @@ def calm_steps(record):
 
 
 def canaries_misjudged(record):
-    """A fault may cost a working version its release command or its requests, so only a calm time must complete it."""
+    """Check the canary verdicts.
+
+    A fault may interrupt a release command or a canary's requests. A working version therefore has to complete only if
+    no fault overlaps its update.
+    """
     for moment, version, what in record.released.starts:
         if what == "replica" and version.startswith("errors"):
             yield moment, f"a replica got {version}, which answers 500"

@@ -1,4 +1,4 @@
-"""The storm's HTTP client, and the state of the network that it keeps when a request fails."""
+"""The storm's HTTP client. It saves the nodes' network state when a request fails."""
 
 import http.client
 import math

@@ -30,7 +30,8 @@ printf 'Content-Type: text/plain\\r\\n\\r\\n'
 
 @dataclass
 class Observed:
-    # Planned instants (Unix seconds): what the managers said of each, and one entry for each container that ran.
+    # Scheduled times, in Unix seconds. `states` has the state that the managers reported for each time. `ran` has one
+    # entry for each container that ran.
     states: dict[int, str] = field(default_factory=dict)
     ran: list[int] = field(default_factory=list)
     # The storm's time at which each of these containers ran.
@@ -59,7 +60,10 @@ def begin(storm):
 
 
 def poll(storm, services, now):
-    """Called every second: the history has only the newest runs. The files are read last, so they are never behind."""
+    """Record the job's runs and the notifications. Called every second, because the history drops old runs.
+
+    The files are read last, so they are never older than the history.
+    """
     observed = storm.record.scheduled
     observed.offset = time.time() - now
     with suppress(grpc.RpcError):
@@ -76,7 +80,10 @@ def poll(storm, services, now):
 
 
 def note_history(states, status):
-    """Instants in a row that got no run share one entry, which has the last of them: it stands for the gap before."""
+    """Record the state of each scheduled time.
+
+    Consecutive times without a run share one history entry, which has the last of these times.
+    """
     for run in reversed(all_runs(status)):
         scheduled_time = run.planned_at.seconds
         states[scheduled_time] = state_word(run)
@@ -108,9 +115,9 @@ def scheduled_times_lost_or_doubled(record):
 
 
 def _is_listed_earlier(record, moment):
-    """Whether the instant passed while a leader's clock was behind, and the history has an entry from that clock.
+    """Whether `moment` passed while a leader's clock was behind, and the history has an entry from that clock.
 
-    One entry stands for all instants that the correction jumps over, and has the time of the first of them.
+    The scheduled times that the clock correction skips share one entry, which has the first of these times.
     """
     observed = record.scheduled
     passed_over = [at - observed.offset for at, state in observed.states.items() if state in _PASSED_OVER]
@@ -122,7 +129,10 @@ def _is_listed_earlier(record, moment):
 
 
 def _could_not_run(record, scheduled_time):
-    """Whether a fault was near, or an earlier run had not ended. A leader whose clock was ahead has used up times."""
+    """Whether a nearby fault or an unfinished earlier run explains a missing run.
+
+    A leader whose clock was ahead also explains it: that leader has already handled the upcoming scheduled times.
+    """
     observed = record.scheduled
     moment = scheduled_time - observed.offset
     if moment < record.began or not record.is_calm(moment - _RECOVERY, moment + PERIOD):
@@ -134,7 +144,7 @@ def _could_not_run(record, scheduled_time):
 
 
 _COUNTED = re.compile(r"and (\d+) more; ")
-# Followed by a consequence's text, or by the number of further ones.
+# This prefix is followed by a consequence's text, or by the number of further consequences.
 _CONSEQUENCE = "  Consequence: "
 
 
@@ -144,10 +154,10 @@ def _subject(text):
 
 
 def notices_repeated(record):
-    """Beginning and end alternate. A message may be repeated if a fault hits the leader as it is sent."""
+    """Check that alerts and resolutions alternate. A message may repeat if a fault hits the leader that sends it."""
     reported, ended, consequences = {}, set(), set()
     notices = record.scheduled.notices
-    # A long message only counts its oldest lines: each may have been a beginning or an end.
+    # A long message replaces its oldest lines with a count. Each omitted line may be an alert or a resolution.
     counted = [(moment, int(found[1])) for moment, line in notices if (found := _COUNTED.match(line))]
     excused = 0
 
@@ -175,7 +185,7 @@ def notices_repeated(record):
                 yield moment, f"resolved, and never reported: {text}"
             ended.add(text)
             continue
-        # Each failed update is reported, and two may fail alike.
+        # Each failed update is reported, and two failures may have the same text.
         if text in reported and not text.startswith("the update of"):
             sent = reported[text]
             is_hit = any(event.silent and abs(event.began - sent) < 3 for event in record.events)

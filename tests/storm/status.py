@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from flota.lab import LabError
 from tests.storm.workloads import FAULTY
 
-# Seconds for which clients may fail before `status` must name a problem, and for which it may outlast its cause.
+# Seconds within which `status` must report a problem once clients fail, and must clear it once its cause is gone.
 REPORT_WITHIN, CLEAR_WITHIN = 60.0, 120.0
 # Failures that are less than this many seconds apart are one outage: a path may lose only some of its requests.
 _MAX_GAP = 15.0
@@ -61,7 +61,7 @@ def failures_unreported(record):
 
 
 def outages_without_alarm(record):
-    """The same for all load generators, where a problem that is only pending is no excuse."""
+    """Like `failures_unreported`, but covers all load generators and requires an alarm, not just a pending problem."""
 
     def alarms(problem, services):
         return problem.is_alarm and _explains(problem, services)
@@ -105,12 +105,15 @@ def _unexplained(record, failures_by_client, limit, explains):
 
 
 def _explains(problem, services):
-    """Rolled-back updates and other services' problems are listed for most of a storm, and must not hide an outage."""
+    """Whether the problem could explain an outage of `services`.
+
+    Rolled-back updates and other services' problems do not count, because they are listed for most of a storm.
+    """
     return problem.kind in ("swarm", "node", "network") or (problem.name in services and problem.code != _ROLLED_BACK)
 
 
 def _failures(record):
-    """For each client and its services, when it failed. The database's client fails while no row is acknowledged."""
+    """Return the failure times by (client, services). The database's client fails while no row is acknowledged."""
     failures = {}
     for request in record.requests:
         if request.error:

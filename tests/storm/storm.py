@@ -26,7 +26,7 @@ _UNFINISHED = (UpdateStatus.STATE_UNSPECIFIED, UpdateStatus.STATE_UPDATING, Upda
 
 class Storm:
     record_kind, features_kind = Record, features.Features
-    # Seconds for anything that has to happen. A leader that suspects that it is cut off waits for a minute.
+    # The timeout of waits, in seconds. A leader that suspects that it is cut off waits for a minute.
     timeout = 120.0
     # If set, these faults happen once each and in this order, however long that takes.
     script = None
@@ -73,7 +73,7 @@ class Storm:
 
     @contextmanager
     def fault(self, what, nodes, **meaning):
-        """An event in which `nodes` are silent and away. It lasts until they are back."""
+        """Record an event in which `nodes` are unreachable and get no requests. It lasts until they are back."""
         with self.event(what, silent=tuple(nodes), away=tuple(nodes), disturbs=True, **meaning) as event:
             yield event
             self.wait_until_back(event.silent)
@@ -143,7 +143,7 @@ class Storm:
     # The steps.
 
     def _take_inventory(self):
-        """Use a network on every node first: some of what a node sets up for its first task stays for later ones."""
+        """Record each node's baseline after a warm-up task on a network, because later tasks reuse some resources."""
         self.flota("network", "create", "--driver", "overlay", "first")
         job = ("--name", "first", "--mode", "global-job", "--network", "first", "busybox:latest", "true")
         self.flota("service", "create", "--quiet", *job)
@@ -181,7 +181,7 @@ class Storm:
         return self.script or itertools.takewhile(lambda _: now() < end, self._shuffled(faults))
 
     def _shuffled(self, choices):
-        """Cycle through all of them in random order, so that a short storm has as many kinds as possible."""
+        """Cycle through `choices` in random order, so that a short storm covers as many as possible."""
         while True:
             yield from self.random.sample(choices, len(choices))
 
@@ -345,7 +345,10 @@ class Storm:
 
 @contextmanager
 def repeated(step, seconds):
-    """Call `step` on a thread while the block lasts. Its error ends the storm: a blind observer would report zeros."""
+    """Call `step` repeatedly on a thread during the block.
+
+    An error in `step` fails the storm, because the checks would pass without its observations.
+    """
     over = threading.Event()
 
     def repeat():

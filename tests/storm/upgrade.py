@@ -9,7 +9,7 @@ from tests.released import disks
 from tests.storm import faults
 from tests.storm.storm import Storm
 
-# One fault for each node, so that even the shortest storm has them all while the releases are mixed.
+# One fault for each node, so that even the shortest storm injects every fault while the releases are mixed.
 FAULTS = (faults.cut, faults.cut_leader, faults.stall, faults.crash, faults.drain, faults.reboot)
 
 
@@ -22,7 +22,7 @@ def previous_python(directory):
 
 class UpgradeStorm(Storm):
     def _take_inventory(self):
-        """Releases differ in their firewall rules: an upgraded node may have as many as a new one of this release."""
+        """Allow an upgraded node as many firewall rules as a new node, because the rules differ between releases."""
         super()._take_inventory()
         (folder := self.folder / "reference").mkdir()
         with Lab.up(f"{self.lab.name}n", 1, 0) as lab, Swarm(lab) as swarm:

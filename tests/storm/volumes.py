@@ -132,7 +132,10 @@ class VolumeStorm(Storm):
         self.wait(is_copied, "the volume has a new copy")
 
     def _wait_for_whole_cycle(self):
-        """A copy from before initdb gives a new database, in which no damage shows. Its stated time may be wrong."""
+        """Wait for a complete sync cycle, without trusting a copy's reported time, which may be wrong.
+
+        A copy from before initdb would yield a new database, which would hide any corruption.
+        """
         seen = set()
 
         def has_changed_twice():
@@ -174,7 +177,7 @@ def move(storm):
 
 
 def _lose(storm, what, outage, back, on_loss="copy"):
-    """The home is away until another node has taken over."""
+    """Keep the volume's home node unreachable until another node has taken over."""
     storm.set_on_loss(on_loss)
     home = storm.home()
     node = home.hostname
@@ -237,7 +240,7 @@ def two_writers(record):
 
 
 def is_given_up(record, moment):
-    """Whether a row of that time came after a copy that was promoted."""
+    """Whether a row written at `moment` falls between the time of a copy and that copy's promotion."""
     return any(taken <= moment <= promoted for taken, promoted in record.promotions)
 
 

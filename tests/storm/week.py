@@ -144,7 +144,8 @@ class WeekStorm(Storm):
         }
         services["db"]["volumes"].append("data:/data")
         services["db"]["deploy"] = {"placement": {"constraints": ["node.hostname==w1"]}}
-        # A migration that is lost with its node fails the commit, and the leader is to lose power during one.
+        # Keep migrations off the managers. The leader loses power during a migration, and a migration that is lost with
+        # its node fails the commit.
         services["worker"]["deploy"] = {"placement": {"constraints": ["node.role==worker"]}}
         services["cache"]["x-flota"] = {"follow_image_every": "2s"}
         return json.dumps({"services": services, "volumes": {"data": {}}}, indent=1)

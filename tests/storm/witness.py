@@ -1,4 +1,4 @@
-"""Follows which containers run, from what witness.sh writes. Never asks flota, whose view is what is being tested."""
+"""Tracks the running containers from the output of witness.sh. Never queries flota, which is under test."""
 
 import os
 import shutil
@@ -31,7 +31,7 @@ class Witness:
                 self._seen_alive[run_id] = moment
             else:
                 dead.append(run_id)
-        # After the pipes: the last line of a program that has ended is there by now.
+        # Read the lines after checking the pipes, so that the last line of an exited program is included.
         self._read_lines()
         for run_id in dead:
             run, seen = self._runs[run_id], self._seen_alive.pop(run_id)

@@ -6,7 +6,8 @@ NETWORK = "storm"
 # The prefix of services whose routes are faulty on purpose.
 FAULTY = "neighbour"
 WEB_PORT, DOOR_PORT, WEB_HOST = 8080, 80, "web.test"
-# Seconds of silence after which a single replica gets a replacement task by default (docs/reference/failures.md).
+# By default, a single replica is replaced once its node is unreachable for this many seconds
+# (docs/reference/failures.md).
 LOST_AFTER = 15.0
 
 
@@ -27,7 +28,7 @@ class Workload:
     single_writer: bool = False
 
     def arguments(self, folder):
-        """Those of `flota service create`."""
+        """Return the arguments for `flota service create`."""
         variables = {
             "TASK": "{{.Task.ID}}",
             "SLOT": "{{.Task.Slot}}" if self.replicas else "0",

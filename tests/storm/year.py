@@ -1,8 +1,8 @@
 """The storm's part `year`: the clocks of all nodes advance by a year while the daemons and the workloads keep running.
 
 Each step is half a month, which is less than the last fifth of a certificate's life, so every node sees its renewal
-become due. The root is rotated only as a quarter begins: whatever keeps the certificate that it had then has an expired
-one when the quarter ends.
+become due. The root is rotated only at the start of a quarter. A component that never reloads its certificate therefore
+has an expired one by the end of the quarter.
 """
 
 import itertools
@@ -23,13 +23,13 @@ _STEPS = growth.QUARTERS * _STEPS_A_QUARTER
 _STEP = 366 * 86400 // _STEPS
 # Enough that leaking one descriptor each time counts as growth.
 _ROTATIONS_A_QUARTER = 3
-# The managers' history of events has to be full after a quarter, and has no setting. Applied like a seeded bug.
+# The managers' event history must be full after a quarter. Its size has no setting, so patch it like a seeded bug.
 SHORT_HISTORY = {"flota.manager.store.watch": [("retained: int = 10_000", "retained: int = 400")]}
 
 
 @dataclass
 class YearRecord(Record):
-    # One for each step, of all nodes (growth.py).
+    # One sample of all nodes for each clock step (growth.py).
     samples: list[dict] = field(default_factory=list)
     restarts: list[tuple[float, str]] = field(default_factory=list)
 
@@ -38,7 +38,7 @@ class YearStorm(Storm):
     record_kind, features_kind = YearRecord, YearFeatures
 
     def run(self, seconds, _):
-        """A step takes longer than its share of `seconds` if its minimum work does."""
+        """Run the year. Each step completes its minimum work, even if that exceeds its share of `seconds`."""
         with repeated(self.witness.poll, 0.1):
             self._begin()
             with repeated(self._read_verdicts, 1.0):
@@ -102,7 +102,7 @@ class YearStorm(Storm):
         return all(end.timestamp() > self.machines.date() + _STEP + 3600 for end in ends)
 
     def _tidy(self):
-        """Remove what flota keeps until a user removes it, which would count as growth."""
+        """Remove finished jobs. flota keeps them until a user removes them, so they would count as growth."""
         names = {service.spec.annotations.name for service in self._services()}
         if done := [job for job in self.record.jobs[:-1] if job in names and self._has_succeeded(job)]:
             self.flota("service", "rm", *done)

@@ -1,4 +1,4 @@
-"""The features that a year uses beyond those of every storm: what comes and goes, expires, or follows the calendar."""
+"""Additional features for the `year` storm: short-lived objects, expiring credentials and calendar schedules."""
 
 import http.client
 import json
