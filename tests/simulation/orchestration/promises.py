@@ -58,8 +58,8 @@ class Promises:
         # Tasks that may be stopped, and when each node was last seen drained.
         self._dispensable: set[str] = set()
         self._drained_at: dict[str, float] = {}
-        # When each node was last seen in a drain that began while it was not READY, and whether each current drain
-        # began so.
+        # A drain that begins while its node is not READY declares the node dead. `_given_up_at` has the time each node
+        # was last seen in such a drain. `_confirms_death` tells whether a node's current drain is one.
         self._given_up_at: dict[str, float] = {}
         self._confirms_death: dict[str, bool] = {}
         # The ids and versions of the objects that the orchestrator needed to write at the last poll.

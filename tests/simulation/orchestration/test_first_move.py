@@ -1,4 +1,4 @@
-"""The first move of a service has to be ready for the monitor time before the others begin."""
+"""A service's first moved task must stay ready for the monitor time before its other tasks move."""
 
 import asyncio
 
@@ -95,7 +95,7 @@ async def test_each_drain_waits_for_the_monitor_time_at_most_once(replicas, moni
 
 @pytest.mark.parametrize("how", ["shuts down", "is gone"])
 @virtual
-async def test_a_node_that_cannot_wait_does_not(how):
+async def test_a_drain_stops_waiting_when_its_node_dies_or_shuts_down(how):
     async with QuickWorld().alive(1) as world:
         id, node_id = await world.fill_one_node(web(4))
         world.is_broken = True

@@ -274,7 +274,7 @@ async def test_an_original_task_that_started_late_is_stopped_when_its_node_retur
 
 @pytest.mark.parametrize("then", ["stays away", "reboots", "is drained"])
 @story(3)
-async def test_the_other_slots_decide_an_update_that_loses_a_task_that_may_not_restart(
+async def test_an_update_completes_although_a_non_restartable_task_is_lost_with_its_node(
     world: FaultySwarm, then
 ) -> None:
     spec = world.spec("once")

@@ -720,7 +720,7 @@ async def test_a_one_shot_service_does_not_run_again_for_new_credentials_or_with
 
 @pytest.mark.parametrize("remedy", [file(migrate=app(1, restart="no")), migrated("one-shot", 1)], ids=["no", "awaited"])
 @on_virtual_time
-async def test_a_service_that_keeps_exiting_with_0_is_told_a_remedy_that_works(remedy):
+async def test_the_suggested_remedy_fixes_a_service_that_keeps_exiting_with_0(remedy):
     async with followed(1, Migrating) as world:
         world.command_lasts = 2
         await world.deploy(file(migrate=app(1)), wait=30)

@@ -93,7 +93,8 @@ class Invariants(Generic[M]):
         other = self._leaders.setdefault(raft.term, member.id)
         assert other == member.id, f"{other} and {member.id} both lead in term {raft.term}"
         for index, (term, _) in self._applied.items():
-            # A candidate of a term between the entry's own and the one that committed it may still win, late (3.6.3).
+            # Only leaders of terms after the commit must have the entry. A candidate whose term lies between the
+            # entry's term and the commit's term may still win a delayed election (3.6.3).
             if index > raft.log.snapshot.index and self._committed_in[index] < raft.term:
                 found = raft.log.term(index)
                 assert found == term, f"leader {member.id} of term {raft.term} lacks entry {index} of term {term}"

@@ -241,7 +241,7 @@ class Machine:
             self._finish(ready)
             return
         if ready.entries:
-            # The entries that these replace may be lost from now on.
+            # The entries being overwritten are no longer durable.
             self.durable_index = min(self.durable_index, ready.entries[0].index - 1)
         restored = ready.snapshot.index if ready.snapshot is not None else 0
         self._write(lambda: self.storage.persist(state, ready.entries, restored), lambda: self._persisted(ready, state))
@@ -348,7 +348,7 @@ class Machine:
             if new <= old or random.random() < 0.3:
                 continue
             if path.suffix == ".snap":
-                # Written under another name and renamed when whole.
+                # A snapshot is renamed into place once it is complete, so it is never torn.
                 path.unlink()
             else:
                 keep = random.choice((old, random.randint(old, new)))

@@ -87,7 +87,7 @@ class Watched(RaftNode):
         self, state: HardState, entries: list[Entry], restored: int, meanwhile: Callable[[], None]
     ) -> None:
         if entries:
-            # The entries that they replace may be lost from now on.
+            # The entries being overwritten are no longer durable.
             self.durable_index = min(self.durable_index, entries[0].index - 1)
         await self._persist(state, entries, restored, meanwhile)
         # Use what was really written, which may differ from what was requested.
@@ -102,7 +102,7 @@ class Watched(RaftNode):
         try:
             await super()._run()
         except* AssertionError as broken:
-            # The world reports it, because nothing awaits this task until the node stops.
+            # Pass the violation to the world, because nothing awaits this task until the node stops.
             self._world.broken.append(broken)
 
     async def _note_installed(self, meta: SnapshotMeta) -> None:

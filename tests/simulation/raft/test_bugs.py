@@ -23,7 +23,7 @@ STORMS: dict[str, range] = {
     "CommitsOldTerms": range(20),
     "ForgetsTheOutgoingHalf": range(25, 45),
 }
-# Some need a rare order of events, which storms seldom make.
+# Transcripts cover the bugs that need an order of events that storms rarely produce.
 STORIES = {
     "CommitsOldTerms": "old_term_is_not_counted.txt",
     "ForgetsTheOutgoingHalf": "joint_add_two.txt",

@@ -102,7 +102,7 @@ def test_a_read_succeeds_when_every_round_is_slow(tmp_path: Path, monkeypatch: p
 
     async def story() -> None:
         await world.found()
-        # Gradually, so that no member takes the longer delay for silence.
+        # Raise the delay gradually, so that no member considers a peer unreachable.
         for delay in (0.05, 0.1, 0.15, 0.2):
             world.delay = (delay, delay)
             await asyncio.sleep(1)
@@ -148,7 +148,7 @@ def test_a_commit_is_sent_with_the_next_entries_or_alone_soon_after(
 def test_a_follower_counts_no_ticks_from_before_the_last_heartbeat(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A follower sleeps through several ticks. Counting those before a heartbeat would end its promise early."""
+    """A follower sleeps through several ticks. If it counted those from before a heartbeat, it could vote too early."""
     world = DrivenWorld(0, tmp_path)
 
     async def story() -> None:
@@ -236,7 +236,7 @@ def test_a_removal_does_not_count_on_a_member_that_has_just_lost_power(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = DrivenWorld(0, tmp_path)
-    # Connections outlive their other end.
+    # Simulate connections that stay open after the peer has died.
     monkeypatch.setattr(Wire, "reachable", lambda *_: True)
 
     async def story() -> None:
@@ -271,7 +271,7 @@ def test_a_joiner_that_loses_power_before_its_promotion_does_not_break_the_quoru
         await only.wait_for_leader()
         await world.start("m2", join="m1")
         joiner = world.nodes["m2"].id
-        # From here on it may become a voter, as soon as it answers.
+        # Once in REPLICATE, the joiner may become a voter as soon as it responds.
         while only.raft.progress[joiner].state is not ProgressState.REPLICATE:  # noqa: ASYNC110 - the next step of many
             await asyncio.sleep(0.0001)
         await world.crash("m2")

@@ -39,7 +39,7 @@ def test_a_member_whose_disk_is_rolled_back_catches_up(seed, tmp_path):
     with Scripted(seed, 3, tmp_path) as world:
         machine = world.leader()
         if seed % 2:
-            # Its snapshot has entries that are overwritten later: they must never be taken for the committed ones.
+            # Give the disk snapshot entries that are overwritten later. They must never be treated as committed.
             world._flood()
         world.live(0.1)
         machine.crash()
@@ -47,7 +47,7 @@ def test_a_member_whose_disk_is_rolled_back_catches_up(seed, tmp_path):
         world.live(3)
         world._heal()
         machine.start()
-        # The longer time outlasts the leader's log, so that it has to send a snapshot of its own.
+        # In 12 s the leader compacts its log, so it has to send a Raft snapshot.
         world.live(2 if seed < 4 else 12)
         assert machine.core.log.applied > 1
         machine.crash()

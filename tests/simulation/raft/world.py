@@ -40,7 +40,7 @@ class World:
         self.random = Random(seed)
         self.seed, self.core_class = seed, core_class
         self.now, self.tick = 0.0, 0.05
-        # 1: an entry a message, so that a leader can fail between any two.
+        # With 1, each message carries one entry, so that a leader can fail between any two entries.
         self.message_bytes = self.random.choice((1, 1, 400))
         # Leaders that fail just after their election, as in figure 3.7 of the Raft dissertation.
         self._short_reigns = self.random.random() < 0.4
@@ -245,7 +245,7 @@ class World:
             self._end_reign(machine)
 
     def _end_reign(self, machine: Machine) -> None:
-        """Fail in the middle of the first appends, and come back soon."""
+        """Crash a new leader during its first appends, and restart it soon afterwards."""
         life = machine.life
 
         def back() -> None:
@@ -380,8 +380,8 @@ class World:
         elif len(voters) > 3 and choice < 0.8:
             steps.append(kinds.Change(type=kinds.TYPE_REMOVE, member=Member(raft_id=self.random.choice(voters))))
         elif len(self.machines) < 10:
-            # One learner, or, through a joint configuration, some voters that replace a minority of the old ones.
-            # (Were all replaced at once, the old ones could stop before the new ones know that they may decide alone.)
+            # Add one learner, or replace a minority of the voters through a joint configuration. If all were replaced
+            # at once, the old voters could stop before the new voters learn that they may decide alone.
             count = self.random.randint(1, max(1, (len(voters) - 1) // 2)) if choice > 0.85 else 0
             kind = kinds.TYPE_ADD_VOTER if count else kinds.TYPE_ADD_LEARNER
             for _ in range(count or 1):

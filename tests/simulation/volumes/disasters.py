@@ -1,7 +1,7 @@
-"""The world of world.py with backups, in which disks are swapped and nodes and services are removed.
+"""Extends world.py with backups, disk swaps, and the removal of nodes and services.
 
-Its promise: no task starts on less data than flota knows of, unless a user said so. Data that flota knows of is in a
-backup, in a complete copy, or in a directory of the volume's name that a node of the swarm has reported.
+The guarantee: no task starts on less data than flota knows of, unless a user allows it. flota knows of the data in
+backups, in complete copies, and in any directory with the volume's name that a node of the swarm has reported.
 """
 
 import asyncio

@@ -66,7 +66,7 @@ class World(disasters.World):
 
 
 class User:
-    """Each action takes the name of a service, and tells the record what it has done."""
+    """A simulated user. Each action takes a service name, and logs its effect in the record."""
 
     def __init__(self, world):
         self.world, self.rng, self.record = world, world.rng, world.promises
@@ -164,12 +164,12 @@ class User:
 
     async def restore(self, name):
         former, calls = self.record.branches[name][-1], self.world.backups
-        # Retention may be about to remove an older one.
+        # Choose from the two newest backups, because retention may be about to remove an older one.
         if not (backups := self.world.restic.kept.get(former.volume, [])[-2:]):
             return
         volume, backup = former.volume, self.rng.choice(backups)
         if self.rng.random() < 0.6:
-            # The newest backup then has data that the user gives up.
+            # Back up first, so that the newest backup contains data that the restore discards.
             await self.back_up(name)
         request = RestoreVolumeRequest(location={"volume": volume}, name=volume, in_place=True, snapshot_id=backup.id)
         answer = await self._decide(name, Branch(volume, backup.rows), calls.RestoreVolume(request, None))

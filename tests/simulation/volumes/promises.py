@@ -22,14 +22,14 @@ from tests.simulation.orchestration.rules import BrokenRule
 
 
 class Promises:
-    """For machines.py, like orchestration/promises.py."""
+    """Checks the data guarantees. machines.py calls it in the same way as orchestration/promises.py."""
 
     def __init__(self, world):
         self._world = world
         self.programs = []
         self.promotions = self.moves = 0
-        # The machine of every row; by service, the valid rows with their times; and the time from which rows may be
-        # missing.
+        # `_written` maps each row to its machine. For each service, `_history` has the valid rows with their times, and
+        # `_may_lack_from` has the time from which rows may be missing.
         self._written = {}
         self._history = defaultdict(list)
         self._may_lack_from = defaultdict(lambda: math.inf)
@@ -74,7 +74,7 @@ class Promises:
         """Any program may stop."""
 
     def check(self):
-        """After every transaction."""
+        """Check the volumes' homes. Called after every transaction."""
         for home in self._world.store.volume_homes:
             old, self._homes[home.id] = self._homes.get(home.id, home), home
             for copy in home.copies:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from tests.simulation.orchestration.rules import BrokenRule
 
-# Seconds. A recovery may lack the changes to the state of this last period.
+# A recovery may lose the state changes of at most this many seconds before the disaster.
 MAX_STATE_LOSS = 60.0
 DAY = 86400
 
@@ -43,9 +43,9 @@ class Record:
     def __init__(self, world):
         self.programs, self._writers, self._count = [], [], 0
         self.branches = defaultdict(list)
-        # The time of each acknowledged change, and a test of whether a state has it.
+        # For each acknowledged change: its time, and a predicate that tells whether a state contains the change.
         self.changes = []
-        # The rows that each service's last task found, and the programs of each job by the run that they served.
+        # `found` has the rows that each service's last task found. `runs` has each job's programs, grouped by run.
         self.found, self.runs = {}, defaultdict(lambda: defaultdict(list))
         self.is_lost = False
 
@@ -85,7 +85,7 @@ class Record:
     stopped = check = close = _ignore
 
     def check_state(self, state):
-        """Return for how many seconds before now the state lacks changes."""
+        """Return the age in seconds of the oldest change that `state` lacks. Raise BrokenRule above the limit."""
         loss = now() - next((at for at, is_in in self.changes if not is_in(state)), now())
         if loss > MAX_STATE_LOSS:
             raise BrokenRule(f"the state lacks the changes of {loss:.0f} s")

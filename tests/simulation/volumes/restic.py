@@ -37,7 +37,7 @@ class Restic:
     def __init__(self, world):
         self._world = world
         self.is_reachable = self._has_delays = True
-        # By volume, in the order of their creation: the snapshots that exist, and all that were ever made.
+        # Each volume's snapshots, oldest first. `kept` has those that still exist, and `made` has all.
         self.kept: dict[str, list[Snapshot]] = {}
         self.made: dict[str, list[Snapshot]] = {}
 

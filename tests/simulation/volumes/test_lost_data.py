@@ -1,4 +1,4 @@
-"""What "Lost and swapped data" in docs/reference/volumes.md says about single events."""
+"""Single-event scenarios from "Lost and swapped data" in docs/reference/volumes.md."""
 
 import asyncio
 import shutil
@@ -127,7 +127,7 @@ async def test_accept_takes_effect_before_the_node_has_noticed_the_new_storage(w
 
 @pytest.mark.parametrize("has_home", [False, True])
 @with_database()
-async def test_each_node_can_accept_a_directory_that_is_only_its_own(world, machine, has_home):
+async def test_each_node_of_a_global_service_can_accept_its_swapped_directory(world, machine, has_home):
     name = "db" if has_home else "logs"
     spec = world.spec("agent", None)
     spec.task.container.mounts.append(parse_mount(f"source={name},target=/data"))

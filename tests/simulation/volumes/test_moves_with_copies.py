@@ -1,4 +1,4 @@
-"""Another node has a whole state at each step of a move, and an older state never takes the place of a newer one."""
+"""At each step of a move, a second node has a complete copy, and older data never replaces newer data."""
 
 import asyncio
 import copy
@@ -143,7 +143,7 @@ async def test_rounds_respect_the_swarms_bandwidth_limit(world, service_id):
 
 @with_volume("copies=2,every=1h", nodes=2)
 async def test_a_repeated_retirement_does_not_mistake_a_new_volume_for_the_copy(world, service_id):
-    """A new leader repeats it, and a container on the former home may have made an empty volume by then."""
+    """A new leader repeats the retirement. By then, a container on the former home may have made an empty volume."""
     [source] = machines(world, service_id)
     [target] = (one for one in world.machines if one is not source)
     assert not await begin_move(world, "data", target.id)

@@ -1,4 +1,4 @@
-"""What docs/reference/volume-copies.md says about single failures."""
+"""Single-failure scenarios from docs/reference/volume-copies.md."""
 
 import asyncio
 from unittest.mock import patch
@@ -169,7 +169,7 @@ async def test_a_home_that_has_shut_down_is_awaited_for_a_stated_time(world, ser
 
 
 @with_volume("copies=1")
-async def test_no_volume_moves_away_from_another_volume_of_its_task_whose_device_is_a_path(world, service_id):
+async def test_a_move_is_refused_if_the_task_also_mounts_a_volume_backed_by_a_host_path(world, service_id):
     log = parse_mount("source=log,target=/log,volume-opt=type=none,volume-opt=o=bind,volume-opt=device=/nvme")
     await world.update(service_id, lambda spec: spec.task.container.mounts.append(log))
     await asyncio.sleep(20)

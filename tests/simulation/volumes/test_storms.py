@@ -134,7 +134,7 @@ def test_storm_with_clock_steps(seed):
 
 
 def broken_promise(seed):
-    """Only a broken promise counts, not an error that the bug causes elsewhere."""
+    """Run a storm and return the violated guarantee, if any. Other failed assertions do not count."""
     found = ""
     try:
         run(storm(seed))

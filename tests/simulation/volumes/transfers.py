@@ -1,6 +1,6 @@
-"""In place of the helper processes and their sockets: the real engine's passes, on the virtual loop.
+"""Fakes the transfer helper processes and their sockets. The real engine runs its passes on the virtual loop.
 
-A pass takes time, and breaks off in the middle when either machine is gone or the link between them is cut.
+A pass takes time, and aborts midway when either machine is gone or the link between them is cut.
 """
 
 import asyncio
@@ -113,7 +113,7 @@ class Snapshot:
 
 
 class Snapshots:
-    """worker/volumes/copies/snapshots.py. Nothing else runs during a pass, which is as good as a freeze."""
+    """A fake of worker/volumes/copies/snapshots.py. It needs no freeze, because nothing else runs during a pass."""
 
     def __init__(self, machine):
         self._machine = machine

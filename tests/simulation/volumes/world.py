@@ -1,7 +1,7 @@
-"""The world of orchestration/faulty_swarm.py with disks: machines keep real volumes in a temporary directory.
+"""Extends orchestration/faulty_swarm.py with disks: machines keep real volumes in a temporary directory.
 
-The leader's leases, copies and moves are the real ones, and so are the workers' leases, volumes and calls. Pretended
-are the network, the helper processes (transfers.py), and the watchdogs, which may kill a little late.
+The leader's leases, copies and moves are real, as are the workers' leases, volumes and calls. The network, the helper
+processes (transfers.py) and the watchdogs are simulated. A watchdog may kill its container slightly late.
 """
 
 import asyncio
@@ -53,7 +53,7 @@ _POLL_INTERVAL = 5.0
 
 
 class Kernel(machines.Kernel):
-    """Also the watchdogs, which outlive the worker."""
+    """A fake kernel that also simulates the watchdogs, which outlive the worker."""
 
     def __init__(self, machine):
         super().__init__(machine)
@@ -109,7 +109,7 @@ class Machine(machines.Machine):
         return self.sends and self.receives and not self.stalled and bool(self.servicers)
 
     async def lose_disk(self):
-        """The machine also loses power."""
+        """Cut the machine's power and delete its volumes."""
         await self.lose_power()
         shutil.rmtree(self.volumes.directory, ignore_errors=True)
         await self._describe()
