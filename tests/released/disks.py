@@ -1,4 +1,4 @@
-"""Labs with the disks that a release left, and that release itself from the git history."""
+"""Boots labs from the stored disks of earlier releases, and installs those releases from the git history."""
 
 import io
 import subprocess
@@ -26,7 +26,7 @@ BUSYBOX = "flota/**/bin/busybox"
 
 
 class Stored(NamedTuple):
-    """A lab's disks. Nodes remember their addresses, hence the subnet."""
+    """A lab's stored disks. The subnet is fixed, because the nodes have stored their addresses."""
 
     release: str
     managers: int
@@ -82,9 +82,9 @@ def release(directory: Path, commit: str = FIRST) -> Path:
 
 
 def give_own_version(directory: Path) -> None:
-    """Make the release in `directory` report its own version, by which managers know what its worker supports.
+    """Make the release in `directory` report its own version. Managers infer a worker's features from the version.
 
-    Otherwise it finds the metadata of today's flota among the libraries.
+    Otherwise the release would find the current flota's metadata among the libraries.
     """
     version = tomllib.loads((directory / "source/pyproject.toml").read_text())["project"]["version"]
     own = directory / "environment" / Path(sysconfig.get_path("purelib")).relative_to(sys.prefix)

@@ -1,4 +1,4 @@
-"""The state that release 0.3.0 (04227a8) stored opens whole, also on a manager that goes back to that release."""
+"""The state of release 0.3.0 (04227a8) loads completely, also on a manager that is downgraded to that release."""
 
 import shutil
 import subprocess

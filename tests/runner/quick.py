@@ -28,7 +28,7 @@ class Plan:
     # Packages for mypy, which also checks everything that they import.
     typed: set[str] = field(default_factory=set)
     tests: set[Path] = field(default_factory=set)
-    # Changed paths for which `tests` has nothing.
+    # Changed paths without matching tests.
     untested: list[Path] = field(default_factory=list)
 
 

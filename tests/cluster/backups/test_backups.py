@@ -62,7 +62,7 @@ def described(root: Path) -> dict[str, object]:
         seen = path.lstat()
         content = path.read_bytes() if stat.S_ISREG(seen.st_mode) else os.readlink(path) if path.is_symlink() else None
         attributes = {key: os.getxattr(path, key) for key in os.listxattr(path, follow_symlinks=False)}
-        # Each backup raises the generation in the volume's mark.
+        # Each backup increments the generation in the volume's storage marker.
         attributes.pop(storage_markers.ATTRIBUTE, None)
         # A restore records the origins that the volume continues.
         attributes.pop(origins.ATTRIBUTE, None)

@@ -34,7 +34,7 @@ async def test_retention_removes_only_old_backups_of_the_same_swarm_plan_and_ori
         await repository.save(tmp_path / "data", snapshot, plan)
         return snapshot
 
-    # Retention counts for each swarm, so the other swarm needs more backups than the plan keeps.
+    # Retention applies per swarm, so the other swarm needs more backups than the plan keeps.
     unrelated = [await save(plan=""), await save(origin="earlier"), *[await save(swarm="other") for _ in range(3)]]
     _oldest, *newest = [await save() for _ in range(3)]
     made = BackUpResponse(snapshot=newest[-1])

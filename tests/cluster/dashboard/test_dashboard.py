@@ -341,7 +341,7 @@ def test_managers_serve_the_dashboard_to_users(lab: Lab, tmp_path: Path) -> None
 
 
 def test_an_invitation_works_once_through_the_reverse_proxy(lab: Lab) -> None:
-    """test_team.py has the roles, single sign-on and the loss of a manager."""
+    """test_team.py covers roles, single sign-on and the loss of a manager."""
     root = team.give_route(lab)
     path = team.invite(lab, "vera", "--role", "viewer").removeprefix(f"https://{team.HOST}")
     assert [team.ask(lab, root, team.HOST, path, method) for method in ("GET", "POST", "POST")] == [200, 303, 401]

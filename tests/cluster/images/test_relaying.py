@@ -75,7 +75,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 def hold_half(way: Proxy) -> threading.Event:
-    """The first half of the base layer is sent; the connection breaks when the event is set."""
+    """Make the proxy stall halfway through the base layer. Setting the returned event breaks the connection."""
     go_on = threading.Event()
     way.cuts, way.at_cut = [len(PACKED) // 2], lambda: go_on.wait(60)
     return go_on

@@ -54,7 +54,7 @@ def requests(lab: Lab) -> Iterator[dict[str, Any]]:
 
 
 async def idle_time() -> AsyncIterator[WorkerReport]:
-    """A worker that has nothing to report."""
+    """Simulate the report stream of an idle worker."""
     await asyncio.Event().wait()
     yield WorkerReport()
 

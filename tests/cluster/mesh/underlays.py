@@ -79,7 +79,7 @@ class Cabling:
             own += [_add(addresses[node], "eth0"), f"route add default via {addresses[WORLD]}"]
         network.ip(world, switch)
         network.ip(own, pid)
-        # VPNs route by marks, so the overlay's own must not reach the node's routing rules.
+        # VPNs route by packet marks, so the overlay's marks must not reach the node's routing rules.
         for version in self.cable:
             rule = ["ip", f"-{version}", "rule", "add", "not", "fwmark", "0/0xffffffff", "prohibit"]
             subprocess.run(machine.entering(pid, rule), check=True, timeout=60)

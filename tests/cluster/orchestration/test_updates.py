@@ -58,7 +58,7 @@ def test_an_update_waits_for_a_node_that_is_late_to_notice_an_exit(make_lab, tmp
             assert all(task.HasField("confirmed_until") for task in swarm.tasks(node) if is_running(task))
         unnoticed_exit(service, "m1")
         unnoticed_exit_after_create(service)
-    # This lab has the worker of an earlier release that test_reboots.py lacks.
+    # This check needs a worker of an earlier release, which the lab of test_reboots.py lacks.
     refused = lab.nodes["m1"].exec(["flota", "node", "reboot", "w1"], check=False)
     assert "it runs flota 0.2.0, which cannot reboot on request" in refused.stderr
 

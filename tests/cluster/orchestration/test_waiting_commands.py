@@ -77,7 +77,7 @@ def user(swarm, tmp_path):
 
 @pytest.fixture
 def user_of_new_lab(make_lab, tmp_path):
-    """In the shared lab, a worker that an earlier test has killed may get no replica."""
+    """A User in a dedicated lab. In the shared lab, a worker that an earlier test has killed may get no replica."""
     with Swarm(make_lab(1, 2)) as swarm:
         yield User(swarm, tmp_path)
 

@@ -140,7 +140,7 @@ def test_a_steady_loss_of_a_few_percent_is_found(cluster):
     cluster.finds()
 
 
-# The rules of a forward chain, and whether they keep all clients from the tasks.
+# Maps the rules of a forward chain to whether they block all clients from reaching tasks.
 CHAINS = {
     "policy drop": True,
     "policy drop; ct state established,related accept; iifname docker0 accept; oifname docker0 accept": True,

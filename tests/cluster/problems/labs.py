@@ -25,10 +25,9 @@ LABS = {
     "advice": (1, 3),
     "nodes": (1, 7),
     "managers": (3, 0),
-    # Its leader's loops obey `LoopFaults(scene.folder)`.
+    # This lab's leader loops fail on demand, through `LoopFaults(scene.folder)`.
     "controllers": (1, 0),
-    # A release before 0.2.0 has created its swarm, 0.2.0 has followed the stack legacy, and its nodes have public
-    # addresses.
+    # A release before 0.2.0 created this swarm, and 0.2.0 followed the stack `legacy`. The nodes have public addresses.
     "upgraded": (1, 1),
 }
 

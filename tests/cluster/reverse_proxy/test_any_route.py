@@ -164,7 +164,7 @@ def test_routes_that_haproxy_refuses_are_left_out_and_others_keep_being_updated(
     services = [service(f"s{n}", f"h{n}.test", port=program) for n in range(4)]
     front.serve(state_of(services, tasks=0))
     faulty = service("faulty", "h0.test/admin", port=program)
-    # No manager of this release would store it.
+    # A manager of this release would refuse this cookie name.
     faulty.spec.routes[0].sticky_cookie = "two words"
     good, other = certificate_for("a.test"), certificate_for("a.test")
     wrong_key = good.partition(b"-----BEGIN PRIVATE")[0] + other[other.index(b"-----BEGIN PRIVATE") :]

@@ -22,7 +22,7 @@ async def test_a_new_worker_manages_containers_inside_and_outside_of_stacks(worl
     half = ResourceRequirements(reservations={"nano_cpus": 500_000_000})
     stacks = ("shop", "shop", "bank", "", "../a b" * 60)
     made = [await running(runtime, world.container("sleep", "1000", stack=one, resources=half)) for one in stacks]
-    # As if an earlier release had started it, which ignores the field.
+    # Simulate a container started by an earlier release, which ignores `in_stack_cgroup`.
     made[3].task.in_stack_cgroup, made[3].task.service_annotations.name = True, "shop"
     for one in made:
         await runtime.pause(one.id)

@@ -107,7 +107,7 @@ def command_outputs(manager: LabNode, certificates: Path, commands: Sequence[str
 
 
 def dashboard_pages(manager: LabNode, certificates: Path, tasks: Sequence[Task]) -> dict[str, bytes]:
-    """Each page of a user's dashboard that links lead to, and the editor of each stack."""
+    """Crawl the dashboard as a user. Return every linked page and each stack's editor."""
     browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
     with dashboard(f"tcp://{manager.address}", FLOTA_CERT_PATH=str(certificates)) as link:
         base, found = link.partition("/enter")[0], {}

@@ -299,7 +299,7 @@ async def test_attach_and_top(one: tuple[Cluster, Task]) -> None:
     await cluster.swarm.create(task)
     await cluster.until(task, RUNNING)
     async with person.tasks() as stub:
-        # Viewers may call it, and with `e` ps appends the environment.
+        # Viewers may call Top, so it must hide the environment that `ps e` appends.
         top = await stub.Top(TopRequest(task=task.id, ps_arguments=["axwwe"]))
         assert ("while read word" in str(top), "sesame" in str(top)) == (True, False)
         top = await stub.Top(TopRequest(task=task.id))

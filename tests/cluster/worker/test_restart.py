@@ -295,7 +295,7 @@ async def test_tasks_converge_despite_repeated_worker_kills(cluster: Cluster, se
         await cluster.swarm.change_all(leaving, lambda one: setattr(one, "desired_state", REMOVE))
         ended += [wanted.pop(id) for id in leaving]
         wanted |= {one.id: one for one in fresh}
-        # Anywhere between the first assignment and the last report.
+        # Kill the worker at a random point between the first assignment and the last report.
         await asyncio.sleep(rng.uniform(0.0, 0.4))
         await cluster.machine.kill()
         await cluster.boot()

@@ -42,7 +42,7 @@ def missing_share(scene):
     share.mkdir()
 
 
-# Not in the busiest lab: after an attempt that times out, the problem is backup-failed until a backup succeeds.
+# Keep this row out of the busiest lab: if an attempt times out, the problem is backup-failed until a backup succeeds.
 @row("backup-overdue", "advice", "late", "the backup of volume late to slow is overdue", first="no backup hangs")
 def hanging_backup(scene):
     new_target(scene, "slow")
@@ -72,7 +72,7 @@ def schedule_backups(scene, name, schedule):
 
 
 def stop_scheduled_backups(scene, name):
-    """Afterwards only the printed command can clear the problem."""
+    """Stop the volume's scheduled backups, so that only the printed command can clear the problem."""
     schedule_backups(scene, name, "0 3 29 2 *")
 
     def has_ended():
