@@ -2,11 +2,13 @@
 
 import asyncio
 import json
+import os
 import sys
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile
+from unittest.mock import patch
 
 import aiohttp
 import grpc
@@ -16,6 +18,7 @@ from flota.reverse_proxy.admin import HAProxyError, process_id
 from tests.certificates import certificate_for
 from tests.cluster.mesh.web import own_address
 from tests.cluster.reverse_proxy.swarms import (
+    HAPROXY,
     HOST,
     MOUNTS,
     PROGRAM,
@@ -49,7 +52,18 @@ def trust(swarm: Swarm, *names: str) -> bytes:
     return pem[: pem.index(b"-----BEGIN PRIVATE")]
 
 
-def test_every_node_answers_by_https_and_an_update_loses_no_request(swarm: Swarm) -> None:
+@pytest.fixture
+def swarm_with_long_draining(make_lab, monkeypatch):
+    """Like `swarm`, with the timeouts of injection/sitecustomize.py."""
+    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{HAPROXY}")
+    with patch.dict(os.environ, PYTHONPATH=str(Path(__file__).with_name("injection"))):
+        lab = make_lab(1, 2, forked=False)
+    with Swarm(lab) as made:
+        yield made
+
+
+def test_every_node_answers_by_https_and_an_update_loses_no_request(swarm_with_long_draining: Swarm) -> None:
+    swarm = swarm_with_long_draining
     nodes = swarm.lab.nodes
     swarm.lab.nodes["m1"].flota("swarm", "update", "--dispatcher-heartbeat", "30s")
     trusted = trust(swarm, HOST, RPC, LIVE)
