@@ -40,10 +40,12 @@ def parse_duration(text: str) -> int:
             raise BadValue(text, DURATION_FORM)
         total += Decimal(part[1]) * _DURATION_UNITS[part[2]]
         end = part.end()
-    if not body or total > _LARGEST:
+    if not body:
         raise BadValue(text, DURATION_FORM)
     if negative and total:
         raise BadValue(text, "a duration cannot be negative")
+    if total > _LARGEST:
+        raise BadValue(text, "a duration cannot exceed 292 years")
     return int(total)
 
 
