@@ -52,6 +52,20 @@ async def send_update(session: Session, read: Service, request: UpdateServiceReq
     return await _send(session, read, request, session.control.UpdateService)
 
 
+async def set_spec(session: Session, read: Service, spec: ServiceSpec) -> Service:
+    """Like `send_update`, but an unchanged spec does not resume a paused update. Returns the service."""
+    from flota.client.compat.calls import unless_unimplemented
+    from flota.specs.rollout import updates
+    from flota.v1.control_pb2 import UpdateServiceRequest
+
+    request = UpdateServiceRequest(spec=spec)
+    if spec != read.spec or not updates.is_paused(read):
+        return (await send_update(session, read, request)).service
+    # The caller may lack the right to the change, or `read` may be stale.
+    await unless_unimplemented(check_update(session, read, request), None)
+    return read
+
+
 async def check_update(session: Session, read: Service, request: UpdateServiceRequest) -> None:
     """Raise the error that `send_update` would raise, and change nothing."""
     from flota.v1.control_pb2 import CheckChangesRequest

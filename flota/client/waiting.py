@@ -69,6 +69,7 @@ class Waiter:
         if stall_timeout is None:
             stall_timeout = standstill
         self._session = session
+        self._awaited_specs = {service.id: service.spec.task for service in services}
         self._services = {
             service.id: Convergence(
                 service,
@@ -100,7 +101,10 @@ class Waiter:
             raise NotConverged(await failure_report(self._session, str(stuck), stuck.task_id, stuck.advice)) from None
         finally:
             self._display.close()
-        for convergence in self._services.values():
+        for id, convergence in self._services.items():
+            spec = convergence.service.spec
+            if spec.task != self._awaited_specs[id]:
+                self._session.warn(f"service {spec.annotations.name} has converged to a later change, not to this one")
             for warning in convergence.warnings():
                 self._session.warn(warning)
 

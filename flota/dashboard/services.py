@@ -20,6 +20,7 @@ from flota.client.services import (
     revisions_of,
     send_update,
     set_replicas,
+    set_spec,
     start_tasks,
     stop_tasks,
 )
@@ -349,14 +350,10 @@ async def scale(request: web.Request) -> web.StreamResponse:
     wanted, name = await field_of(request, "replicas"), request.match_info["name"]
     if not wanted.isascii() or not wanted.isdigit() or len(wanted) > 6:
         raise ClientError(f"invalid number of replicas {wanted!r}: a whole number is needed")
-
-    def apply(spec: ServiceSpec) -> bool:
-        before = copy.deepcopy(spec)
-        set_replicas(spec, int(wanted))
-        # An unchanged spec would resume a paused update.
-        return spec != before
-
-    await change(session_of(request), name, apply)
+    service = await lookup.service(session_of(request), name)
+    spec = copy.deepcopy(service.spec)
+    set_replicas(spec, int(wanted))
+    await set_spec(session_of(request), service, spec)
     return await done(request, f"{name} is scaled to {wanted}")
 
 

@@ -89,7 +89,7 @@ def _version_before(revisions: Sequence[ServiceRevision], spec: ServiceSpec) -> 
 
 
 def rollback_warnings(tables: ReadTables, service: Service) -> list[str]:
-    """Return a warning if the service's rollback only reverted a change of the replica count."""
+    """Return a warning if the service's rollback changed at most the replica count."""
     if not service.HasField("previous_spec") or not is_scaling(service.previous_spec, service.spec):
         return []
     history = tables.histories.get(service.id)
@@ -97,6 +97,8 @@ def rollback_warnings(tables: ReadTables, service: Service) -> list[str]:
     earlier = [each for each in revisions if each.spec_version.index < service.spec_version.index]
     counts = f"{service.previous_spec.replicated.replicas} to {service.spec.replicated.replicas} replicas"
     warning = f"this rollback only undoes a scaling (back from {counts})"
+    if service.previous_spec == service.spec:
+        warning = "this rollback changes nothing"
     if number := _version_before(earlier, service.spec):
         return [
             f"{warning}; for the version before: flota service rollback --to {number} {service.spec.annotations.name}"

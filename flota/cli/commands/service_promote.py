@@ -46,6 +46,10 @@ async def abort(session: Session, service: str, detach: bool, stall_timeout: flo
     from flota.v1.control_pb2 import UpdateServiceRequest
 
     found = await lookup.service(session, service)
+    if updates.is_rolling_back(found):
+        raise CommandFailed(
+            f"service {service} is already rolling back; for another version: flota service rollback --to N {service}"
+        )
     if not found.gate.stage and not updates.is_unfinished(found):
         raise CommandFailed(f"service {service} has no unfinished update; to go back: flota service rollback {service}")
     request = UpdateServiceRequest(rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS)

@@ -12,7 +12,7 @@ import click
 
 from flota.cli.failures import CommandFailed
 from flota.cli.session import Session
-from flota.client.services import send_update
+from flota.client.services import send_update, set_spec
 from flota.client.session import failure_of
 
 if TYPE_CHECKING:
@@ -119,18 +119,12 @@ async def change_each(
     """
     import grpc
 
-    from flota.specs.rollout import updates
-    from flota.v1.control_pb2 import UpdateServiceRequest
-
     history = await options.history(session, *(service.id for service, _, _ in changes))
     changed, failed = [], ""
     for service, spec, shown in changes:
-        if spec == service.spec and updates.is_paused(service):
-            # Send nothing: the managers take an unchanged spec as the request to resume.
-            changed.append(service)
-        elif spec is not None:
+        if spec is not None:
             try:
-                service = (await send_update(session, service, UpdateServiceRequest(spec=spec))).service
+                service = await set_spec(session, service, spec)
             except grpc.aio.AioRpcError as error:
                 failed = f"{service.spec.annotations.name}: {failure_of(error, session.host)}"
                 break

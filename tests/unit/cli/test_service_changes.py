@@ -10,6 +10,7 @@ import sys
 
 import pytest
 
+from flota.cli import progress
 from flota.client import lookup, services
 from flota.v1.control_pb2 import RemoveServiceRequest
 from flota.v1.objects_pb2 import Service
@@ -240,6 +241,50 @@ def test_scaling_does_not_resume_a_paused_update(swarm: Daemon, flota: Flota, re
     assert (done.status, done.out) == (0, f"web scaled to {replicas}\n")
     assert "the update of web stays paused" in done.err
     assert flota("service", "inspect", "--format={{.UpdateStatus.State}}", "web").out == "paused\n"
+
+
+def test_scaling_a_paused_service_to_a_stale_count_is_refused(swarm: Daemon, flota: Flota) -> None:
+    create(flota, "-d", "--name", "web", "--replicas=3", "busybox:1")
+    merge_into_web(swarm, update_status={"state": "STATE_PAUSED"})
+    done = flota("service", "scale", "-d", "web=4", "web=3")
+    assert (done.status, done.out) == (1, "web scaled to 4\n")
+
+
+def test_abort_during_a_rollback_does_not_advise_going_back_again(swarm: Daemon, flota: Flota) -> None:
+    create(flota, "-d", "--name", "web", "busybox:1")
+    merge_into_web(swarm, update_status={"state": "STATE_ROLLBACK_PAUSED"})
+    done = flota("service", "abort", "web")
+    assert (done.status, "rollback --to N web" in done.err) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("commands", "image", "warning"),
+    [
+        (["update --update-monitor=60s --image=crash", "stop -d"], "busybox:1", ""),
+        (["stop", "update -d --image=crash"], "busybox:1", ""),
+        (["update --image=busybox:2", "stop"], "busybox:2", "this rollback changes nothing; for the version before"),
+    ],
+)
+def test_a_rollback_after_service_start_does_not_stop_the_service(working, flota, commands, image, warning) -> None:
+    create(flota, "--name", "web", "busybox:1")
+    for command in (*commands, "start -d"):
+        flota("service", *command.split(), "web")
+    done = flota("service", "rollback", "web")
+    assert (done.status, bool(done.err), warning in done.err) == (0, bool(warning), True), done.err
+    assert flota("service", "ls", "--format={{.Replicas}} {{.Image}}").out == f"1/1 {image}\n"
+
+
+def test_a_wait_warns_if_a_later_update_has_superseded_its_version(working, flota, monkeypatch) -> None:
+    create(flota, "--name", "web", "busybox:1")
+    wait_for = progress.wait_for
+
+    async def supersede_then_wait(session, *arguments, **options) -> None:
+        await services.change(session, "web", lambda spec: setattr(spec.task.container, "image", "busybox:3"))
+        await wait_for(session, *arguments, **options)
+
+    monkeypatch.setattr(progress, "wait_for", supersede_then_wait)
+    done = flota("service", "update", "--image=busybox:2", "web")
+    assert (done.status, done.err) == (0, "Warning: service web has converged to a later change, not to this one\n")
 
 
 def test_a_constraint_update_that_the_running_task_satisfies_converges_without_a_restart(
