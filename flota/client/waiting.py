@@ -69,7 +69,7 @@ class Waiter:
         if stall_timeout is None:
             stall_timeout = standstill
         self._session = session
-        self._awaited_specs = {service.id: service.spec.task for service in services}
+        self._spec_versions = {service.id: service.spec_version.index for service in services}
         self._services = {
             service.id: Convergence(
                 service,
@@ -102,9 +102,9 @@ class Waiter:
         finally:
             self._display.close()
         for id, convergence in self._services.items():
-            spec = convergence.service.spec
-            if spec.task != self._awaited_specs[id]:
-                self._session.warn(f"service {spec.annotations.name} has converged to a later change, not to this one")
+            if convergence.service.spec_version.index != self._spec_versions[id]:
+                name = convergence.service.spec.annotations.name
+                self._session.warn(f"service {name} was changed again meanwhile, and has converged to that later spec")
             for warning in convergence.warnings():
                 self._session.warn(warning)
 

@@ -205,14 +205,6 @@ def _only_scales(old: ServiceSpec, new: ServiceSpec) -> bool:
     return is_scaling(first, second)
 
 
-def _only_starts(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether the change starts a stopped service, and does nothing else."""
-    started = ServiceSpec()
-    started.CopyFrom(old)
-    started.stopped = False
-    return old.stopped and started == new
-
-
 def pause_update(tx: Transaction, op: Operation, reference: str) -> Service:
     """Pause the update or rollback in progress, unless it is already paused. Raises NotFound, FailedPrecondition."""
     stored = _stored(tx, op, "PauseUpdate", reference)
@@ -283,8 +275,6 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
     keep_scale(changed, stored)
     if _keeps_rollback_target(tx, op, changed.spec, stored):
         scale_rollback_target(changed, stored)
-        if _only_starts(stored.spec, changed.spec):
-            changed.previous_spec.stopped = False
     else:
         changed.previous_spec.CopyFrom(stored.spec)
         changed.previous_spec_version.CopyFrom(stored.spec_version)
@@ -315,8 +305,7 @@ def _keeps_rollback_target(tx: Transaction, op: Operation, spec: ServiceSpec, st
     A failed update rolls back automatically, so a caller who could make it fail needs the right to that target.
     """
     is_completed = stored.update_status.state not in _NOT_COMPLETED and not gate_status.is_closed(stored)
-    # With the stopped spec as its target, a rollback after `service start` would stop the service again.
-    if not stored.HasField("previous_spec") or (is_completed and not _only_starts(stored.spec, spec)):
+    if not stored.HasField("previous_spec") or is_completed:
         return False
     if spec.update == stored.spec.update and not first_difference(spec, stored.spec):
         return True

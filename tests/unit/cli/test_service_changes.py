@@ -257,34 +257,28 @@ def test_abort_during_a_rollback_does_not_advise_going_back_again(swarm: Daemon,
     assert (done.status, "rollback --to N web" in done.err) == (1, True)
 
 
-@pytest.mark.parametrize(
-    ("commands", "image", "warning"),
-    [
-        (["update --update-monitor=60s --image=crash", "stop -d"], "busybox:1", ""),
-        (["stop", "update -d --image=crash"], "busybox:1", ""),
-        (["update --image=busybox:2", "stop"], "busybox:2", "this rollback changes nothing; for the version before"),
-    ],
-)
-def test_a_rollback_after_service_start_does_not_stop_the_service(working, flota, commands, image, warning) -> None:
+def test_a_rollback_that_undoes_service_start_warns_and_names_the_good_revision(working, flota) -> None:
     create(flota, "--name", "web", "busybox:1")
-    for command in (*commands, "start -d"):
+    for command in ("update --update-monitor=60s --image=crash", "stop -d", "start -d"):
         flota("service", *command.split(), "web")
-    done = flota("service", "rollback", "web")
-    assert (done.status, bool(done.err), warning in done.err) == (0, bool(warning), True), done.err
-    assert flota("service", "ls", "--format={{.Replicas}} {{.Image}}").out == f"1/1 {image}\n"
+    warning, _, advice = flota("service", "rollback", "web").err.partition("for the version before: flota ")
+    assert "this rollback stops the service" in warning
+    assert flota(*advice.split()).status == 0
+    assert flota("service", "ls", "--format={{.Replicas}} {{.Image}}").out == "1/1 busybox:1\n"
 
 
-def test_a_wait_warns_if_a_later_update_has_superseded_its_version(working, flota, monkeypatch) -> None:
+@pytest.mark.parametrize("later", [services.restart_tasks, services.stop_tasks])
+def test_a_wait_warns_if_a_later_update_has_superseded_its_version(working, flota, monkeypatch, later) -> None:
     create(flota, "--name", "web", "busybox:1")
     wait_for = progress.wait_for
 
     async def supersede_then_wait(session, *arguments, **options) -> None:
-        await services.change(session, "web", lambda spec: setattr(spec.task.container, "image", "busybox:3"))
+        await services.change(session, "web", later)
         await wait_for(session, *arguments, **options)
 
     monkeypatch.setattr(progress, "wait_for", supersede_then_wait)
     done = flota("service", "update", "--image=busybox:2", "web")
-    assert (done.status, done.err) == (0, "Warning: service web has converged to a later change, not to this one\n")
+    assert (done.status, "service web was changed again meanwhile" in done.err) == (0, True)
 
 
 def test_a_constraint_update_that_the_running_task_satisfies_converges_without_a_restart(
