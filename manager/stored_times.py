@@ -58,7 +58,7 @@ DISPLAY = frozenset({
     "User.created_at", "User.renewed_at", "Volume.created_at", "VolumeLineage.created_at", "Rollout.succeeded_at",
     "Recovery.finished_at", "LostVolume.synced_at",
 })  # fmt: skip
-# The kinds whose Meta is clamped too, because waits count from it.
+# Object kinds whose `meta` timestamps are clamped too, because timeouts and delays are measured from them.
 _TIMED_BY_META = (Task, Notifier, StackRun, StackBatch)
 # Seconds between two clamped events. It keeps their order, and is just above the resolution of a float.
 _TICK = 1e-6

@@ -20,7 +20,8 @@ _MAX_ID_LENGTH = 60
 # The speed of generating examples depends on the machine's load, and must not fail a test.
 _IGNORED_CHECKS = [HealthCheck.too_slow, HealthCheck.filter_too_much]
 
-# Keep commands in tests from using the developer's context of a real swarm, and daemons from rebooting this machine.
+# Tests must not use the developer's CLI context, which may point to a real swarm. Test daemons must not reboot this
+# machine.
 os.environ["FLOTA_IN_LAB"] = "1"
 for _variable in ("FLOTA_CONTEXT", "FLOTA_CREDENTIALS", "FLOTA_REBOOT_COMMAND"):
     os.environ.pop(_variable, None)

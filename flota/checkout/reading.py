@@ -134,10 +134,7 @@ def _files(request: ReadCommitRequest, checkout: Checkout) -> tuple[list[str], l
 
 
 def check_variables(request: ReadCommitRequest, unset: Mapping[str, str]) -> None:
-    """Refuse unset variables, because nobody reads a warning before the empty value is deployed.
-
-    Raises ClientError.
-    """
+    """Raise ClientError for unset variables. Deploys from git are unattended, so nobody would read a warning."""
     refused = sorted(set(unset) - set(request.allowed_unset))
     if request.checks_variables and refused:
         places = "; ".join(f"{unset[name]}: the variable {name} is not set" for name in refused[:_MAX_NAMED])

@@ -282,7 +282,7 @@ def _host(address: str) -> str:
 
 
 async def note_interfaces(record: NodeRecord, interfaces: Interfaces) -> None:
-    """Store in the record which interface has each of its addresses, if any does."""
+    """For each address in `record`, store the name of the interface that has the address."""
     for host, (_, field) in zip(hosts(record), _USES, strict=True):
         if not ipaddress.ip_address(host).is_unspecified and (name := await interface_with(host, interfaces)):
             setattr(record, field, name)

@@ -67,9 +67,9 @@ def _shown(port: PortConfig) -> str:
 def check_cluster_stays_reachable(
     tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None, manager_addresses: Iterable[str]
 ) -> None:
-    """Allow only admins to publish a vital port, and never on all addresses.
+    """Allow only admins to publish a port that the swarm itself needs. Raises InvalidArgument, PermissionDenied.
 
-    Raises InvalidArgument, PermissionDenied.
+    In ingress mode, such a port must also be bound to an address or interface.
     """
     vital = _vital_ports(tx, manager_addresses)
     for port in _new_ports(spec, before):

@@ -229,7 +229,7 @@ class Assignments:
 
     def note(self, events: Iterable[Event]) -> None:
         """Apply the events of one or more transactions, in order."""
-        # Services whose routes name something that has changed.
+        # Services whose routes must be recomputed, because a service, secret, config or swarm setting has changed.
         affected: set[str] = set()
         for event in events:
             removed = event.kind == StoreAction.KIND_REMOVE

@@ -8,7 +8,8 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
 
-# Limits on the search text's length, and on a search's tail: a worker keeps each task's last matches in memory.
+# The maximum length of a search text, and the maximum `tail` of a search. A worker keeps `tail` matches per task in
+# memory.
 MAX_TEXT, MAX_SEARCH_TAIL = 1000, 10_000
 # Limits on the number of search texts, the context lines on each side of a match, and the total context lines in a
 # tail.

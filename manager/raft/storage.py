@@ -143,7 +143,8 @@ class Storage:
         self._join(loaded)
         self._hard_state = loaded.hard_state
         if loaded.ambiguous:
-            # Record the restore now. After another snapshot, the void entries could no longer be identified.
+            # Record now that a snapshot replaced the log. After another snapshot, the obsolete entries could not be
+            # told from valid ones.
             self.persist(loaded.hard_state, loaded.entries, loaded.snapshot.index)
         return loaded
 

@@ -9,7 +9,8 @@ from flota.v1.dispatcher_pb2 import NetworkPeer
 
 T = TypeVar("T")
 
-# Limits of one sample: nodes, networks in rotation, and extra networks for nodes that are on none of the rotated ones.
+# A sample probes up to MAX_NODES nodes on MAX_NETWORKS networks, chosen round-robin. Up to MAX_EXTRA_NETWORKS are added
+# to reach nodes outside those networks.
 MAX_NODES, MAX_NETWORKS, MAX_EXTRA_NETWORKS = 128, 6, 6
 # A sample with few nodes is padded to this many paths by probing the same nodes on other networks.
 MIN_PATHS = 24

@@ -38,7 +38,10 @@ class YearFeatures(Features):
         return f"{datetime.fromtimestamp(self._storm.machines.date(), UTC):%F}"
 
     def daily_job(self, number):
-        """After a step of the clocks, only the newest missed time gets a run."""
+        """Check that the job ran today, and never twice for one day.
+
+        After a clock jump, only the newest missed run is made up.
+        """
         runs = Counter(name[:10] for name in (self._folder / "days").read_text().split())
         if not runs[self._today()]:
             raise Failed(f"it has not run on {self._today()}")

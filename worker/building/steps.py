@@ -129,8 +129,8 @@ class Build:
 
     async def cached(self, draft: Draft, key: str, also: Sequence[str] = ()) -> bool:
         """Apply a cached step, and return whether it was found. A hit is also recorded under the keys `also`."""
-        # Ignore steps older than the previous build's step. After a source revert they would restore old mtimes, and
-        # `make` would not rebuild the program.
+        # Ignore cache entries older than this instruction's result in the previous build. After a source revert they
+        # would restore old mtimes, and `make` would not rebuild the program.
         not_before = self.layers.created(self.position)
         found = self.layers.find(key, draft.snapshot, self.group.running, not_before) if self.use_cache else None
         if found is None:

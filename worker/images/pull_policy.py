@@ -178,7 +178,7 @@ class PullPolicy:
         return record.named.get(str(name)) or record.built or catalogue.describe(image_id).created_at.seconds
 
     async def _resolve_there(self, name: ImageReference, auth: str) -> ResolveImageResponse:
-        # Check with a HEAD request, which does not count against rate limits: a followed tag is polled repeatedly.
+        # Some tags are polled repeatedly, so check the digest with HEAD, which does not count against rate limits.
         known = self._resolved.pop(name, None)
         if known is None or known.digest != await current_digest(self._registries, name, auth):
             known = await resolve(self._registries, name, auth)

@@ -1,9 +1,9 @@
-"""Runs the OCI runtime program: crun, or runc if crun is not installed.
+"""Runs the OCI runtime program: crun, or runc if crun is not installed. It has two optimizations with fallbacks.
 
-There are two optimizations, each with a fallback. First, the program is executed from a sealed copy in memory.
-Otherwise crun and runc copy themselves on every call, so that no container can overwrite them through /proc
-(CVE-2019-5736). Second, crun's `start` only writes one byte to a fifo, which the worker does itself without a new
-process.
+crun and runc copy themselves on every call, so that no container can overwrite them through /proc (CVE-2019-5736).
+Running them from a sealed copy in memory avoids that cost.
+
+`crun start` only writes one byte to a FIFO, so the worker writes that byte itself.
 """
 
 import errno

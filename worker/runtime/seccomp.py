@@ -40,7 +40,8 @@ def _profile(capabilities: frozenset[str], architecture: str) -> dict[str, Any]:
     known = NEVER.union(*WITH_CAPABILITY.values())
     calls = [
         _rule("SCMP_ACT_ALLOW", allowed),
-        # clone3 has its flags in memory, which a filter cannot read; libraries fall back to clone.
+        # A filter cannot read clone3's flags, which are behind a pointer. Without a rule, clone3 fails with ENOSYS, and
+        # libraries fall back to clone.
         _rule("SCMP_ACT_ERRNO", known - allowed - {"clone", "clone3"}),
         _rule("SCMP_ACT_ALLOW", ["socket"], _argument("LT", _AF_ALG)),
         _rule("SCMP_ACT_ALLOW", ["socket"], _argument("EQ", _AF_ALG + 1)),

@@ -27,7 +27,10 @@ class BadProfile(ValueError):
 
 
 def chosen(text: str, capabilities: Collection[str], architecture: str, kernel: str) -> dict[str, Any]:
-    """linux.seccomp for a container with these capabilities; `kernel` is a release such as 6.1.0. Raises BadProfile."""
+    """Convert the Docker seccomp profile `text` to OCI's `linux.seccomp`. Raises BadProfile.
+
+    Only the rules for the given capabilities, architecture and kernel release (such as 6.1.0) are kept.
+    """
     try:
         given = json.loads(text)
     except (ValueError, RecursionError) as error:

@@ -57,8 +57,8 @@ class Wanted:
     filename: str
     # The build's own session: for secrets, SSH agents, credentials, and an uploaded context.
     session: str
-    # The name of each directory that the client shares, and the session that serves it. Several builds may share such a
-    # session.
+    # The client's names for the Dockerfile and context directories, and the session that serves each. One session may
+    # serve several builds.
     dockerfile_directory: str
     dockerfile_session: str
     context_directory: str

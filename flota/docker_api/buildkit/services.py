@@ -63,7 +63,7 @@ class _Build:
     def __init__(self) -> None:
         self.progress = Progress()
         self.asked: dict[str, FrontendRequest] = {}
-        # Resolves to the request to build, or to None if the client only queried the capabilities.
+        # Resolves to the build request, or to None if the client only queried the capabilities.
         self.returned: asyncio.Future[FrontendRequest | None] = asyncio.get_running_loop().create_future()
 
 

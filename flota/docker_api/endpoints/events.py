@@ -56,7 +56,7 @@ async def events(call: Call) -> web.StreamResponse:
         until = None
     limit = None if until is None else max(0.0, seconds_until(until.ToNanoseconds() / 1e9))
     info = await call.backend.local.Info(InfoRequest())
-    # Open the watches before sending the headers: on receiving them, clients start actions and expect their events.
+    # Open the watches first: once a client has the headers, it may act and expect the resulting events.
     watch, version = await _opened(call) if is_manager(info) else (None, 0)
     containers, past = await _opened_containers(call, since)
     async with Streaming(call, "application/json") as out:

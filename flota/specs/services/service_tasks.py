@@ -136,7 +136,10 @@ def has_done_its_work(service: Service, task: Task) -> bool:
 
 
 def ended_as_expected(service: Service, task: Task) -> bool:
-    """Whether the task is complete, and did not replace a task that kept running."""
+    """Whether the task exited successfully and needs no restart.
+
+    False if it replaced a long-running task, because it should then have kept running too.
+    """
     return has_done_its_work(service, task) and not task.replaces_running
 
 

@@ -31,7 +31,7 @@ class Arrivals:
 
     @property
     def due_at(self) -> float | None:
-        """The Unix time at which the next arrivals have settled, or None if there are no arrivals."""
+        """The next Unix time at which a new or returned node becomes eligible for rebalancing, or None."""
         times = [*self._flapping.values(), *((self._last_came + SETTLE,) if self._came else ())]
         return min(times, default=None)
 

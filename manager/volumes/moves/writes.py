@@ -138,7 +138,7 @@ def record_source(tx: Transaction, move: VolumeMove) -> None:
 
 
 def ask_nodes(tx: Transaction, task_ids: Iterable[str], now: float) -> None:
-    """Ask the nodes of these tasks whether they still run."""
+    """Ask each task's node to confirm that the task is still running."""
     for task in map(tx.tasks.get, task_ids):
         if task is not None and not is_asked(task):
             tx.update(asked(task, now))

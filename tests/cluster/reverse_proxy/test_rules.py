@@ -219,7 +219,7 @@ def test_an_unanswered_request_is_retried_unless_it_may_have_had_an_effect(door:
     assert ask("/dropped/c", b"x")[0] == 502
 
 
-def test_the_access_log_has_a_line_for_each_request_of_its_routes(door: Callable[..., Ask], tmp_path: Path) -> None:
+def test_requests_are_logged_only_on_routes_with_an_access_log(door: Callable[..., Ask], tmp_path: Path) -> None:
     ask = door("*,access-log", "/quiet")
     assert ask("/quiet/x")[0] == 200
     assert ask("/a%20b?token=secret", body=b"x", host="Shop.example.com:80")[0] == 200

@@ -120,7 +120,7 @@ async def test_expired_credentials_are_refreshed_by_a_credential_helper_on_the_m
     answer = json.dumps({"Username": USER, "Secret": PASSWORD})
     helper.write_text(f"#!/bin/sh\ncat >>'{tmp_path}/asked'\necho '{answer}'\n")
     helper.chmod(0o755)
-    # Each answer has expired by the next pull.
+    # Disable the credential cache, so that every pull calls the helper.
     monkeypatch.setattr("flota.manager.dispatcher.images.registry_auth._FRESH", 0.0)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     cluster.swarm.dispatcher._helpers = Helpers({registry.address: "cloud"})

@@ -63,7 +63,7 @@ async def test_a_version_that_exits_with_0_fails_again_when_its_update_is_resume
 
 
 @virtual
-async def test_an_added_replica_that_exits_with_0_does_not_prove_the_version():
+async def test_an_update_to_a_version_that_exits_with_0_pauses_even_if_it_adds_a_replica():
     def change(spec):
         spec.task.container.image, spec.replicated.replicas = "exits", 11
 

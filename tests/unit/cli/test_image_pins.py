@@ -119,7 +119,7 @@ def test_an_exported_stack_shows_no_diff(swarm: Daemon, flota: Flota, registry: 
     assert (done.status, done.out) == (0, "No changes: stack shop is what the files say.\n")
 
 
-def test_an_unreachable_registry_keeps_the_pinned_digest(
+def test_the_pinned_digest_is_kept_if_the_registry_is_unreachable(
     swarm: Daemon, flota: Flota, registry: dict[str, str], tmp_path: Path
 ) -> None:
     file = write(tmp_path, "services: {a: {image: web, deploy: {replicas: 0}}}")

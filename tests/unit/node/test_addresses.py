@@ -289,7 +289,9 @@ async def test_a_name_is_not_followed_into_the_other_family(dns: dict[str, list[
 
 
 @pytest.mark.parametrize(("is_at_home", "count"), [(True, 0), (False, 1)])
-def test_a_private_address_behind_nat_is_not_reported_as_a_mismatch(is_at_home: bool, count: int) -> None:
+def test_a_private_address_behind_nat_is_a_mismatch_only_if_it_does_not_route_to_the_managers(
+    is_at_home: bool, count: int
+) -> None:
     session = SessionMessage()
     session.node.id, session.node.status.address = "w1", "203.0.113.9"
     session.node.description.reach.local_address = "192.168.1.10"

@@ -26,7 +26,7 @@ def disk(directory, free_mib, inodes=(0, 0)):
     return [FileSystem(directory, usage, is_read_only=False)]
 
 
-def test_another_disk_is_first_nearly_full_and_then_full_with_hysteresis(listed):
+def test_a_volume_disk_is_reported_nearly_full_and_then_full_with_hysteresis(listed):
     disks = Disks(Path("/state"))
     for free, degraded in ((60, []), (40, [True]), (0, [False]), (12, [False]), (60, [True]), (80, [])):
         disks.check(disk("/state/volumes", free))

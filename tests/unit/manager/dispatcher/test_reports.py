@@ -60,7 +60,7 @@ async def test_many_reports_are_batched_into_few_commits(swarm: Swarm) -> None:
     assert {swarm.store.tasks.get(f"t{n}").status.state for n in range(20)} == {SHUTDOWN}
 
 
-async def test_a_report_that_consensus_refuses_fails(swarm: Swarm) -> None:
+async def test_a_status_report_fails_without_a_quorum(swarm: Swarm) -> None:
     await swarm.create(task("t1", "w1"))
     agent = await (await swarm.node("w1")).connect()
     swarm.proposer.refuses = True

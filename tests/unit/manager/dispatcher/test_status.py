@@ -43,7 +43,7 @@ def test_reports_are_batched_only_when_many_tasks_are_starting(tasks: int, least
     assert least <= run(commits_for(tasks)) <= most
 
 
-def test_unready_counts_the_tasks_that_are_not_running_yet() -> None:
+def test_a_starting_task_counts_as_unready_until_it_runs() -> None:
     store = Store()
     assignments = Assignments(store, lambda nodes, keys, urgency: None)
     do_at_once(assignments.begin())

@@ -312,7 +312,7 @@ async def test_a_batch_splits_and_an_oversized_transaction_is_refused(store: Sto
         await store.update(lambda tx: tx.create(big))
 
 
-def test_a_tasks_combined_key_function_agrees_with_its_indices() -> None:
+def test_task_index_keys_are_the_same_computed_together_or_per_index() -> None:
     kind = KINDS["task"]
     made = task("t1", "s1", "n1", 3)
     made.spec.networks.add(target="front")

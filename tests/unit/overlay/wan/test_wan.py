@@ -225,7 +225,7 @@ def test_only_optional_tunnels_leave_traffic_in_the_clear_while_they_are_blocked
     assert here.links.ways(1) == {"c2": tunnel_address_of("c2")}
 
 
-def test_the_mtu_is_the_minimum_of_all_nodes():
+def test_the_tunnel_mtu_is_the_smallest_node_mtu_minus_the_overhead():
     nodes = Leader(PUBLIC, *CLOUD).held["m1"]
     nodes["c2"].mtu = 9001
     assert wan_mtu(nodes) == 1420
