@@ -322,6 +322,7 @@ BAD = [
     ("--memory-swappiness 101", "invalid --memory-swappiness 101: 0 to 100 is needed"),
     ("--restart-condition always", "invalid --restart-condition 'always': one of any, on-failure, none is needed"),
     ("--restart-delay 5", "invalid --restart-delay '5': a duration such as 10s, 1m30s or 500ms is needed"),
+    ("--restart-delay 9999999d", "invalid --restart-delay '9999999d': a duration cannot exceed 292 years"),
     ("--update-order first", "invalid --update-order 'first': one of stop-first, start-first is needed"),
     ("--rollback-failure-action rollback", "invalid --rollback-failure-action 'rollback': one of pause, continue is"),
     ("--update-max-failure-ratio 2", "invalid --update-max-failure-ratio 2.0: a share from 0 to 1 is needed"),
