@@ -43,7 +43,7 @@ class TaskGroup(asyncio.TaskGroup):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # asyncio itself undoes a cancellation that it requested before this point.
+        # If the group cancelled the parent task before this point, asyncio uncancels the task itself.
         was_asked = self._is_parent_cancelled()
         try:
             await super().__aexit__(kind, error, trace)
@@ -72,7 +72,7 @@ def _report_failure(task: asyncio.Task[None]) -> None:
 
 
 async def lasting(run: Callable[[], Awaitable[None]], name: str) -> None:
-    """Await `run` until it returns or is cancelled. Errors restart it, and repeated ones become a node condition."""
+    """Await `run`, and restart it after each error. Repeated errors are reported as a node condition."""
     backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0)
     loop = asyncio.get_running_loop()
     while True:

@@ -8,7 +8,10 @@ _MAX_EXPONENT = 64
 
 
 def doubled(initial: float, maximum: float, failures: int) -> float:
-    """The delay without jitter after `failures` earlier failures, for callers that store the count or show the time."""
+    """Return the delay after `failures` earlier failures, without jitter.
+
+    This is for callers that store the failure count themselves, or that display the time of the next attempt.
+    """
     return min(initial * 2.0 ** min(failures, _MAX_EXPONENT), maximum)
 
 

@@ -51,7 +51,7 @@ def serve_metrics(address: str, stack: AsyncExitStack) -> None:
 
 
 def _write(line: str) -> None:
-    # The write fails if the daemon has exited. EOF on standard input reports that too.
+    # The write fails if the daemon has exited. This process detects that exit from EOF on standard input.
     with suppress(OSError):
         sys.stdout.write(f"{line}\n")
         sys.stdout.flush()

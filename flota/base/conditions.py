@@ -24,7 +24,8 @@ PERSISTENCE = 15.0
 CAUSE_INTERVAL = 300.0
 # A `ttl` for failures that are retried every few seconds.
 RETRY_TTL = 30.0
-# Seconds for which the conditions of the previous worker stay listed, unless they are found again or cleared.
+# After a worker restart, the previous worker's conditions stay listed for this many seconds, unless they are cleared or
+# detected again.
 CARRY_OVER = 60.0
 MAX_LISTED = 20
 MAX_TRACKED = 1000
@@ -101,8 +102,8 @@ class Conditions:
         """Record a failure. The condition is listed `after` seconds from the first report, unless it is cleared first.
 
         A caller that cannot observe recovery passes `ttl`. The condition then expires `ttl` seconds after the last
-        report, and is listed only if the failure recurs later than `after` seconds. NodeCondition explains
-        `degraded` and `service_id`.
+        report. It is listed only if it is reported again at least `after` seconds after the first report. NodeCondition
+        explains `degraded` and `service_id`.
         """
         now = self._clock()
         with self._lock:
@@ -123,7 +124,7 @@ class Conditions:
             self._carried.pop((code, subject), None)
 
     def retain(self, code: Code, subjects: Collection[str] = ()) -> None:
-        """End all conditions with this code, except those of `subjects` and those that are carried over."""
+        """Clear all conditions with `code`, except those for `subjects` and those from the previous worker."""
         with self._lock:
             for key in [key for key in self._entries if key[0] == code and key[1] not in subjects]:
                 del self._entries[key]
@@ -171,7 +172,10 @@ class Conditions:
 
 
 def limited(conditions: Iterable[NodeCondition]) -> list[NodeCondition]:
-    """At most MAX_LISTED conditions, sorted. Codes and services take turns, so that none hides another."""
+    """Return at most MAX_LISTED conditions, sorted.
+
+    They are picked round-robin by code and service, so that one code or service cannot fill the list.
+    """
     by_code: dict[str, dict[str, list[NodeCondition]]] = {}
     for condition in sorted({_key(one): one for one in conditions}.values(), key=_key):
         by_code.setdefault(condition.code, {}).setdefault(condition.service_id, []).append(condition)

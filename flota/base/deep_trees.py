@@ -4,7 +4,7 @@ from pathlib import Path
 
 from flota.base import programs
 
-# The timeout of one deletion in seconds, and the bytes of error output to keep. rm prints a line per remaining file.
+# _TIMEOUT is in seconds. Only the last _MAX_ERRORS bytes of rm's errors are kept: it prints a line per undeleted file.
 _TIMEOUT, _MAX_ERRORS = 300.0, 500
 
 

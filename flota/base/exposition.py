@@ -22,7 +22,8 @@ from prometheus_client.registry import Collector
 from flota.base.background import cancel
 
 _log = structlog.get_logger("process")
-# Limits: concurrent clients, seconds to receive a request, seconds to send a response, and bytes per request.
+# A client has REQUEST_LIMIT seconds to send its request, and ANSWER_LIMIT seconds to read the response.
+# _MAX_REQUEST is in bytes.
 MAX_CLIENTS = 32
 REQUEST_LIMIT = 5.0
 ANSWER_LIMIT = 20.0

@@ -31,7 +31,7 @@ def round_robin(items: Iterable[T], owner_of: Callable[[T], str]) -> Iterator[T]
 
 
 class FairLimiter:
-    """A semaphore that gives a free slot to the waiting owner that holds the fewest. Such owners take turns.
+    """A semaphore that gives each free slot to the waiting owner with the fewest slots. Ties go round-robin.
 
     With `per_owner` below `capacity`, slots remain for other owners even if all items of one owner hang.
     """

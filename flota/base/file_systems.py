@@ -42,7 +42,10 @@ def mount_point(directory: str) -> str:
 
 
 def _has_failed(device: int) -> bool:
-    """Since Linux 6.15, ext4 refuses writes after an error without marking its mounts as read-only."""
+    """Whether `device` holds an ext4 file system that refuses writes because of an error.
+
+    Since Linux 6.15, the mounts of such a file system are not marked as read-only.
+    """
     try:
         name = os.readlink(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").rpartition("/")[2]
         return b"emergency_ro" in small_files.read(f"/proc/fs/ext4/{name}/options")

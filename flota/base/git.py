@@ -8,7 +8,7 @@ from pathlib import Path
 from flota.base import programs
 
 _PASSED_ON = ("PATH", "http_proxy", "https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY")
-# By default, git holds files of up to 512 MiB in memory, and a cache of 96 MiB per thread, which exceeds its budget.
+# git's defaults exceed its memory budget: it loads files of up to 512 MiB whole, and caches 96 MiB per thread.
 LOW_MEMORY = {"core.bigFileThreshold": "16m", "core.deltaBaseCacheLimit": "32m", "pack.threads": "1"}
 _SETTINGS = LOW_MEMORY | {
     # Keep a fetched pack as one file, so that the file size limit bounds it.
@@ -37,7 +37,7 @@ def passed_on() -> dict[str, str]:
 class Remote:
     """A remote repository. The SSH key is written to `folder`, which must be private and in memory.
 
-    `nested` means that this process leads a process group that its parent kills; git then stays in that group.
+    Set `nested` if this process's parent will kill this process's whole group. git then stays in that process group.
     """
 
     def __init__(self, url: str, credentials: bytes, known_hosts: str, folder: Path, nested: bool = False) -> None:

@@ -31,7 +31,7 @@ _JSON = structlog.processors.JSONRenderer()
 _TOKEN = re.compile(r"(SWM(?:TKN|KEY))-[\w+/=-]+")
 # Seconds that a process waits for its last lines when it exits.
 _LAST_LINES = 1.0
-# The rate limit: the window in seconds, the repetitions allowed per window, and the number of distinct lines tracked.
+# Limits of the RateLimit class. _REPEAT_WINDOW is in seconds. At most _MAX_WINDOWS distinct log lines are tracked.
 _REPEAT_WINDOW, _MAX_REPEATS, _MAX_WINDOWS = 60.0, 5, 1000
 
 

@@ -1,7 +1,8 @@
 """The memory budgets of the programs that flota starts, and how a program enters its budget's control group.
 
-The worker creates and limits the groups (worker/runtime/helper_groups.py). A program moves itself before it executes,
-so that all its memory and children count. A move can wait for seconds in the kernel, which an event loop must not.
+The worker creates the cgroups and sets their limits (worker/runtime/helper_groups.py). A child joins its cgroup itself,
+before exec, so that all its memory and children are counted. Joining can block for seconds in the kernel, so the
+parent's event loop must not do it.
 """
 
 import os
@@ -14,7 +15,7 @@ from pathlib import Path
 from flota.base import small_files
 
 _CGROUPS = Path("/sys/fs/cgroup")
-# A program also starts if its group is missing. The worker reports that.
+# Errors are ignored, so a program starts even if its cgroup is missing. The worker reports missing cgroups.
 _ENTER = '{ echo "$1" >/proc/self/oom_score_adj; echo 0 >"$0"; echo 0 >"$2"; } 2>/dev/null; shift 2; exec "$@"'
 _MAX_SCORE, _ABOVE_DAEMON = 1000, 100
 # cgroup v1 shows the absence of a limit as a huge number.
@@ -45,7 +46,7 @@ class Budget:
         return f"{program} was killed, probably for lack of memory{where}"
 
 
-# This includes socket buffers, for which the kernel allows up to a tenth of the memory (tcp_mem).
+# The proxy's budget includes its socket buffers, which may take up to a tenth of the node's memory (tcp_mem).
 PROXY = Budget("proxy", "the reverse proxy", 4, 128 << 20, 0)
 TUNNELS = Budget("tunnels", "wireguard-go", 4, 256 << 20, 0)
 # restic, git, volume transfers and others whose work can be repeated.
@@ -61,7 +62,10 @@ def total_memory() -> int:
 
 
 def directory(cgroup_parent: str) -> Path:
-    """The parent of the budgets' groups. It is beside the containers' group, so it outlives the daemon's unit."""
+    """Return the parent cgroup of all budgets.
+
+    It is a sibling of the containers' cgroup, so it survives when the daemon's systemd unit stops.
+    """
     hierarchy = _CGROUPS if (_CGROUPS / "cgroup.controllers").exists() else _CGROUPS / "memory"
     return hierarchy / f"{cgroup_parent.strip('/')}-helpers"
 

@@ -1,6 +1,7 @@
 """Adds up the short outages of a service or route over a sliding window, so that many of them raise an alarm. Pure.
 
-The leader stores a service's outages for the next leader as a Problem without a code, which earlier releases discard.
+To survive a leader change, a service's outages are stored as a Problem without a code. Earlier releases discard such
+records.
 """
 
 import itertools
@@ -11,7 +12,7 @@ from flota.v1.problems_pb2 import Problem
 
 # Outages raise an alarm when they add up to BUDGET seconds within WINDOW seconds.
 WINDOW, BUDGET = 600.0, 60.0
-# The alarm outlasts the last outage by twice the longest interval between outages, and at most by this many seconds.
+# After the last outage, the alarm stays on for twice the longest gap between outages, up to this many seconds.
 _MAX_RECOVERY = 90.0
 # Limits the size of a record.
 _MAX_OUTAGES = 60

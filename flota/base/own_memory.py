@@ -14,13 +14,13 @@ _libc = ctypes.CDLL(None)
 _PR_SET_DUMPABLE = 4
 # mallopt(3), malloc.h
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
-# glibc malloc settings. Threads share two arenas: with one per thread, a worker with 100 tasks needs 5 MiB more. Free
-# memory at the end of the heap is returned to the kernel even after large blocks were used: otherwise unpacking an
-# image would cost 5 MiB permanently.
+# glibc malloc settings. All threads share ARENAS arenas: an arena per thread costs a worker with 100 tasks 5 MiB more.
+# A fixed TRIM_THRESHOLD makes malloc return free memory at the end of the heap even after large blocks were used.
+# Without it, unpacking an image would cost 5 MiB permanently.
 ARENAS, TRIM_THRESHOLD = 2, 128 << 10
 # glibc allocates each larger block with its own mmap, and the kernel must then provide and zero all its pages.
 _MMAP_THRESHOLD = 128 << 10
-# The thresholds that apply within `reusing_large_blocks`, and the number of threads or tasks currently inside it.
+# The thresholds that apply inside `reusing_large_blocks`. `_reusing` counts the threads and tasks inside that block.
 _REUSING_MMAP_THRESHOLD, _REUSING_TRIM_THRESHOLD = 4 << 20, 32 << 20
 _reusing = 0
 _reusing_lock = threading.Lock()

@@ -180,7 +180,7 @@ class Child:
         """Wait until the child has exited; return its exit status, negative for a signal."""
         await exited(self._process)
         if self._process.returncode is None:
-            # The group's id cannot be reused while its leader is not reaped.
+            # WNOWAIT delays reaping, so that the process group's id cannot be reused before `kill`.
             status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)  # noqa: ASYNC222 - it has exited
             if status is not None and status.si_status:
                 self.kill()

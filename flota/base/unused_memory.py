@@ -13,8 +13,8 @@ from pathlib import Path
 
 # Trim the heap once the process has grown by this many bytes and at least this many are free.
 _MAX_GROWTH = 2 << 20
-# Both count blocks of Python's allocator. Garbage is collected after a growth of _MIN_NEW_BLOCKS, but not above
-# _MAX_BLOCKS, where a collection would block the event loop for too long.
+# Collect garbage once Python has allocated _MIN_NEW_BLOCKS more memory blocks. Do not collect above a total of
+# _MAX_BLOCKS, because a collection would block the event loop for too long.
 _MIN_NEW_BLOCKS, _MAX_BLOCKS = 2000, 1_000_000
 # The maximum share of one CPU that collections may use.
 _MAX_SHARE = 0.001

@@ -24,7 +24,7 @@ _MEMORY = 2 << 30
 def main() -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (MAX_BYTES, MAX_BYTES))
     resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY, _MEMORY))
-    # The files get the modes of the commit. The folders above them are private.
+    # This umask keeps the file modes that the commit specifies. The parent folders keep other users out.
     os.umask(0o022)
     signal.alarm(_LIFE)
     # Background work must not delay the node's worker or proxy.

@@ -55,7 +55,7 @@ async def build_all(
     stack.builds = [_with_commit(one, checkout.commit) for one in stack.builds]
     built: dict[str, str] = {}
     swarm = Swarm(normal_architecture(os.uname().machine), request.nodes, request.placements, request.has_variants)
-    # Include the stack's earlier images: they are the base images that need no rebuild.
+    # Include the images of the stack's earlier builds: an image that is not rebuilt may be another build's base.
     named = (image for one in stack.builds for image in images_read_by(one, swarm))
     base_images = references_of([*named, *request.built.values()])
     session = cache(partial(connect, base_images))
@@ -87,7 +87,7 @@ async def build_all(
 
 
 def _with_commit(one: Build, commit: str) -> Build:
-    """Pass the commit's id only to a Dockerfile that names it, because that build is repeated for every commit."""
+    """Add the commit id as a build argument only if the Dockerfile uses it: it forces a rebuild for every commit."""
     text = text_of(one) or read_dockerfile(Path(one.context), dockerfile_of(one))
     return replace(one, arguments={COMMIT: commit, **one.arguments}) if COMMIT.encode() in text else one
 
@@ -109,8 +109,8 @@ async def _build(
             text=text_of(one),
             on_output=own.add,
             check_paths=check,
-            # A commit can replace a file with an older one from the working tree, as when a COPY gets a new source.
-            # With the old modification time, `make` would keep its earlier output, and a web server its ETag.
+            # Give changed files the current time. A commit may replace a file with one that has an older mtime, for
+            # example by changing a COPY source. `make` would then not rebuild, and a web server would keep its ETag.
             file_time=int(wall_time()),
         )
         check_architecture(image, options)

@@ -95,7 +95,10 @@ class Checkout:
         return list((self.folder / "git/objects/pack").glob(pattern))
 
     def version_of(self, folder: Path) -> bytes:
-        """Return a value that changes with the content of `folder`, which must pass `inside`; empty if not a folder."""
+        """Return a value that changes with the content of `folder`, or b"" if the commit has no such folder.
+
+        The caller must first validate the path with `inside`.
+        """
         name = os.fsencode(os.path.relpath(folder.resolve(), self.top))
         return self._attributes + self._trees[name] + name if name in self._trees else b""
 

@@ -115,7 +115,7 @@ def _variables(request: ReadCommitRequest, output: BuildOutput) -> dict[str, str
 
 
 def _as_env_file(request: ReadCommitRequest, variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables for `env_file: .env`. Viewers cannot see values from the secret, as with decrypted ones."""
+    """Return the variables for `env_file: .env`. Values from the variables secret are hidden from viewers."""
     return {
         name: Confidential(value) if value and name not in request.spec.variables else value
         for name, value in variables.items()

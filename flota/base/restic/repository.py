@@ -26,7 +26,7 @@ _STALL_TIMEOUT = 900.0
 _LONG_TIMEOUT = 24 * 3600.0
 # restic renews its lock every five minutes, but considers another host's lock stale only after thirty.
 _LOCK_TIMEOUT = timedelta(minutes=6)
-# Seconds. restic writes hundreds of megabytes a second, and the reserve of a small disk is less than that.
+# Seconds between checks of the free space. restic can fill a small disk's reserve in less than a second.
 SPACE_POLL_INTERVAL = 0.05
 _PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 _MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECASE)
@@ -80,7 +80,7 @@ class Repository:
         return await self.id()
 
     async def _unlock(self, lost_hosts: Collection[str] = ()) -> None:
-        """Remove the locks that restic calls stale, and all locks if nodes have abandoned them."""
+        """Remove the locks that restic considers stale. If all locks are abandoned (`_are_abandoned`), remove all."""
         self._check_writable()
         try:
             if not (locks := await self._locks()):
@@ -122,7 +122,7 @@ class Repository:
     async def save(self, source: Path | int, snapshot: BackupSnapshot, scheduled_by: str, live: bool = False) -> str:
         """Back up a directory, or the swarm's file from a descriptor. Sets the id of `snapshot`; returns a warning.
 
-        A snapshot that lacks files is removed again, unless the directory is `live`, where files come and go.
+        A snapshot with unreadable files is removed, unless `live` is set: files may vanish from a directory in use.
         """
         tags = [f"node={snapshot.node}", f"origin={snapshot.origin}", f"size={snapshot.size_bytes}"]
         tags += [f"epoch={snapshot.epoch}", f"generation={snapshot.generation}"] if snapshot.generation else []
@@ -177,7 +177,7 @@ class Repository:
     async def _free_bytes(self) -> int | None:
         """Return a directory target's free bytes beyond the disk reserve; None for other targets."""
         address = parse_url(self._access.url)
-        # restic reports a directory that cannot be read.
+        # Ignore an unreadable directory here: restic reports that error itself.
         with suppress(OSError):
             if address.kind == "directory":
                 return (await asyncio.to_thread(beyond_reserve, Path(address.path or "/")))[0]
@@ -238,9 +238,11 @@ class Repository:
         """Remove the selected snapshots that have expired, now that the snapshot `id` is written."""
         listed = await self._run(["--no-lock", "snapshots", "--json", *among], _STALL_TIMEOUT)
         times = {one["id"]: datetime.fromisoformat(one["time"]) for one in _parsed(listed) or ()}
-        # After a clock was set back, restic would keep the later dates and remove the new backup.
+        # If the clock was set back, older backups have later dates, and restic would remove the new backup first. The
+        # retention counts are therefore raised by the number of such backups.
         later = _count_later(id, times)
-        # The swarm is backed up often, so avoid a needless exclusive lock, which a lost leader would leave behind.
+        # Skip `forget` if no swarm backup can have expired. It takes an exclusive lock, which a crashed leader would
+        # leave behind, and the swarm is backed up often.
         if not self._access.volume and len(times) <= counts.get("last", 1):
             return
         policy = ["--group-by", "host", *among, *(f"--keep-{unit}={count + later}" for unit, count in counts.items())]
@@ -275,7 +277,7 @@ class Repository:
         return found is not None and (int(found[1]), int(found[2])) >= (0, 15)
 
     async def restore(self, id: str, into: Path, sparse: bool) -> None:
-        """Write the snapshot's directory below `into`, and read it back."""
+        """Restore the snapshot's directory under `into`, and verify the restored files."""
         command = ["--no-lock", "restore", "--quiet", "--verify", "--target", str(into)]
         await self._run([*command, *(["--sparse"] if sparse else []), "--", id], _LONG_TIMEOUT)
 
@@ -305,8 +307,9 @@ class Repository:
 def choose(snapshots: Sequence[BackupSnapshot], id: str) -> BackupSnapshot:
     """Return the snapshot whose id begins with `id`, or the newest if `id` is empty. Raises ResticError.
 
-    An id is required if any snapshot's origin is neither the newest snapshot's origin nor in its `former_origins`. The
-    newest snapshot could then be the backup of an empty volume that replaced a lost one.
+    A snapshot's origin is its volume's creation time. An id is required if any snapshot has an origin other than the
+    newest snapshot's `origin` and `former_origins`. The newest snapshot could then be the backup of an empty volume
+    that replaced a lost one.
     """
     if not snapshots:
         raise ResticError("there is no backup")
@@ -322,7 +325,7 @@ def choose(snapshots: Sequence[BackupSnapshot], id: str) -> BackupSnapshot:
 
 
 def in_order(snapshots: Iterable[BackupSnapshot]) -> list[BackupSnapshot]:
-    """Sort snapshots by time, except that those of one origin are ordered by epoch and generation."""
+    """Sort snapshots by time. Those of one volume (origin) go by epoch and generation, as clocks may be wrong."""
     by_time = sorted(snapshots, key=lambda one: one.time.ToNanoseconds())
     by_state: defaultdict[str, deque[BackupSnapshot]] = defaultdict(deque)
     for snapshot in sorted(by_time, key=lambda one: (one.epoch, one.generation)):
@@ -349,7 +352,7 @@ def _parsed(line: bytes) -> Any:
 
 
 def _volume_tags(snapshot: BackupSnapshot) -> list[str]:
-    """Labels and options as query strings, which contain no comma: restic separates tags with commas."""
+    """Return tags for the labels and options. They are URL-encoded, because restic separates tags with commas."""
     fields = (("labels", snapshot.labels), ("options", snapshot.options))
     tags = (f"{name}={urlencode(sorted(values.items()))}" for name, values in fields if values)
     return [tag for tag in tags if len(tag) <= _MAX_TAG]
