@@ -132,7 +132,7 @@ def of_service(parts: Callable[[Service], Iterable[str]]) -> Completer:
 
 
 def _depending_on(argument: str, ask: Callable[[Session, str], Awaitable[Iterable[str]]]) -> Completer:
-    """`ask` gets the value of the command's first argument, or "" if it is not typed yet."""
+    """Return a completer that passes the value of the command's `argument` to `ask`, or "" if it is not typed yet."""
 
     def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
         # While an option lacks its value, click leaves the arguments unparsed.

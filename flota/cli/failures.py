@@ -42,7 +42,7 @@ class BadFlag(CommandFailed, InvalidInput):
 
 
 class ConnectionLost(CommandFailed):
-    """The connection to a program broke. As in Docker, status 125 tells flota's failure from the program's."""
+    """The connection to a task broke. As in Docker, status 125 means that flota failed, not the task's program."""
 
     def __init__(self, consequence: str, reason: str | None = None) -> None:
         super().__init__(f"the connection to the task was lost{f' ({reason})' if reason else ''}: {consequence}", 125)

@@ -27,7 +27,7 @@ async def inspect_each(
 ) -> None:
     """Print each object that `find` finds: `shape` converts it to JSON, `pretty` (if given) to text.
 
-    `uses` lists an object's users, which appear as UsedBy in JSON and are passed to `pretty` as a second argument.
+    `uses` lists what uses an object. The list appears as UsedBy in JSON, and is the second argument of `pretty`.
     Raises BadFlag for a bad template, CommandFailed if an object was not found.
     """
     if pretty is not None and form:
@@ -45,7 +45,7 @@ async def inspect_each(
 
 
 async def uses_of(session: Session, kind: str, *references: str) -> list[str]:
-    """Return the users of an object, such as "service web". A leader of an earlier release returns none."""
+    """Return what uses an object, such as "service web". The list is empty if the leader runs an earlier release."""
     from flota.client.compat.calls import unless_unimplemented
     from flota.v1.control_pb2 import ListUsesRequest, ListUsesResponse
 

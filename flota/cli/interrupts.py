@@ -36,7 +36,7 @@ async def wait_limit(
 ) -> AsyncIterator[None]:
     """Raise WaitTimedOut if the block waits for `what` longer than `seconds`. `command` shows further progress.
 
-    If the block also requests the operation, `is_accepted` tells whether the leader has taken it over.
+    If the block also sends the request for the operation, `is_accepted` returns whether the leader has accepted it.
     """
     limit = asyncio.timeout(seconds)
     token = _limit.set(limit)

@@ -16,7 +16,7 @@ from flota.client.targets import target_of
 __all__ = ["Session", "reads", "talks", "warn"]
 
 P = ParamSpec("P")
-# From this many arguments on, gRPC's concurrent calls save more time than its import costs.
+# With at least this many arguments, `reads` uses gRPC: concurrent calls save more time than importing gRPC costs.
 _MANY = 100
 
 

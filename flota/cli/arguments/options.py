@@ -67,7 +67,7 @@ def filter_option(*keys: str, short: bool = True, **attributes: Any) -> Callable
 
 
 def row_filter_option(*keys: str) -> Callable[[F], F]:
-    """--filter for a list that is filtered by its own fields. The command gets a Filters, and calls its `rows`."""
+    """--filter for a table's own fields. The command receives a Filters object, and applies it with `Filters.rows`."""
 
     def parse(ctx: click.Context, param: click.Parameter, texts: tuple[str, ...]) -> object:
         from flota.cli.arguments.filters import Filters

@@ -23,7 +23,8 @@ _CLUSTER_ID = 3
 _TIMEOUT = 20.0
 # Timeout in seconds for a read through the leader.
 _ELECTION = 3.0
-# Seconds without a response after which a process counts as hung. Users' TLS connections have the same limit.
+# Seconds without a response after which the daemon or manager counts as hung. Users' TLS connections use the same
+# timeout.
 _HANGING = 15.0
 _UNREACHABLE = "its daemon does not answer"
 

@@ -35,7 +35,7 @@ async def inspect(session: Session, images: tuple[str, ...], form: str | None) -
 
 
 async def _uses(session: Session, found: InspectImageResponse) -> list[str]:
-    """Return the image's users, or none if the managers are unreachable: inspecting a local image must still work."""
+    """Return what uses the image, or [] if the managers are unreachable: inspecting a local image must still work."""
     import asyncio
 
     import grpc

@@ -1,4 +1,4 @@
-"""`flota logs`: takes any kind of name, also that of a removed service, stack or task."""
+"""`flota logs`: shows the logs of a service, stack or task, even after its removal."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def logs(session: Session, /, name: str, **given: Any) -> None:
         earlier = names if is_search and found.slot and "." in name else None
         await show_logs(session, flags, tasks=[found], archived=earlier)
     elif found:
-        # Skip the archive: the tails of a week's old tasks would bury those of the current tasks.
+        # With only --tail, skip archived logs: the last lines of a week's removed tasks would bury the current output.
         only_newest = flags.tail != "all" and not is_search
         await show_logs(session, flags, services=found, stack=names.stack, archived=None if only_newest else names)
     else:

@@ -56,7 +56,8 @@ async def rm(session: Session, nodes: tuple[str, ...], force: bool, uninstall: b
         try:
             found = await lookup.node(session, wanted)
         except Missing:
-            # Succeed for a node that a rejoined machine has already replaced: scripts remove such nodes.
+            # If the machine has rejoined as a new node, the old node is already gone. Scripts still remove it, so
+            # succeed.
             others = (await session.control.ListNodes(ListNodesRequest())).nodes
             if wanted and any(node.replaced_node_id == wanted for node in others):
                 return
@@ -74,7 +75,7 @@ async def warn_of_homes(session: Session, node_id: str, name: str, taken_over: C
 
 
 async def _homes_on(session: Session, node_id: str) -> list[str]:
-    """Return the volumes whose home is the node. Errors are ignored, because the node's removal has succeeded."""
+    """Return the volumes that are stored on the node. Errors are ignored, because the node's removal has succeeded."""
     import grpc
 
     from flota.v1.volume_copies_pb2 import ListHomesRequest

@@ -19,7 +19,8 @@ from flota.client import lookup
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Service, Task
 
-# Refused right after the service's name, where they would go to the image's entrypoint. `--` lets them through.
+# These options are refused right after the service's name, because they would become arguments of the image's
+# entrypoint. Put `--` before them to pass them on.
 _OPTIONS = ("-it", "-ti", "--interactive", "--tty", "--detach", "--volumes", "--entrypoint")
 
 

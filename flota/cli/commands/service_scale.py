@@ -78,7 +78,8 @@ async def scale(
         spec = copy.deepcopy(service.spec)
         try:
             if service.spec.autoscale.max_replicas:
-                # Refuse here: the managers would treat the spec's or the current replica count as no change.
+                # Refuse autoscaled services in the client. The managers would accept a count that equals the spec's or
+                # the current replica count, because they treat it as no change.
                 raise InvalidInput(scale_refusal(service))
             set_replicas(spec, replicas)
         except InvalidInput as error:

@@ -145,7 +145,7 @@ async def _until_done(session: Session, quiet: bool) -> None:
 
 
 def _is_done(cluster: Cluster, nodes: Collection[Node], say: Callable[[str], None]) -> bool:
-    """Whether every node trusts the newest root and has its certificate from it; prints how many do."""
+    """Report the rotation's progress. Return whether the rotation has ended and every node trusts the new root."""
     from flota.rpc.auth import x509_facts
 
     rotating = cluster.root_ca.HasField("rotation")

@@ -124,7 +124,8 @@ async def upgrade(
     snapshot = await swarm.survey(offers=not packages)
     target = packages[0].version if packages else version or _newest(snapshot, own_version())
     nodes = in_order(snapshot.nodes)
-    # The nodes that get a package built by this command. Without --to, that package replaces any other stored build.
+    # The nodes that get a package built by this command. Without --to, this includes nodes that already store a package
+    # file of the target version.
     supplied = {
         node_id
         for node_id, release in snapshot.releases.items()
@@ -194,7 +195,10 @@ def _newest(snapshot: Snapshot, own: str) -> str:
 
 
 def _refuse_other_builds(snapshot: Snapshot, packages: Sequence[Package]) -> None:
-    """Refuse a different build of a running version: nodes are compared by version, so it would not be installed."""
+    """Refuse a package that is a different build of a version that a node already runs.
+
+    The upgrade compares only version numbers, so it would skip that node.
+    """
     from flota.cli.upgrade.plan import name_of
     from flota.v1.upgrades_pb2 import NodeRelease
 

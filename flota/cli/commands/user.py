@@ -65,7 +65,7 @@ manager_option = click.option(
 
 
 def managers_for_others(session: Session, given: Iterable[str], advertised: Iterable[str]) -> tuple[str, ...]:
-    """Return the manager addresses to give to a user, first those known to be reachable from outside."""
+    """Return the manager addresses to give to a user. Addresses known to be reachable from outside come first."""
     return tuple(dict.fromkeys((*given, *(machines_of(session.host) if session.remote else ()), *advertised)))
 
 

@@ -27,7 +27,7 @@ _FILTERS = ("name", "label", "driver", "node", "dangling")
 _COLUMNS = (Column("Driver", "DRIVER"), Column("Name", "VOLUME NAME"), Column("Node", "NODE"))
 # Shown only if a listed volume has a home (the node that holds a single-writer volume's data).
 _OF_HOMES = (Column("Home", "HOME"), Column("Copies", "COPIES"))
-# Fields that, like the size, must be requested from the volume's node.
+# Output fields that only the volume's node can supply. Size is another such field, and is handled separately.
 _ASKED = ("Mountpoint", "Links")
 _MORE = {"Labels": "LABELS", "Mountpoint": "MOUNTPOINT", "Scope": "SCOPE", "Size": "SIZE", "Links": "LINKS"}
 _MORE |= {"Home": "HOME", "Copies": "COPIES"}
@@ -139,7 +139,7 @@ async def inspect(session: Session, names: tuple[str, ...], form: str | None, no
         try:
             return await _find(session, name, node_id)
         except Missing:
-            # The volume's home node has lost it or was removed: show a copy instead.
+            # The node that held the volume has lost it, or was removed. Show a copy of the volume instead.
             if node_id or not homes.has_copies(name):
                 raise
             return await _find(session, f"{name}.copy", "")

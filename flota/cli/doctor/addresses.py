@@ -55,7 +55,10 @@ def mixed_versions(nodes: Iterable[Node]) -> Iterator[Finding]:
 def without_ipv6(
     nodes: Iterable[Node], networks: Iterable[Network], reports: Sequence[NetworkReport]
 ) -> Iterator[Finding]:
-    """Report IPv6 networks that are IPv4-only on some nodes. For the ingress network, only IPv6 nodes count."""
+    """Report IPv6 networks that are IPv4-only on some nodes.
+
+    For the ingress network, only nodes with an IPv6 data path address are reported.
+    """
     by_id = {node.id: node for node in nodes}
     for network in networks:
         lacking = (by_id.get(one.node_id) for one in reports if network.id in one.ipv4_only_network_ids)

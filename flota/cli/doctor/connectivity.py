@@ -35,7 +35,8 @@ def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cu
         yield warning("plain networks", "no packets were sent over networks", "upgrade flota on the leader")
     for kind, encrypted in (("plain", False), ("encrypted", True)):
         tried = [(one.node_id, trial) for one in reports for trial in one.trials if trial.encrypted == encrypted]
-        # A handshake may complete after one end has timed out. The other end's round trip then proves the path.
+        # A WireGuard handshake may complete after one node's probe has timed out. Ignore that failure if the probe in
+        # the opposite direction succeeded.
         late = {(trial.node_id, node_id) for node_id, trial in tried if encrypted and trial.passes}
         tried = [
             (node_id, one) for node_id, one in tried if one.passes or one.error or (node_id, one.node_id) not in late

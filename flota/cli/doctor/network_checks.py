@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from flota.cli.session import Session
 
 _AREA = "networks"
-# Maximum number of checks. Findings about tasks can be briefly stale while a task starts or stops.
+# A check runs up to this many times, because findings about a task can be briefly stale while it starts or stops.
 _ATTEMPTS = 3
 _PAUSE = 0.5
 # Timeout in seconds for the worker's status, bridge and container listings.

@@ -28,7 +28,10 @@ def cut_off(nodes: Iterable[Node], policy: NodeTunnels.ValueType) -> Iterator[Fi
 
 
 def _without_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
-    """Report only warnings: a route may bypass the NAT, and the test networks fail if none does."""
+    """Warn about nodes that may need tunnels, in a swarm that has tunnels turned off.
+
+    NAT is only a warning, because a route may bypass it. Without such a route, the network probes report a failure.
+    """
     for node in filter(is_hidden, up.values()):
         what = f"it is behind a router ({data_path_of(node)}, seen as {node.status.address}), and tunnels are off"
         yield warning(f"node {node.description.hostname}", what, f"{_TURN_ON} required")

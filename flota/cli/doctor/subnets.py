@@ -41,8 +41,9 @@ def collision(cause: str, remedy: str, is_movable: bool) -> Finding:
 def of_this_node(
     networks: Iterable[Network], address_ranges: Iterable[str], used: Container[str], misplaced: Container[str] = ()
 ) -> Iterator[Finding]:
-    """Report local networks that collide with this node's addresses and routes, or are `misplaced` in the swarm.
+    """Report local networks that collide with this node's addresses and routes, or that are in `misplaced`.
 
+    `misplaced` has the IDs of networks that are outside the swarm's pool, or collide with another node or network.
     `used` has the IDs of the networks that have containers.
     """
     ranges = parsed(address_ranges)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 _REACH_SECONDS = 3.0
 OPEN_METRICS = "flota daemon --metrics-host ADDRESS"
-# Fraction of a certificate's lifetime after which renewal counts as failed. Renewal is due between 50 % and 80 %.
+# A certificate is renewed at 50 % to 80 % of its lifetime. After this fraction, the renewal counts as failed.
 _LATE = 0.9
 
 

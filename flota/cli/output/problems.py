@@ -21,7 +21,7 @@ def problem_line(problem: Problem) -> str:
 
 
 def consequence_lines(consequences: Sequence[Problem], limit: int | None) -> list[str]:
-    """The lines below a cause."""
+    """Return indented lines for the problems that follow from one root cause. At most `limit` are listed."""
     lines = [f"  ↳ {problem_line(one)} {acknowledgement_line(one)}".rstrip() for one in consequences[:limit]]
     hidden = len(consequences) - len(lines)
     return [*lines, f"  ↳ and {hidden} more (flota status --all)"] if hidden else lines

@@ -10,8 +10,8 @@ from typing import IO, NamedTuple
 
 import zstandard
 
-# Compiled modules for different Python versions are similar, and a 2^27-byte window spans from one to the next. dpkg
-# accepts no larger window.
+# Compiled modules for different Python versions are similar. A 2^27-byte zstd window is large enough to compress one
+# version against the previous one. dpkg accepts no larger window.
 _COMPRESSION = zstandard.ZstdCompressionParameters.from_level(
     6, window_log=27, enable_ldm=True, write_checksum=True, threads=2
 )

@@ -22,7 +22,7 @@ from flota.v1.upgrades_pb2 import Package
 
 _DEBIAN = Path(__file__).with_name("debian")
 _FLOTA = Path(__file__).parents[2]
-# A virtual environment. postinst links its files into a directory with the version's name, from which flota runs.
+# A virtual environment. postinst links its files into /usr/lib/flota/VERSION, and flota runs from there.
 _HOME = "usr/lib/flota/package"
 _PROGRAM = """#!/usr/lib/flota/{version}/bin/python -P
 import sys

@@ -215,7 +215,10 @@ async def _check(
 
 
 async def _warn_of_subnets(session: Session, candidates: Sequence[_Candidate], nodes: Sequence[Node]) -> None:
-    """Warn of subnet collisions. They do not block: renumbering avoids a machine's ranges only once it has joined."""
+    """Warn about subnets that collide with a machine's addresses or routes.
+
+    A collision does not block the join: the swarm can renumber around a machine's ranges only after it has joined.
+    """
     cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
     for candidate in candidates:

@@ -1,4 +1,4 @@
-"""The address that the first manager advertises. Its IP version is that of the whole swarm. Pure.
+"""Chooses the address that the first manager advertises. The whole swarm uses that address's IP version. Pure.
 
 IPv4 is preferred: machines that are added later are more likely to have it.
 """
@@ -14,7 +14,8 @@ from flota.cli.provisioning.facts import Facts
 def own_addresses(facts: Facts) -> dict[int, str]:
     """Return the machine's best address per IP version.
 
-    The order of preference is: the address that ssh connected to, another on that interface, one with a default route.
+    The address that ssh connected to is preferred. Next come the other addresses of its interface, and then the
+    addresses of interfaces with a default route.
     """
     reached = _usable(facts.ssh_address)
     beside = {interface for interface, address in facts.addresses if address == reached}

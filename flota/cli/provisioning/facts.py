@@ -23,7 +23,7 @@ class Facts:
     system_name: str = ""
     has_systemd: bool = False
     architecture: str = ""
-    # The minimum number of seconds that its clock is ahead of this computer's (negative if behind).
+    # Seconds that the machine's clock is ahead of the client's (negative if behind), less the measurement error.
     clock_offset: float = 0.0
     free_bytes: int | None = None
     listening: frozenset[tuple[str, int]] = frozenset()

@@ -50,7 +50,7 @@ _MAX_LOGINS = 10
 
 
 class Outsider(NamedTuple):
-    """A machine that cannot join."""
+    """A machine that could not join the swarm, because it and the managers cannot connect to each other."""
 
     facts: Facts
     destination: str
@@ -58,7 +58,10 @@ class Outsider(NamedTuple):
 
 
 def _host_of(node: Node) -> Host:
-    """Return the node as a Host. Its self-reported address is validated, because the user runs it in root commands."""
+    """Return the node as a Host.
+
+    The node reports its own address. It is validated, because it appears in commands that the user runs as root.
+    """
     destination = node.spec.annotations.labels.get(DESTINATION_LABEL, "")
     return Host(node_name(node), node_address(data_path_of(node)), destination)
 
@@ -167,7 +170,7 @@ def closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], vx
 
 
 def _closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], vxlan_port: int) -> Iterator[Opening]:
-    """Yield the ports that seem closed. A lost probe is a round trip, so it implicates both ends."""
+    """Yield the ports that seem closed. A probe is a round trip, so either node may have dropped a lost one."""
     passed = {(one.node_id, trial.node_id, trial.encrypted) for one in reports for trial in one.trials if trial.passes}
     hosts = {node_id: _host_of(node) for node_id, node in nodes.items()}
     for report in (one for one in reports if one.node_id in nodes):
@@ -179,7 +182,8 @@ def _closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], v
             if trial.passes or trial.error or (there, here, trial.encrypted) in passed or there not in nodes:
                 continue
             if there in direct or (trial.encrypted and _is_public(nodes[here]) and _is_public(nodes[there])):
-                # Also open the WireGuard ports: WireGuard can pass a closed port while both ends keep sending.
+                # If VXLAN is blocked, also list the WireGuard ports. Their probes prove nothing: WireGuard can pass a
+                # closed port while both ends keep sending.
                 ports = ENCRYPTED_PORTS if trial.encrypted else (vxlan_port, *ENCRYPTED_PORTS)
                 yield from firewall_rules.between(hosts[here], hosts[there], "udp", ports)
             elif there in tunnelled and not trial.encrypted:
@@ -187,7 +191,7 @@ def _closed_ports(reports: Sequence[NetworkReport], nodes: Mapping[str, Node], v
         for way in (one for one in report.ways if one.node_id in direct):
             yield from (Opening(hosts[way.node_id], "udp", port, hosts[here].address) for port in way.rejected_ports)
         for port in report.ports:
-            # Skip published ports, which a leader of an earlier release probes instead of the nodes' own.
+            # Skip services' published ports. A leader of an earlier release probes them instead of the nodes' ports.
             if port.service or port.answer != CheckedPort.ANSWER_NONE or port.node_id not in nodes:
                 continue
             if port.port != IMAGE_PORT and port.port not in VOLUME_PORTS:
@@ -227,7 +231,10 @@ async def needed_ports(session: Session, outsiders: Sequence[Outsider]) -> set[O
 
 
 async def rules_for(closed: Collection[Opening], machines: Sequence[Machine]) -> str:
-    """Return the message about closed ports. To detect firewalls, this also logs in to nodes that were not named."""
+    """Return the instructions for opening the `closed` ports.
+
+    To detect which firewall each node has, this also logs in to nodes that are not in `machines`.
+    """
     hosts = sorted({one.host for one in closed})
     firewalls = await _firewalls([one for one in machines if any(one.destination == it.destination for it in hosts)])
     others = {host.destination for host in hosts} - {"", *(machine.destination for machine in machines)}

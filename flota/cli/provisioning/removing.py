@@ -28,7 +28,8 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 
-# Seconds to wait for tasks to stop, for apt, and for a new leader to learn a node's state; then the poll interval.
+# All in seconds. _LEAVE_TIMEOUT covers stopping the node's tasks, and _PURGE_TIMEOUT covers apt.
+# _UNKNOWN_TIMEOUT is the time that a new leader gets to learn a node's state.
 _LEAVE_TIMEOUT, _PURGE_TIMEOUT, _UNKNOWN_TIMEOUT, _POLL = 3600.0, 900.0, 15.0, 0.5
 _UNCHANGED = "nothing was changed"
 

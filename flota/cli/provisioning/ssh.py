@@ -25,7 +25,8 @@ from flota.client.ssh import ssh_command
 _SSH_FAILED = 255
 _TIMEOUT = 120.0
 _OPTIONS = (
-    # The shared connection expires if this command is killed. A machine may respond slowly during an installation.
+    # ControlPersist makes the shared connection expire if this command is killed. The timeouts allow for a machine that
+    # responds slowly during an installation.
     "ControlMaster=auto", "ControlPersist=600", "ConnectTimeout=20", "ServerAliveInterval=20",
     # Disable forwardings that the user may have configured for interactive sessions.
     "ClearAllForwardings=yes", "ForwardAgent=no",

@@ -24,8 +24,8 @@ def address(destination: str) -> str:
 def name_for(given: str, hostname: str, destinations: Sequence[str], is_begun: bool) -> str:
     """Return the context name for --init. An earlier run's context may be reused. Raises InvalidInput, Conflict.
 
-    `is_begun`: the first machine is already a manager. If it is not, a context with further machines may belong to
-    another swarm and is not reused.
+    `is_begun` means that the first machine is already a manager. Otherwise, a context that lists machines outside
+    `destinations` is not reused, because it may belong to another swarm.
     """
     name = given or re.sub(r"[^a-zA-Z0-9_.+-]", "-", hostname)[:63]
     contexts.check_name(name)

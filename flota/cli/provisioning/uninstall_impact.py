@@ -54,7 +54,7 @@ async def _pinned_services(
 async def _only_images(session: Session, node: Node, services: Sequence[Service], others: Sequence[Node]) -> list[str]:
     """Return the service images that only this node has.
 
-    The leader copies each image to a second node, but that copy may lag behind the removal of another node.
+    The leader keeps a copy of each image on a second node. If that node was just removed, a new copy may not exist yet.
     """
     used = {name for one in services for spec in (one.spec, one.previous_spec) for name in images_of(spec.task) if name}
     if not used or node.status.state != NodeState.NODE_STATE_READY:

@@ -26,7 +26,10 @@ def full_name(volume: LostVolume, recovery: Recovery) -> str:
 
 
 def unrestored_storage(volume: LostVolume) -> str:
-    """Describe the initial content of an unrestored volume with a device, which flota neither reads nor empties."""
+    """Describe what a volume with a `device` option will contain if it is not restored. Return "" for other volumes.
+
+    flota neither reads nor empties the device, so the volume starts with the files that are already there.
+    """
     device = volume.volume.options.get("device")
     is_unrestored = volume.source in (LostVolume.SOURCE_EMPTY, LostVolume.SOURCE_EXISTING)
     return f"starts with the files at {device}, if there are any" if device and is_unrestored else ""
@@ -63,7 +66,7 @@ def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Seq
         elif volume.source == LostVolume.SOURCE_COPY:
             copies = [one.node.id for one in catalog.survivors(volume.volume.name) if one.volume.is_copy]
             volume.holder_id = copies[-1] if copies else ""
-    # Repeat, because refusing one volume's source leaves the rest of its set incomplete.
+    # Repeat, because refusing one volume's source makes the volumes that were backed up with it inconsistent.
     while apart := [(one, why) for one in automatic if (why := _inconsistency(one, recovery, catalog))]:
         for volume, why in apart:
             name = full_name(volume, recovery)
@@ -107,7 +110,7 @@ def _choose(volume: LostVolume, found: list[Found], recovery: Recovery, catalog:
     name = full_name(volume, recovery)
     present = catalog.survivors(volume.volume.name)
     present = [one for one in present if not volume.per_node or one.node.id == replacement_of(volume, recovery)]
-    # The volume on the recorded node is the result of an interrupted restore.
+    # Ignore a volume on `volume.node_id`: an interrupted restore has left it there.
     present = [one for one in present if one.volume.is_copy or not (volume.replace or one.node.id == volume.node_id)]
     in_use = _in_use(volume, found)
     backup = in_use[-1].snapshot if in_use else None
@@ -138,7 +141,10 @@ def _newest_id(found: list[Found]) -> str:
 
 
 def _in_use(volume: LostVolume, found: list[Found]) -> list[Found]:
-    """Return the backups up to the newest current one. A restore or a volume removal makes backups obsolete."""
+    """Return `found` without its trailing obsolete backups.
+
+    A backup is obsolete if the volume was later removed, or restored from a different backup.
+    """
 
     def is_current(backup: BackupSnapshot) -> bool:
         if volume.restored_from and backup.id.startswith(volume.restored_from):
@@ -190,7 +196,10 @@ def _candidates(volume: LostVolume, recovery: Recovery, catalog: Catalog) -> lis
 
 
 def _offered(name: str, volume: LostVolume, recovery: Recovery, catalog: Catalog) -> list[Found]:
-    """Return the backups that `name` may choose from. NAME@NODE gets all: the node may have had another hostname."""
+    """Return the backups that the user may choose with `--volume name=ID`.
+
+    NAME@NODE may choose the backups of any node, because the node may have had a different hostname.
+    """
     if name == volume.volume.name:
         return _candidates(volume, recovery, catalog)
     return catalog.backups.get(volume.volume.name, [])
@@ -274,7 +283,7 @@ def _choose_newest(volume: LostVolume, name: str, found: list[Found], catalog: C
 
 
 def _is_complete(snapshot: BackupSnapshot, catalog: Catalog) -> bool:
-    """Whether all volumes of the snapshot's set were backed up. A node may have been lost in the middle."""
+    """Whether the backup set has a snapshot of each of its volumes. A node may have failed during the backup."""
     others = (catalog.backups.get(name, []) for name in snapshot.other_volumes)
     return all(any(one.snapshot.set_id == snapshot.set_id for one in found) for found in others)
 

@@ -1,4 +1,4 @@
-"""Plans which data a recovery brings back, by comparing the swarm's state with what happened after it. Pure."""
+"""Plans which data a recovery restores, by comparing the backed-up swarm state with later volume backups. Pure."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -35,7 +35,7 @@ def plan_recovery(
 
 
 def failed_tests(state: State, recovery: Recovery, catalog: Catalog) -> Iterator[str]:
-    """Warn of each chosen backup that has failed its restore test, or is untested and follows one that has."""
+    """Warn if a chosen backup failed its restore test. For an untested backup, the last test before it counts."""
     for volume in recovery.volumes:
         own = (one for one in state.statuses if one.volume == volume.volume.name)
         results = [each for one in own if one.only_node_id in ("", volume.lost_node_id) for each in one.test_results]
@@ -63,7 +63,7 @@ def _conflicts(
             continue
         known = {user for user, service in services.items() if _mounts(service, name)}
         if not backup.HasField("users"):
-            # Workers before 0.4.0 do not record the services, so any of them may have changed to this volume.
+            # Workers before 0.4.0 do not record a volume's services, so any service may have switched to this volume.
             for one in () if known else _superseded(volumes, list(services.values()), backup, later):
                 yield one, f"volume {name} was backed up after the swarm, and may have taken its place"
             continue
@@ -85,7 +85,10 @@ def _mounts(service: Service, name: str) -> bool:
 def _superseded(
     volumes: list[LostVolume], services: list[Service], backup: BackupSnapshot, later: Mapping[str, BackupSnapshot]
 ) -> list[LostVolume]:
-    """Return the services' volumes that have no backup as recent as `backup`, which belongs to another volume."""
+    """Return the volumes of `services` that the volume of `backup` may have replaced.
+
+    These have no source yet, and no backup as recent as `backup`.
+    """
     ids = {one.id for one in services}
     current = {name for name, one in later.items() if one.time.ToNanoseconds() >= backup.time.ToNanoseconds()}
     return [one for one in volumes if not (one.source or ids.isdisjoint(one.service_ids) or one.volume.name in current)]

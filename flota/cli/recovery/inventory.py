@@ -182,7 +182,8 @@ def _trace(lost: LostVolume, state: State) -> None:
         lost.restored_from = swap.restored.partition(f"{home.name}.restored-")[2]
         if began := re.search(r"(\d{8}-\d{6})-\w+$", swap.kept):
             lost.restored_at.FromDatetime(datetime.strptime(f"{began[1]}Z", "%Y%m%d-%H%M%S%z") + timedelta(seconds=1))
-        # Another target may have got a backup of the former data while the restore was downloading.
+        # While the restore was downloading, the old data may still have been backed up to a different target. Move
+        # `restored_at` past such backups, so that they count as obsolete.
         unsaved = (one.last.time for one in state.statuses if one.unsaved_restore and one.volume == home.name)
         ends = [time.ToNanoseconds() + 1 for time in unsaved]
         lost.restored_at.FromNanoseconds(max([lost.restored_at.ToNanoseconds(), *ends]))

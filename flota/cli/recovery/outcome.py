@@ -132,7 +132,8 @@ class Outcome:
                 self.failed[name] = rollout.message
 
     def _is_of_lost_swarm(self, task: Task) -> bool:
-        # A replacement node inherits the task of an at-most-once global job.
+        # Check the creation time first: the replacement of a lost node inherits its task of an at-most-once global job,
+        # so the node ID does not identify that task.
         if 0 < task.meta.created_at.seconds < self._recovery.began_at.seconds:
             return True
         return any(one.id == task.node_id for one in self._recovery.nodes) if task.node_id else task.status.lost

@@ -158,7 +158,7 @@ def obstacles(plan: Plan, mapping: Mapping[str, str], own: NodeDescription) -> I
     """Yield the reasons why services would not start with only this machine and the nodes in `mapping`."""
     recovery, nodes = plan.recovery, [Node(description=own, role=NodeRole.NODE_ROLE_MANAGER)]
     for id, hostname in mapping.items():
-        # Constraints that name the lost node are changed to name its replacement.
+        # Test with the lost node itself, because the recovery rewrites constraints on it to match its replacement.
         nodes.append(copy.deepcopy(plan.state.nodes[id]))
         nodes[-1].role = NodeRole.NODE_ROLE_MANAGER if hostname == own.hostname else NodeRole.NODE_ROLE_WORKER
     rules = {"the reverse proxy": plan.state.cluster.spec.front_door_constraints}

@@ -36,7 +36,7 @@ _DRILL = (
     "but it cannot keep your programs from doing so."
 )
 _START_OVER = "run `flota swarm leave --force` and remove its volumes to start over"
-# Seconds after its start for which a drill can be continued.
+# An unfinished drill can be continued for this many seconds after its start.
 _DRILL_LIFETIME = 24 * 3600.0
 
 

@@ -101,7 +101,7 @@ async def load_images(session: Session, access: BackupRepository, recovery: Reco
         references = [one.reference for one in recovery.images if one.snapshot_id == snapshot_id]
         tags = [one for one in references if not one.startswith("sha256:")]
         image_id = next((one.id for one in present if one.id in references), "")
-        # Once services run, a tag may have been moved on purpose.
+        # Do not tag an existing image again after the services have started: a user may have moved the tag since.
         if recovery.started and all(_has(present, one) for one in references):
             continue
         try:

@@ -96,7 +96,7 @@ async def read_targets(targets: Mapping[str, BackupRepository], known: Mapping[s
             found = await read_contents(access)
         except ResticError as error:
             return Contents([], failure=str(error))
-        # A share that is not mounted is an empty directory.
+        # An empty target counts as unreadable, because an unmounted share looks like an empty directory.
         return (
             found if any(found.snapshots()) else Contents([], failure=min(found.errors.values(), default="it is empty"))
         )

@@ -162,7 +162,8 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
 def _change_variables(spec: ServiceSpec, flags: Flags, warn: Warn) -> None:
     """Apply --env-add and --env-rm.
 
-    A bare name has no value in the user's shell. It unsets the image's variable, but never the service's own.
+    A NAME without "=" is a variable that is not set in the user's shell. It unsets the image's variable of that name,
+    but keeps a value that the service sets.
     """
     field, removed = spec.task.container.env, flags.get("env_rm") or ()
     variables = list(flags.get("env_add") or ())
@@ -292,7 +293,7 @@ def _change_networks(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, 
     staying = {attachment.target for attachment in spec.task.networks} - set(removed)
     for attachment in _read(flags, "network_add", values.network):
         name, attachment.target = attachment.target, network_ids.get(attachment.target, attachment.target)
-        # Adding an attached network updates its aliases and options, but a bare name would only drop them.
+        # Adding a network again replaces its aliases and options. Ignore a bare name, which would only erase them.
         if attachment.target in staying and len(attachment.ListFields()) == 1:
             warn(f"the service is already attached to network {name}")
         else:

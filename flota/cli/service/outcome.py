@@ -29,7 +29,7 @@ class FollowOptions(NamedTuple):
     form: str | None = None
     # Seconds without progress after which the wait fails. None means no limit.
     stall_timeout: float | None = None
-    # `change` only checks and shows the update.
+    # If set, the `change` function only validates and shows the update.
     dry_run: bool = False
 
     def tell(self, service: Service, shown: str, warnings: Sequence[str] = ()) -> None:
@@ -61,7 +61,10 @@ class FollowOptions(NamedTuple):
         history: Sequence[Task] = (),
         rollback_wanted: bool = False,
     ) -> None:
-        """Wait until services are stable, unless detached. `history`: earlier tasks. Raises NotConverged."""
+        """Wait until the services are stable, unless --detach is set. Raises NotConverged.
+
+        `history` has the tasks from before the change. Their failures are ignored.
+        """
         from flota.cli.progress import wait_for
         from flota.specs.rollout import updates
 
@@ -105,7 +108,8 @@ async def change(
     history = await options.history(session, service.id)
     answer = await send_update(session, service, request)
     options.tell(answer.service, shown, [*warnings, *answer.warnings])
-    # A rollback to a version that has not yet passed its gate counts as an update, and can itself be rolled back.
+    # A rollback to a version that must still pass its pre-update stages (`gate`), such as a canary, counts as an
+    # update. It can itself be rolled back.
     await options.wait(session, [answer.service], history, rollback_wanted and not answer.service.gate.stage)
 
 
@@ -114,8 +118,8 @@ async def change_each(
 ) -> None:
     """Change services one after the other, print a line for each, then wait for all.
 
-    A change is a service, its new spec or None, and the line. Raises CommandFailed for the first refused change,
-    after waiting for the others.
+    Each change is (service, new spec or None, line to print). The first refused change stops the loop. CommandFailed is
+    then raised after waiting for the services that were already changed.
     """
     import grpc
 

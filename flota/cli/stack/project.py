@@ -133,7 +133,7 @@ def load_stack(
             from flota.cli.stack.shipping import LocalFolder
             from flota.stacks.translation.relative_mounts import translate_with_files
 
-            # No source is stored: in the dashboard's editor, its relative paths would be those of a node.
+            # Do not store the Compose source: the dashboard's editor would resolve its relative paths on a node.
             folder = project_folder(paths[0])
             return translate_with_files(
                 project, check_stack_name(own), folder, LocalFolder(folder), building=building, preview=preview

@@ -30,7 +30,7 @@ _TIMEOUT = 30.0
 
 
 class LocalFolder:
-    """The `Origin` of a project on this machine. Unlike a commit, it may contain the data of earlier containers."""
+    """A project folder on this machine. Unlike a git commit, it may contain data that containers have written."""
 
     def __init__(self, folder: str) -> None:
         self._folder = Path(folder)
@@ -78,7 +78,7 @@ async def ship_files(session: Session, stack: Stack, *, preview: bool) -> None:
     running = {image.partition("@")[0]: image for one in services for image in images_of(one.spec.task)}
     images = {}
     for one in stack.shipments:
-        # A new image of the same files could have another id, and would replace the tasks.
+        # Reuse the running image. A rebuild from the same files could get a different id and so replace the tasks.
         if one.image in running and (preview or await _is_held(session, running[one.image])):
             images[one.image] = running[one.image]
         elif not preview:

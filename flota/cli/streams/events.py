@@ -151,7 +151,8 @@ async def _follow(session: Session, request: EventsRequest, printer: EventPrinte
             # A stream that stayed open this long counts as connected, even without events.
             if time.monotonic() - opened > reconnect.RECONNECT_SECONDS:
                 on_message()
-            # Resume from the start time, not from now: an unreachable manager is noticed only after some seconds.
+            # Before the first event, resume from the command's start time. An unreachable manager is noticed only after
+            # some seconds, so resuming from now could miss events.
             if not request.HasField("since"):
                 request.since.FromNanoseconds(began)
 

@@ -108,7 +108,7 @@ def extract(stream: IO[bytes], target: Path, *, keep_owners: bool) -> list[str]:
 
 
 def _inside(target: Path, name: str) -> Path:
-    """The path for a member, whose first component stands for `target`."""
+    """Return the local path of the archive member `name`, with its first component replaced by `target`."""
     parts = name.split("/")[1:]
     path = target.joinpath(*parts)
     if os.pardir in parts or os.path.realpath(path.parent) != str(path.parent):

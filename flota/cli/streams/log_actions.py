@@ -64,7 +64,7 @@ async def show_logs(
 
 
 async def _require(session: Session, feature: Feature) -> None:
-    """Raise Refused unless all managers have the feature. An earlier leader would ignore a search."""
+    """Raise Refused unless all managers have the feature. A leader of an earlier release would ignore --grep."""
     from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest
 

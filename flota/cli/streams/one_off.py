@@ -173,7 +173,7 @@ class _Client:
             await conversation.hold()
         except ConnectionLost as lost:
             if lost.__cause__ is None:
-                # The node itself has ended the stream, so only the task's state can tell more.
+                # The node closed the stream, so do not reconnect. The caller reads the result from the task's state.
                 return True
             self.was_interrupted = True
             self._session.warn("the connection to the task broke: reconnecting")

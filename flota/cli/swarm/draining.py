@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
 # Seconds between checks of volume moves and of the time limits below.
 _POLL = 0.5
-# Seconds that a task must be blocked before the reason is printed, and the maximum number of reasons printed at once.
+# Print why a task is still on the node once that reason has lasted _EXPLAIN_AFTER seconds.
+# At most _MAX_EXPLAINED reasons are printed at a time.
 _EXPLAIN_AFTER, _MAX_EXPLAINED = 1.0, 5
 # Seconds for which the replacement tasks are watched after the node is empty.
 _MAX_VERIFY = 15.0

@@ -125,8 +125,9 @@ class Plan:
     """One rolling upgrade."""
 
     def __init__(self, target: str, ids: Iterable[str], limit: float) -> None:
-        """`ids` are the nodes to upgrade. `limit` is the seconds that a node gets to start upgrading, and again to
-        recover.
+        """`ids` are the nodes to upgrade.
+
+        Each node has `limit` seconds to start its upgrade, and then another `limit` seconds to recover.
         """
         self.target = target
         self.done: list[str] = []

@@ -33,7 +33,7 @@ SNAPSHOT_FILTERS = ("id", "node", "kind")
 STATUS_FILTERS = ("volume", "target", "node", "state")
 _SHORT_ID = 8
 _SNAPSHOT = ("ID", "Created", "Size", "Node", "Kind", "Origin")
-# Seconds for which a restore in place waits for the backups that follow it, and between its checks.
+# After a restore in place, the volumes are backed up again. The command waits up to _BACKUP_TIMEOUT seconds for that.
 _BACKUP_TIMEOUT, _POLL_INTERVAL = 60.0, 0.5
 _STATUS = ("Volume", "Target", "Node", "Schedule", "Last", "Next", "State", "Verified")
 

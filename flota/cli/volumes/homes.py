@@ -1,4 +1,4 @@
-"""Formats the home node and the copies of volumes for `volume ls` and `volume inspect`."""
+"""Formats a volume's home (the node that holds its data) and its copies, for `volume ls` and `volume inspect`."""
 
 from __future__ import annotations
 
