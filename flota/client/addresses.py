@@ -14,7 +14,7 @@ MANAGER_PORT = 2377
 GREETING = b"flota-dial-stdio-1 "
 # Appended to the swarm ID by a manager that has no leader.
 WITHOUT_LEADER = b" no-leader"
-# The heartbeat that `flota dial-stdio` writes to standard error after this many idle seconds.
+# `flota dial-stdio` writes the heartbeat BEAT to standard error after BEAT_SECONDS without output.
 BEAT, BEAT_SECONDS = b"\0", 1.0
 # A user or host must not begin with "-", which ssh would read as an option.
 _MACHINE = r"(?:(\w[\w.@+\\-]*)@)?(\w[\w.-]*|\[[0-9a-fA-F:.]+(?:%[\w.-]+)?\])(?::([0-9]{1,5}))?"

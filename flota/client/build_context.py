@@ -54,9 +54,9 @@ def tar_of(
 ) -> Iterator[bytes]:
     """Yield a tar of `paths` in chunks.
 
-    `dockerfile` is the Dockerfile's path in the directory, if the tar must include it. Otherwise `elsewhere` is the
-    Dockerfile's path, if it is a file. Files that `unchanged` reports are skipped. `file_time` replaces the files'
-    modification times. Raises ClientError.
+    If the tar must include the Dockerfile, `dockerfile` is its path in `directory`. Otherwise `elsewhere` is the
+    Dockerfile's path, if there is one; it is used only to find the ignore file. `unchanged` skips the files that the
+    node already has. `file_time` replaces the files' modification times. Raises ClientError.
     """
     with _as_client_errors(directory):
         # Each chunk costs a message and a thread switch, so small files are sent together.

@@ -17,7 +17,7 @@ SHORT_ID = 12
 # No suggestion is made for longer names: they are not typos, and comparing them is slow.
 _MAX_NAME = 128
 _MINUTE, _HOUR = 60, 3600
-# Limit in hours, unit, hours per unit.
+# Each entry: use this unit below this many hours, the unit's name, hours per unit.
 _LONG = ((48, "hours", 1), (24 * 14, "days", 24), (24 * 60, "weeks", 168), (24 * 730, "months", 720))
 
 

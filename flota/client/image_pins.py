@@ -104,9 +104,10 @@ async def pin_all(
 
     `there` has the existing services. `resolve_image` is always, changed or never.
 
-    If the file still names the same image, a service keeps its digest when the name cannot be resolved now. It also
-    keeps it when the name resolves to a node-local image that is older, belongs to another stack, or is one of several
-    builds with an `ambiguous` name. A service that newly uses the name then gets the kept image too.
+    If the Compose file still names the same image, a service keeps its digest in two cases: the name cannot be resolved
+    now, or it resolves to an unsuitable node-local image. An image is unsuitable if it is older, belongs to another
+    stack, or is one of several builds with an `ambiguous` name. Services that start using the name also get the kept
+    digest.
     """
     from flota.stacks.translation.names import IMAGE
 
@@ -238,9 +239,10 @@ def _reason(error: object) -> str:
 
 
 def keep_mounts_pinned(specs: Sequence[ServiceSpec], there: Mapping[str, Service]) -> None:
-    """Repin the image mounts and pre-start steps that a build pinned to a service's image, to that service's new image.
+    """Keep image mounts and pre-start steps pinned if they use the image of a service in the stack.
 
-    The service with the mount or step gains no platforms, because only a build can produce the image for them.
+    A mount or step that was pinned before gets that service's new digest, or keeps its old one if the service has none.
+    The service with the mount or step gains no platforms, because only a build can produce the image for a new one.
     """
     from flota.specs.image_ownership import image_key
     from flota.specs.services.task_images import images_on

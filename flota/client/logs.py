@@ -103,8 +103,8 @@ async def follow(
                     writer.flush()
                 return
             except grpc.aio.AioRpcError as error:
-                # A leader before 0.3.0 sends no confirmation, so a long-lived stream counts as established. An error on
-                # the first attempt is raised at once.
+                # Reconnect only if a stream was established. A leader before 0.3.0 sends no confirmation, so a stream
+                # that stayed open for RECONNECT_SECONDS also counts as established.
                 if answered or time.monotonic() > began + RECONNECT_SECONDS:
                     deadline = time.monotonic() + RECONNECT_SECONDS
                 gone = is_stream_lost(error) and options.follow

@@ -28,7 +28,10 @@ _WARNING = 14 * 86400
 
 
 async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, warn: Callable[[str], None]) -> bool:
-    """Refresh the files, concurrently with a session's calls. Return True if the certificate's root is outdated."""
+    """Refresh the user's certificate files. Return True if the certificate was issued by a replaced root CA.
+
+    This runs concurrently with the session's other calls.
+    """
     import grpc
 
     from flota.v1.users_pb2 import GetCallerRequest
@@ -82,7 +85,10 @@ def _warn_of_expiry(target: Target, answer: GetCallerResponse, warn: Callable[[s
 
 
 def expiry_of(certificate: bytes) -> str:
-    """Return a message if the certificate is expired or invalid, else "". Managers just close such a connection."""
+    """Return a message if the certificate is expired or invalid, else "".
+
+    The client checks this itself, because managers close the connection without giving a reason.
+    """
     from cryptography import x509
 
     try:

@@ -48,7 +48,7 @@ async def change(session: Session, wanted: str, apply: Callable[[ServiceSpec], b
 
 
 async def send_update(session: Session, read: Service, request: UpdateServiceRequest) -> UpdateServiceResponse:
-    """Send an update of the service `read`. It is refused if its preconditions have changed since that read."""
+    """Send an update of the service `read`. It fails if the fields in `_preconditions` have changed since the read."""
     return await _send(session, read, request, session.control.UpdateService)
 
 
@@ -61,7 +61,7 @@ async def set_spec(session: Session, read: Service, spec: ServiceSpec) -> Servic
     request = UpdateServiceRequest(spec=spec)
     if spec != read.spec or not updates.is_paused(read):
         return (await send_update(session, read, request)).service
-    # The caller may lack the right to the change, or `read` may be stale.
+    # Nothing is written, but still check the update: the caller may lack permission, or `read` may be stale.
     await unless_unimplemented(check_update(session, read, request), None)
     return read
 
@@ -100,7 +100,8 @@ def _preconditions(service: Service, request: UpdateServiceRequest) -> tuple[obj
     from flota.specs.rollout import updates
     from flota.specs.services.replicas import replicas_of
 
-    # An update can resume a paused rollout, and fix the replica count that the autoscaler has chosen.
+    # The pause and replica count matter too: an update can resume a paused rollout, or make the autoscaler's current
+    # replica count permanent.
     common = service.spec, service.previous_spec, updates.is_paused(service), replicas_of(service)
     if not request.rollback:
         return common

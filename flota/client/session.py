@@ -141,7 +141,7 @@ class Session:
 
     @property
     def one_node(self) -> bool:
-        """Whether the session has a single node: false for a user's certificate and for several managers over SSH."""
+        """Whether the session targets one specific node. False over TLS, and over SSH with several managers."""
         return not self.elsewhere or (not self.remote and "," not in self.host)
 
     def require_one_node(self, advice: str = "") -> None:
@@ -215,7 +215,10 @@ class Session:
         self._searched_at = time.monotonic()
 
     def renew(self) -> asyncio.Task[bool]:
-        """Start renewing a `remote` user's certificate if it is due. The result is True if its root is outdated."""
+        """Start renewing a `remote` user's certificate if it is due.
+
+        The task returns True if the certificate was issued by a replaced root CA.
+        """
         import asyncio
 
         from flota.client.renewal import keep_current
@@ -444,7 +447,7 @@ async def _kept_current(session: Session) -> AsyncIterator[None]:
     try:
         yield
     except Exception:
-        # Finish the renewal for commands that always exit by an exception, such as `stack diff`.
+        # Let the renewal finish after an exception too: `stack diff`, for example, raises one to set its exit status.
         await asyncio.wait([renewal])
         raise
     else:

@@ -1,8 +1,8 @@
-"""Deploys a stack from the client, through the calls for single objects: below feature level 4, and for stacks that
-are too large for the leader to store.
+"""Deploys a stack from the client, with one API call per object.
 
-The managers check all changes first (CheckChanges). The lock and the revisions are configs. A deploy stops when its
-client does.
+This is used below feature level 4, and for stacks that are too large for the leader to store. The managers check all
+changes first (CheckChanges). The deploy lock and the stack's revisions are stored as configs. The deploy stops if the
+client exits.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ def _request(change: StackChange, version: int = 0) -> Any:
 class _Executor:
     def __init__(self, session: Session, name: str, reporter: Reporter, stall_timeout: float | None) -> None:
         self._session, self._name, self._reporter, self._stall_timeout = session, name, reporter, stall_timeout
-        # The deployed services by name, the ids of created services, and the ids of created or changed services.
+        # `_deployed` is keyed by service name. `_created` and `_changed` hold ids; a created service is in both.
         self._deployed: dict[str, Service] = {}
         self._created: set[str] = set()
         self._changed: set[str] = set()

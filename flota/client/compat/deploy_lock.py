@@ -1,8 +1,8 @@
-"""Below feature level 4: allows one deploy of a stack at a time, across machines, by a lock with a lease.
+"""A cluster-wide lock with a lease, which allows one deploy of a stack at a time. Used for client-side deploys.
 
-The lock is a small config in the cluster. Its holder updates a label every few seconds; a waiting deploy that sees no
-update for long enough takes over the lock, as the holder was killed or disconnected. Each process compares only times
-of its own clock. A holder that loses the lock stops before its next change.
+The lock is a small config in the cluster. Its holder updates a label every few seconds. A waiting deploy that sees no
+update for LEASE_SECONDS assumes that the holder was killed or disconnected, and takes over the lock. Each process uses
+only its own clock. A holder that loses the lock stops before its next change.
 """
 
 from __future__ import annotations
