@@ -25,8 +25,9 @@ from flota.client.errors import Unavailable
 _SCRIPT = 'if [ "$(id -u)" = 0 ]; then exec flota dial-stdio "$@"; else exec sudo -n flota dial-stdio "$@"; fi'
 # A manager that loses power is noticed within about ten seconds.
 _OPTIONS = ("ConnectTimeout=10", "ServerAliveInterval=3", "ServerAliveCountMax=3")
-# Override the user's configuration so that ssh runs flota's command in the foreground, with its input. OpenSSH before
-# 8.7 lacks the last three options. IgnoreUnknown is *, because listing them would replace the user's own list.
+# Override the user's configuration so that ssh runs flota's command in the foreground and forwards standard input.
+# OpenSSH before 8.7 lacks the last three options. IgnoreUnknown is *, because naming the three would replace the user's
+# own IgnoreUnknown list.
 _AS_A_PIPE = (
     "IgnoreUnknown=*",
     "RemoteCommand=none",
@@ -36,10 +37,11 @@ _AS_A_PIPE = (
 )
 # Seconds after which the next manager is tried in parallel.
 _HEAD_START = 0.7
-# Seconds to keep waiting for a manager with a leader after one without a leader has responded.
+# If the manager that responded has no leader, wait this many seconds for a manager that has one.
 _HANDICAP = 3.0
-# A ControlMaster connection opened by the user ignores _OPTIONS, so flota enforces its own limits: the number of missed
-# heartbeats, and the seconds until the greeting, without and with a password prompt.
+# A ControlMaster connection opened by the user ignores _OPTIONS, so flota enforces its own timeouts. A connection is
+# closed after _MISSED_BEATS missed heartbeats. The greeting from `dial-stdio` must arrive within _LOGIN seconds, or
+# within _ASKING_LOGIN seconds if ssh may prompt for a password.
 _MISSED_BEATS = 8
 _LOGIN, _ASKING_LOGIN = 25.0, 120.0
 # The errors that ssh prints in batch mode where it would otherwise prompt the user.
@@ -92,8 +94,9 @@ class _Link:
             self._missed = 0
 
     async def until_unreachable(self) -> None:
-        """Return once too many heartbeats are missed. Counts checks, not time: this process may be suspended or
-        blocked.
+        """Return once too many heartbeats are missed.
+
+        Counts checks instead of elapsed time, so that a pause of this process does not look like a lost connection.
         """
         while self._missed is None or self._missed < _MISSED_BEATS:
             await asyncio.sleep(BEAT_SECONDS)
@@ -144,8 +147,8 @@ class Tunnel:
     def __init__(self, machines: Sequence[str], may_ask: bool = True, swarm: str = "") -> None:
         """`may_ask` lets ssh prompt on the terminal for a password or about a host key.
 
-        Machines outside the swarm with the ID `swarm` are refused. If it is empty, the first machine to respond sets
-        it.
+        `swarm` is the expected swarm ID; machines in other swarms are refused. If `swarm` is empty, the ID is taken
+        from the first machine to respond.
         """
         self.swarm = swarm
         self._machines = list(machines)

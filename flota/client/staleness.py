@@ -1,4 +1,4 @@
-"""Stale reads (flota.rpc.staleness): requests them, and reports an answer that is stale."""
+"""Client interceptors that request a read consistency and report stale responses (see flota.rpc.staleness)."""
 
 from __future__ import annotations
 

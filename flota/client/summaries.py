@@ -26,7 +26,10 @@ def state_word_of(task: Task) -> str:
 
 
 def waiting_note(task: Task) -> str:
-    """Return why a task is not running yet. The worker's "prepared" would hide that the previous task crashed."""
+    """Return why a task is not running yet.
+
+    During a restart delay, the worker's status message ("prepared") is not used, because it would hide the crash.
+    """
     if awaits_restart(task):
         return task.decisions[0].text if task.decisions else "the task before it has ended"
     return task.status.message
@@ -82,7 +85,7 @@ def _span(first: int, last: int) -> str:
 
 
 def ports_text(ports: Iterable[PortConfig]) -> str:
-    """*:8080->80/tcp, *:3000-3005->3000-3005/tcp: the ports published through the ingress mesh."""
+    """Format the ports published through the ingress mesh, such as *:8080->80/tcp, *:3000-3005->3000-3005/tcp."""
     ranges: list[_Range] = []
     for port in sorted(ports, key=lambda port: (protocol_word(port), port.published_port)):
         if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and not (ranges and ranges[-1].takes(port)):

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class Target(NamedTuple):
-    """A session's destination. `context` is the address's source, if any. `credentials` is FLOTA_CREDENTIALS."""
+    """A session's destination.
+
+    `context` is the CLI context that supplied the address, if any. `credentials` is the value of FLOTA_CREDENTIALS.
+    """
 
     address: str
     context: Context | None = None

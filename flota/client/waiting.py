@@ -34,7 +34,7 @@ async def failure_report(session: Session, reason: str, task_id: str, advice: Se
 
 
 async def are_confirmed(session: Session, waits: Collection[Stability]) -> bool:
-    """Whether the nodes confirm that the tasks of the finished `waits` still run. If not, the waits must continue."""
+    """Ask the nodes whether the tasks that satisfied `waits` are still running. If not, the caller keeps waiting."""
     request = ConfirmTasksRequest(task_ids=[id for wait in waits for id in wait.to_confirm()])
     if not request.task_ids:
         return True
@@ -64,7 +64,7 @@ class Waiter:
         """`goals` maps service ids to goals; the default goal is STABLE.
 
         The wait fails after `stall_timeout` seconds without progress, plus the update's configured pauses. None means
-        no limit. `standstill` is the released name of the same parameter.
+        no limit. `standstill` is the former name of `stall_timeout`, kept for compatibility.
         """
         if stall_timeout is None:
             stall_timeout = standstill
@@ -123,7 +123,7 @@ class Waiter:
         return self._stability.check(time.monotonic(), self._display)
 
     def _next_check(self) -> float | None:
-        """Seconds until a time limit must be checked."""
+        """Seconds until the next timeout check or redraw, or None if neither is pending."""
         dues = [self._stability.next_check(time.monotonic())]
         if self._display.due:
             dues.append(REDRAW_SECONDS)

@@ -54,8 +54,8 @@ async def watch_until(
 ) -> None:
     """Call `is_done` with a complete view, initially and after each change, until it returns True.
 
-    `next_check` returns the seconds after which to call it even without a change. Errors of `is_done` propagate, and so
-    does the stream's error if no manager takes over (see reconnect.py).
+    `next_check` returns the seconds after which to call `is_done` even without a change. Errors from `is_done`
+    propagate. A stream error propagates only if no manager takes over (see reconnect.py).
     """
 
     async def follow(on_message: Callable[[], None]) -> bool:

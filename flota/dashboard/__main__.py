@@ -20,7 +20,7 @@ from flota.client.session import Session
 from flota.dashboard.listening import serve_users
 from flota.rpc.auth.identity import Identity
 
-# Seconds between checks for a replaced identity.
+# Seconds between checks of whether the manager's TLS identity was replaced.
 _POLL_INTERVAL = 30.0
 
 

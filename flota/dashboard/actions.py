@@ -45,8 +45,9 @@ async def done(request: web.Request, text: str, back: str = "", *, tone: str = "
 
 
 def own_path(where: str) -> str:
-    """Return `where` if it is a path on this server, otherwise "/". Backslashes are rejected: browsers read them as
-    "/".
+    """Return `where` if it is a path on this server, otherwise "/".
+
+    Backslashes are rejected, because browsers read them as "/".
     """
     return where if re.fullmatch(r"/(?!/)[\x21-\x5b\x5d-\x7e]*", where) else "/"
 

@@ -62,12 +62,12 @@ class PersonSession(Session):
 
     @functools.cached_property
     def agent(self) -> AgentAsyncStub:
-        """Used only to resolve an image's tag."""
+        """The local daemon's agent API, which bypasses the user's rights. Used only to resolve image tags."""
         return self._own.agent
 
     @functools.cached_property
     def local(self) -> LocalAsyncStub:
-        """Used only for data about this machine."""
+        """The local daemon's API, which bypasses the user's rights. Used only to read data about this machine."""
         return self._own.local
 
     async def close(self) -> None:
@@ -153,8 +153,7 @@ class UserSessions:
         if visitor is None:
             visitor = BrowserSession(name=name, token=token, session=self._connect(name, serial))
             if token:
-                # Derive the CSRF token from the session token, so that any manager accepts a form that another
-                # rendered.
+                # Derive the CSRF token from the session token, so that a form is valid on every manager's dashboard.
                 visitor.csrf = hmac.new(token.encode(), b"csrf", "sha256").hexdigest()
         self._known[key] = visitor
         if len(self._known) > _MAX_ENTRIES:

@@ -1,4 +1,7 @@
-"""The dashboard's side of `flota context add --sso` (flota/client/sign_on.py): the consent, and the certificate."""
+"""The dashboard's side of `flota context add --sso`: asks the user for consent, then issues a certificate.
+
+The client's side is flota/client/sign_on.py.
+"""
 
 from __future__ import annotations
 

@@ -45,7 +45,8 @@ if TYPE_CHECKING:
 KINDS = ("node", "service", "task", "network", "secret", "config", "cluster")
 # Seconds between polls for data that the Watch stream lacks: the leader, manager reachability and node usage.
 _POLL_INTERVAL = 1.0
-# The poll interval grows by `_POLL_INTERVAL` for each multiple of these numbers of nodes or problems.
+# Large clusters are polled less often. A poll's interval grows by _POLL_INTERVAL per _MANY_NODES nodes or volumes, or
+# per _MANY_PROBLEMS problems.
 _MANY_NODES, _MANY_PROBLEMS = 100, 500
 _RETRY_SECONDS = 0.3
 _CALL_SECONDS = 10.0
@@ -93,7 +94,7 @@ class Tables:
         getattr(self, f"{kind}s").pop(thing.id, None)
 
     def task_named(self, name: str) -> Task | None:
-        """The task that commands would choose for this name; None if the name is unknown or ambiguous."""
+        """Resolve a task name as the CLI does. Return None if the name is unknown or ambiguous."""
         services = {one.spec.annotations.name: one for one in self.services.values()} | self.services
         resolver = TaskResolver(
             self.tasks.values(),
@@ -247,7 +248,7 @@ class Watched:
             self.touch()
 
     async def _lost(self, error: grpc.aio.AioRpcError) -> None:
-        """Handle a broken stream: record why, and read the state of the connected manager."""
+        """Record why the Watch stream broke. If the cache is still empty, fill it with stale reads."""
         self.trouble = str(failure_of(error, self.session.host)).removeprefix("Error response from daemon: ")
         self.touch()
         if not self.known:

@@ -81,7 +81,7 @@ class Draft:
     def digest(self) -> str:
         """A digest of the plan and of the stored file it replaces.
 
-        The plan alone misses another user's comment edits.
+        The plan alone would not detect that another user has changed only the file's comments.
         """
         assert self.plan is not None
         return hashlib.sha256(f"{self.plan.digest} {self.current}".encode()).hexdigest()

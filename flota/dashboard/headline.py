@@ -22,7 +22,7 @@ class Alert(NamedTuple):
     name: str
     text: str
     fix: str
-    # Why the problem raises no alarm of its own; empty otherwise.
+    # Set if the problem is acknowledged or caused by another problem, and therefore raises no alarm.
     note: str
     # advice, warning or critical
     severity: str
@@ -54,7 +54,7 @@ def _headline(services: list[ServiceView], problems: Sequence[Problem]) -> tuple
     """Return the headline's status colour and text."""
     busy = [each for each in services if each.tone == "busy"]
     starting = {each.name for each in busy}
-    # A starting service is expected to lack tasks, so its pending problem is not urgent.
+    # A starting service is expected to lack tasks, so its problem is not urgent during the grace period (`pending`).
     unexpected = (one for one in problems if one.pending and not (one.kind == "service" and one.name in starting))
     urgent = [*filter(is_alarm, problems), *(one for one in unexpected if not one.HasField("acknowledgement"))]
     if kinds := Counter(kind for kind, _ in dict.fromkeys((_kind(one), one.name or one.id) for one in urgent)):

@@ -1,7 +1,7 @@
 """Updates a service to the newest image of its tag, on a click or when CI calls the service's webhook.
 
-The cluster stores a digest of each webhook's token, in a config that lists omit. The token allows this update and
-nothing else, with the rights of the user who created the webhook (manager/access/webhooks.py).
+The cluster stores a digest of each webhook's token in a hidden config. The token allows only this update, with the
+rights of the user who created the webhook (manager/access/webhooks.py).
 """
 
 from __future__ import annotations

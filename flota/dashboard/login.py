@@ -28,10 +28,11 @@ routes = web.RouteTableDef()
 
 _SEED_SECONDS = 900
 _MAX_NEXT = 300
-# SameSite=Lax, so that the cookie is sent with a link from a chat or the provider's redirect. Changes still require the
-# CSRF token.
+# SameSite=Lax, so that the browser sends the cookie after following an external link or the OpenID provider's redirect.
+# Modifying requests still require the CSRF token.
 COOKIE_FLAGS: dict[str, Any] = {"secure": True, "httponly": True, "samesite": "Lax", "path": "/"}
-# A dedicated thread pool for calls to the provider, because anyone can start a sign-in.
+# Calls to the OpenID provider get their own thread pool, so that unauthenticated sign-in attempts cannot exhaust the
+# default pool.
 _THREADS = web.AppKey("sign-ins", ThreadPoolExecutor)
 _MAX_THREADS = 4
 _USED = "This link was used already, or has expired."
@@ -76,7 +77,7 @@ async def _used(request: web.Request) -> web.Response:
 
 
 def sessions_at_route(request: web.Request) -> UserSessions:
-    """Raises HTTPNotFound unless the request came through the reverse proxy."""
+    """Return the users' sessions. Raises HTTPNotFound unless the request came through the reverse proxy."""
     people = request.app[PEOPLE]
     if people is None or not people.is_relayed(request):
         raise web.HTTPNotFound(text="This page exists only at the dashboard's route.")
@@ -136,7 +137,7 @@ async def finish_sign_on(request: web.Request) -> web.StreamResponse:
 
 
 def _seed_cookie(state: str) -> str:
-    """Return the cookie name for one sign-in. Each has its own, because several tabs may be signing in at once."""
+    """Return a cookie name that is unique to one sign-in, because several tabs may be signing in at once."""
     return f"{SESSION_COOKIE}-sign-on-{state[:8]}"
 
 

@@ -1,4 +1,4 @@
-"""Login links for the user at the terminal: the first opens in a browser, if there is one; Enter creates another."""
+"""Prints login links on the terminal. The first link opens in a browser, if any; pressing Enter prints a new link."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from flota.dashboard.access import Visitors
 
 
 def links(no_browser: bool) -> Callable[[str, Visitors], Awaitable[None]]:
-    """Print login links for an address, until cancelled."""
+    """Return the `ready` callback for `serve`. The callback prints login links until it is cancelled."""
 
     async def tell(address: str, visitors: Visitors) -> None:
         asked = asyncio.Event()

@@ -74,7 +74,7 @@ def tabs(cluster: Watched) -> list[tuple[str, int]]:
 def used_by(services: Iterable[Service], kind: str) -> defaultdict[str, list[str]]:
     """Map each object of `kind` to the names of the services that use it.
 
-    Objects are keyed by id, except for volumes and the files that routes use, which are keyed by name.
+    Objects are keyed by id. Volumes, and the secrets and configs that routes refer to, are keyed by name.
     """
     users: defaultdict[str, list[str]] = defaultdict(list)
     for service in services:
@@ -114,7 +114,10 @@ def things(kind: str, cluster: Watched) -> list[Resource]:
 
 
 def _with_old_versions(rows: list[Resource], kind: str, services: Iterable[Service]) -> list[Resource]:
-    """Mark files of a previous spec as in use: replicas run that spec until a canary or release command has passed."""
+    """Mark secrets or configs as in use if a service's previous spec still needs them.
+
+    Replicas keep running the previous spec until the update's canary or release command has passed.
+    """
     users = used_by((Service(spec=one.previous_spec) for one in services if one.gate.stage), kind)
     notes = {key: f"used by the old version of {', '.join(sorted(names))}" for key, names in users.items()}
     return [
@@ -139,10 +142,11 @@ def _thing(thing: Any, note: str, users: Mapping[str, list[str]]) -> Resource:
 def _files(files: list[Any], users: Mapping[str, list[str]], named: Mapping[str, str]) -> list[Resource]:
     """Return the rows for secrets or configs.
 
-    `named` describes references by name, which a rotation would not update.
+    `named` describes where each object is referenced by name. A rotation would not update such a reference.
     """
     rows = {one.id: _thing(one, "", users) for one in files}
-    # Find the current version of each name, the one to rotate: the newest in use, or else the newest.
+    # Only the current version of an object can be rotated. That is the newest version in use, or the newest version if
+    # none is in use.
     ranked = sorted(files, key=lambda one: (bool(rows[one.id].users), versions.number_of(one)))
     current = {(rows[one.id].stack, versions.name_of(one)): rows[one.id] for one in ranked}
     found = []
@@ -164,7 +168,7 @@ def _files(files: list[Any], users: Mapping[str, list[str]], named: Mapping[str,
 
 
 def _named_in_settings(cluster: Watched) -> dict[str, str]:
-    """Map each secret name that a followed stack or a Traefik label refers to, to a description of the reference."""
+    """Return the secret names used by followed stacks and Traefik labels, each with a description of its use."""
     named = {}
     for stack, followed in cluster.storage.followed.items():
         spec = followed.spec

@@ -111,7 +111,7 @@ async def rotate(request: web.Request) -> web.StreamResponse:
 
 
 def _trial(spec: SecretSpec | ConfigSpec, former: str, users: list[Service]) -> CheckChangesRequest:
-    """Build a dry run of the whole rotation, so that no service changes if the update of any would be rejected."""
+    """Build a dry run of the whole rotation, so that a rejected update is found before any service is changed."""
     trial, kind = CheckChangesRequest(), "secrets" if isinstance(spec, SecretSpec) else "configs"
     if isinstance(spec, SecretSpec):
         trial.changes.add(create_secret=CreateSecretRequest(spec=spec))

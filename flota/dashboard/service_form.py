@@ -139,7 +139,7 @@ async def begin(request: web.Request) -> web.StreamResponse:
 
 @routes.post(_PATH)
 async def change(request: web.Request) -> web.StreamResponse:
-    """Show the differences that the form makes. Apply them only if the user has already seen exactly these."""
+    """Preview the form's changes to the spec. Apply them only if the user has already seen an identical preview."""
     session = session_of(request)
     service = await lookup.service(session, _require_change(request))
     stored, name = service.spec, service.spec.annotations.name

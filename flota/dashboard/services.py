@@ -1,4 +1,4 @@
-"""Services: the list, placement explained, revisions, and actions. service_page.py shows one of them."""
+"""The service list, the placement and revision pages, and service actions. The detail page is in service_page.py."""
 
 from __future__ import annotations
 

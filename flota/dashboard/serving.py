@@ -97,8 +97,8 @@ HEADERS = {
 }
 
 # Sent only over TLS, where browsers present the user's certificate even if another site opens the page. On loopback,
-# the SameSite=Strict cookie already keeps other sites out, and this header would cost browsers 70 ms or more for a new
-# process.
+# the SameSite=Strict cookie already keeps other sites out. There the header would only add 70 ms or more, because it
+# makes the browser start a new process.
 _SECURE_HEADERS = {"Cross-Origin-Opener-Policy": "same-origin"}
 
 
@@ -325,7 +325,10 @@ async def _enter(request: web.Request) -> web.StreamResponse:
 
 
 async def _own_rights(session: Session) -> Rights:
-    """Return the rights of the user who runs this process. If unknown, assume all: the managers check each call."""
+    """Return the rights of the user who runs this process.
+
+    If they are unknown, assume admin rights. That is safe, because the managers authorize each call.
+    """
     if session.remote:
         with suppress(grpc.aio.AioRpcError):
             user = (await session.users.GetCaller(GetCallerRequest(), timeout=5)).user

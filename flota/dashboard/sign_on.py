@@ -113,7 +113,10 @@ def _user_info(client: OAuth2Session, url: str, subject: str) -> dict[str, Any]:
 
 
 def user_name(claims: Mapping[str, Any]) -> str:
-    """Return the first claimed name that is a valid user name, or else the first that is valid once sanitized."""
+    """Choose a user name from the claims: `preferred_username`, else `email`.
+
+    If neither is a valid user name, try both again with invalid characters replaced, and finally `sub`.
+    """
     names = [str(claims[key]) for key in ("preferred_username", "email") if claims.get(key)]
     names += [re.sub(r"[^a-zA-Z0-9_.@-]", "_", one).lstrip("_.@-")[:63] for one in (*names, str(claims["sub"]))]
     return next(filter(USER_NAME.fullmatch, names), "")

@@ -26,7 +26,7 @@ routes = web.RouteTableDef()
 
 
 def grouped(services: list[ServiceView], followed_names: Iterable[str]) -> list[tuple[str, list[ServiceView]]]:
-    """Group the services by stack. A followed stack has no services until its first commit is deployed."""
+    """Group the services by stack. Stacks that follow a git repository are listed even before their first deploy."""
     names = sorted({*followed_names, *(service.stack for service in services if service.stack)}, key=natural)
     return [(name, [service for service in services if service.stack == name]) for name in names]
 

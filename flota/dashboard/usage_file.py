@@ -18,8 +18,8 @@ from flota.dashboard.usage_history import Figures
 
 _log = structlog.get_logger("dashboard")
 _VERSION = 1
-# The minimum seconds between writes, which bounds the data lost in a crash, and the maximum write rate. A large file is
-# written less often, because the disk also holds the Raft log.
+# The file is written every _PAUSE seconds, which bounds the data lost in a crash. A large file is written less often,
+# to stay within _BYTES_PER_SECOND, because the disk also holds the Raft log.
 _PAUSE, _BYTES_PER_SECOND = 30.0, 20_000
 
 

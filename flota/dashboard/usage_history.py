@@ -197,8 +197,9 @@ class Figures:
             self._add(ALL, now, _sum(services.values()))
 
     def take_requests(self, answer: StatsResponse, now: float) -> None:
-        """Store the requests that a node's reverse proxy served since its last sample. The first sample is the
-        baseline.
+        """Store the requests that a node's reverse proxy served since its last sample.
+
+        A node's first sample only sets the baseline.
         """
         if not answer.door_process:
             return

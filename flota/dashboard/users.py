@@ -53,7 +53,7 @@ def _row(user: User) -> UserRow:
 
 @routes.get("/users")
 async def users(request: web.Request) -> web.StreamResponse:
-    """All users, and the roles of the provider's groups."""
+    """Show all users, and the roles assigned to the OpenID provider's groups."""
 
     async def make() -> Mapping[str, Any]:
         listed = await session_of(request).users.ListUsers(ListUsersRequest())
@@ -115,7 +115,10 @@ async def remove(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/audit")
 async def audit(request: web.Request) -> web.StreamResponse:
-    """Show the newest audit records, filtered by `user`, by the words in `q`, and with `refused` to failed calls."""
+    """Show the newest audit records.
+
+    Query parameters: `user` selects a user, `q` holds search words, and `refused` selects only failed calls.
+    """
     user, words, refused = (request.query.get(name, "").strip() for name in ("user", "q", "refused"))
 
     def matches(record: AuditRecord) -> bool:

@@ -96,7 +96,7 @@ class ServiceView:
     running: int = 0
     # The hosts and paths of the service's routes.
     routes: tuple[str, ...] = ()
-    # True if `trouble` describes a failed task, False if it describes a pending task.
+    # True if a task has failed or was rejected, and the service is not waiting for placement or a dependency.
     has_crashed: bool = False
     is_scheduled: bool = False
 
@@ -181,7 +181,8 @@ class Views:
     def _choose_hues(self, tables: Tables) -> None:
         """Assign each service a stable colour.
 
-        A new service gets one of the least used colours, chosen by its name so that dashboards agree where possible.
+        A new service gets one of the least used colours. A hash of the service's name breaks ties, so that different
+        dashboards usually choose the same colour.
         """
         for gone in self._hues.keys() - tables.services.keys():
             del self._hues[gone]

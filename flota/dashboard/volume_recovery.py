@@ -58,7 +58,7 @@ async def offer_restore(request: web.Request) -> web.StreamResponse:
 
 @routes.post(_RESTORE)
 async def restore(request: web.Request) -> web.StreamResponse:
-    """Restore a backup into a new volume, or in place (optionally with the other volumes of its set).
+    """Restore a backup into a new volume, or in place (optionally with all volumes that were backed up together).
 
     To restore in place, the user must type the volume's name.
     """

@@ -159,7 +159,10 @@ def _backup_row(status: BackupStatus, cluster: Watched) -> BackupRow:
 
 
 def volume_rows(cluster: Watched) -> list[VolumeRow]:
-    """Return the volume rows, sorted by name. Copies share their volume's row. A removed home node still has a row."""
+    """Return the volume rows, sorted by name.
+
+    Copies are listed in their volume's row. A volume keeps its row even if its home node was removed.
+    """
     users = used_by(cluster.tables.services.values(), "volumes")
     statuses: defaultdict[str, list[BackupStatus]] = defaultdict(list)
     for status in cluster.storage.backups:
@@ -192,7 +195,7 @@ def volume_rows(cluster: Watched) -> list[VolumeRow]:
 
 
 def _writers(home: VolumeHome | None, cluster: Watched) -> Iterator[str]:
-    """Yield the services that write to the volume. Their specs may name the volume only by a template."""
+    """Yield the services that write to the volume, including those whose spec has a templated volume name."""
     if home is not None:
         for task in cluster.tables.on_node.get(home.node_id, {}).values():
             if task.service_annotations.name in home.writers and task.service_id in cluster.tables.services:

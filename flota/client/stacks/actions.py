@@ -1,4 +1,7 @@
-"""Plan, deploy, roll back and remove stacks. All raise ClientError, or gRPC's error outside of `connect`."""
+"""Plan, deploy, roll back and remove stacks.
+
+All functions raise ClientError. They also raise gRPC errors, which an enclosing `connect` block converts.
+"""
 
 from __future__ import annotations
 
@@ -197,7 +200,8 @@ def _preparer(session: Session, stack: Stack, options: Options, reporter: Report
 async def _with_digests(session: Session, stack: Stack, options: Options) -> tuple[Stack, list[str]]:
     """Return the stack with pinned images, and warnings.
 
-    The local node resolves the images, because it knows those built here. For a remote session the leader does.
+    The local node resolves the digests, because it knows the locally built images. In a remote session, the leader
+    resolves them.
     """
     pinned = replace(stack, services=copy.deepcopy(stack.services))
     existing = {service.spec.annotations.name: service for service in await services_of(session, stack.name)}
@@ -207,7 +211,7 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
         if "@" in container.image or stack.build_of(spec) is None:
             to_resolve.append(spec)
             continue
-        # Images can be unbuilt only when planning, not when deploying.
+        # The image has not been built, so this is a plan, not a deploy. Assume that the deployed image is unchanged.
         if name in existing and existing[name].spec.annotations.labels.get(IMAGE) == container.image:
             container.image = existing[name].spec.task.container.image
             warnings.append(f"service {name}: a plan builds nothing, so it does not show whether the image changes")

@@ -107,8 +107,8 @@ async def run_builds(stack: Stack, run: Runner, swarm: Swarm) -> Built:
 def use_images(stack: Stack, built: Built, swarm: Swarm, first: str = "") -> list[str]:
     """Replace the names of built images in the stack's services by NAME@ID. Returns warnings.
 
-    With several architectures, the spec names the image for `first` and lists the others as variants. Raises
-    ClientError.
+    If an image was built for several architectures, the spec names the build for the architecture `first`, and lists
+    the other builds as variants. Raises ClientError.
     """
     by_image, warnings = providers(stack.builds), []
 
@@ -141,14 +141,14 @@ def use_images(stack: Stack, built: Built, swarm: Swarm, first: str = "") -> lis
 
 
 def _keep_on_architectures(spec: ServiceSpec, stack: Stack, built: Built, swarm: Swarm) -> list[str]:
-    """Restrict the service to the architectures of its built images. Return a warning for each one that it loses."""
+    """Restrict the service to the architectures of its built images. Return a warning per excluded architecture."""
     used, allowed = builds_used_by(spec, stack), architectures_for(spec, swarm)
     if not used or not allowed:
         return []
     name, placement = spec.annotations.name, spec.task.placement
     has = set.intersection(*(set(built.images[one.service]) for one in used))
     if allowed <= has and stack.build_of(spec) is None:
-        # Only its mounts or steps use built images, so its own image determines the platforms.
+        # Only mounts or pre-start steps use built images, so the service's main image determines the platforms.
         return []
     # An image shared with another service may have architectures that this service's `platform` excludes.
     kept = sorted(allowed & has if placement.platforms else has)
@@ -170,7 +170,7 @@ def _why_missing(architecture: str, used: Iterable[Build], built: Built, swarm: 
 
 
 def check_architecture(image: Image, options: Options) -> None:
-    """Raise ClientError if the image has the wrong architecture, which it inherits from its base image."""
+    """Raise ClientError if the built image inherited the wrong architecture from its base image."""
     asked, has = architecture_in(options.platform), normal_architecture(image.platform.architecture)
     if asked and has not in ("", asked, *ALSO.get(asked, ())):
         raise ClientError(f"the base image is for {has}, not for {asked}")
@@ -180,7 +180,7 @@ def references_of(images: Iterable[str]) -> set[str]:
     """Return each image's reference as the leader stores it: the digest, or else the full name with the tag."""
     found = set()
     for image in images:
-        # The node refuses invalid names.
+        # Skip invalid names: the node that runs the build rejects them.
         with suppress(ValueError):
             name = ImageReference.parse(image).tagged()
             found.add(name.digest or str(name))
@@ -219,7 +219,7 @@ def text_of(one: Build) -> bytes | None:
 
 
 def images_read_by(one: Build, swarm: Swarm) -> list[str]:
-    """Return the images that the build names, as they are written, on any of the swarm's architectures."""
+    """Return the images that the build uses on any of the swarm's architectures. Names are not normalized."""
     options = options_of(one)
     # These names are served by named contexts, so they do not count as images that the build reads.
     options.contexts.update(dict.fromkeys(one.service_contexts, ""))

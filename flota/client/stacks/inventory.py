@@ -36,7 +36,7 @@ class Revision(NamedTuple):
     """An entry of a stack's history."""
 
     revision: StackRevision
-    # "converged", or the reason why it did not. Empty if no client waited for the result.
+    # "converged", or the reason why the deploy did not converge. Empty if no client waited for the result.
     outcome: str
 
 

@@ -23,7 +23,7 @@ async def release_of(session: Session, name: str) -> Release:
 
 
 async def check_supported(session: Session, what: str) -> None:
-    """Raise Refused if a manager of an earlier release, which would ignore `what`, could become the leader."""
+    """Raise Refused if an older manager could become the leader. Such a leader would ignore the option `what`."""
     cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
     if not features.supports(cluster, features.ORDERED_RELEASES):
         raise Refused(features.refusal(cluster, features.ORDERED_RELEASES, what))

@@ -38,7 +38,7 @@ async def ship(session: Session, stack: str, one: Shipment, scratch: Path | None
 
 
 def use_shipped(stack: Stack, images: Mapping[str, str]) -> None:
-    """Pin the stack's mounts to the `images`, which are NAME@ID by `Shipment.image`."""
+    """Pin the stack's image mounts. `images` maps each `Shipment.image` to its NAME@ID."""
     for spec in stack.services:
         for mount in spec.task.container.mounts:
             if mount.type == Mount.TYPE_IMAGE:
