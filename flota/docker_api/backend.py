@@ -71,7 +71,10 @@ class Backend:
         return AgentStub(self.channel)
 
     async def permit(self, path: str, name: str = "") -> None:
-        """Raise AioRpcError unless the user may call the gRPC method `path`. For endpoints that make no gRPC call."""
+        """Raise AioRpcError unless the user may call the gRPC method `path`.
+
+        Endpoints that make no gRPC call use this for authorization. This base class allows everything.
+        """
 
     async def may_read_commands(self, task: Task) -> bool:
         """Whether the user may see the command lines that users run in the container."""

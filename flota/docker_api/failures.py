@@ -1,6 +1,6 @@
 """Errors in the format of Docker's API: {"message": …} with Docker's status codes.
 
-The codes are those of moby's api/server/httpstatus; where clients match on message texts, these are Docker's.
+The status codes follow moby's api/server/httpstatus. Messages that clients match on use Docker's wording.
 """
 
 from __future__ import annotations

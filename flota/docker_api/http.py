@@ -68,8 +68,8 @@ class Call:
     async def end_upload(self) -> None:
         """Cancel the task that reads `upload`. gRPC leaves that task waiting after the call is rejected.
 
-        aiohttp drains the rest of the body so that the client sees the response, and cannot do so while another task
-        reads.
+        aiohttp must drain the rest of the body so that the client sees the response. It cannot drain the body while
+        that task is still reading.
         """
         self._is_answered = True
         if self._uploader is not None and self._uploader.cancel():
@@ -132,7 +132,7 @@ class Call:
         try:
             given = parse_json(base64.b64decode(text.translate(str.maketrans("-_", "+/")) + "=="))
         except ValueError:
-            # Reported as invalid where the credentials are used.
+            # Pass a malformed value on: the code that uses the credentials reports the error.
             return text
         return text if isinstance(given, dict) and any(given.values()) else ""
 

@@ -226,7 +226,10 @@ async def swarm_networks(call: Call) -> list[Network]:
 
 
 async def ended_by_itself(call: Call, wanted: str, since: float) -> int | None:
-    """The exit status of a container, by id or name, that was removed automatically in the last `since` seconds."""
+    """Return the exit status of an auto-removed container that exited in the last `since` seconds, or None.
+
+    `wanted` is the container's id or name.
+    """
     request = WatchContainersRequest()
     request.since.FromNanoseconds(int(date_before(since) * 1e9))
     watch = call.backend.containers.WatchContainers(request)

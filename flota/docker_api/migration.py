@@ -43,7 +43,7 @@ class DockerSwarm:
 
 @dataclass(frozen=True)
 class Step:
-    """One object to migrate. It is created from `spec`. If it cannot be, `spec` is None and `why` is the reason."""
+    """One object to migrate, created from `spec`. If it cannot be migrated, `spec` is None and `why` is the reason."""
 
     kind: str
     name: str

@@ -33,8 +33,8 @@ def is_up_to_date(task: Task, service: Service | None, node: Node | None = None)
 def with_readiness(tasks: Collection[Task], services: Mapping[str, Service], nodes: Mapping[str, Node]) -> list[Task]:
     """Return the tasks. Running tasks that the client must not count yet get the state `starting`.
 
-    These are unready tasks, and the first batch of a global service's update during its monitor time. The client does
-    not know how many nodes are left, and would take that pause for the end of the update.
+    This applies to unready tasks, and to the first batch of a global service's update during its monitor period. The
+    client does not know how many nodes remain, so it would mistake the pause after that batch for the update's end.
     """
     has_outdated, has_proven = set(), set()
     for task in tasks:

@@ -35,7 +35,8 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.users_pb2 import GetCallerRequest, HoldRightRequest, UserRole
 from flota.v1.users_pb2_grpc import UsersStub
 
-# Seconds that a stream continues while no manager answers. An election takes about one second.
+# Seconds that a user's stream may continue while no manager can confirm the user's permission. An election takes about
+# one second.
 _TIMEOUT = 30.0
 _PAUSE = 0.5
 # Client-streaming calls whose first message names the container.
@@ -53,8 +54,8 @@ class ManagerHere:
         self._identity: Identity | None = None
         self._channel: grpc.aio.Channel | None = None
         self._channel_version: tuple[int, ...] = ()
-        # Channels that use earlier certificates. They are tracked for their open calls, because gRPC closes an
-        # unreferenced channel.
+        # Channels with earlier certificates, which may still carry open calls. Weak references are enough, because gRPC
+        # closes a channel once nothing refers to it.
         self._former: WeakSet[grpc.aio.Channel] = WeakSet()
 
     async def channel(self) -> grpc.aio.Channel:
@@ -257,7 +258,7 @@ def _subject(request: Any) -> str:
     return ""
 
 
-# gRPC distinguishes interceptors by class.
+# gRPC selects interceptors by base class, so each of the four call types needs its own class.
 class _Interceptor:
     def __init__(self, backend: PersonBackend) -> None:
         self._backend = backend

@@ -38,7 +38,10 @@ def passes(table: Table[T], wanted: Filters, thing: T) -> bool:
 
 
 def check(table: Table[T], wanted: Filters, blank: T) -> None:
-    """Validate the filter values against `blank`, so that an empty list also reports errors. Raises InvalidArgument."""
+    """Run each filter on the empty object `blank`, so that invalid values are rejected even with nothing to list.
+
+    Raises InvalidArgument.
+    """
     for key, test in table.items():
         if key in wanted:
             test(wanted, blank)

@@ -18,7 +18,7 @@ from flota.rpc.auth.identity import Shown, shown_in
 
 _log = structlog.get_logger("gateway")
 _PIECE = 1 << 16
-# The timeout of a TLS handshake in seconds, and the maximum number of concurrent handshakes.
+# A TLS handshake times out after _HANDSHAKE seconds. At most _MAX_CONNECTIONS handshakes run at once.
 _HANDSHAKE = 10.0
 _MAX_CONNECTIONS = 256
 

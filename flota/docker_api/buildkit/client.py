@@ -165,7 +165,8 @@ class _Transfer:
         )
         self._call = begin(metadata=_metadata({"dir-name": [name], **choice}))
         self.files: list[File] = []
-        # Both by index of a requested file: the bytes still expected, and the received chunks (b"" marks the end).
+        # Both maps are keyed by a requested file's index. `_left` holds the number of bytes still expected. `_parts`
+        # holds the received chunks; b"" marks the end.
         self._left: dict[int, int] = {}
         self._parts: dict[int, deque[bytes]] = defaultdict(deque)
 

@@ -25,7 +25,7 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition
 _KIND = "application/grpc"
 _CHUNK = 1 << 16
 SESSION_ID = "X-Docker-Expose-Session-Uuid"
-# Seconds. A client opens its session and requests the build at the same time.
+# Seconds that a build waits for its session. Clients send both requests at once, so the build may arrive first.
 _TIMEOUT = 15.0
 
 

@@ -33,8 +33,9 @@ class Progress:
         self._read = False
 
     async def tell(self, message: StatusResponse | None) -> None:
-        """Queue a message; None ends the stream. If the queue is full, wait for the reader, or drop the oldest message
-        if there is no reader.
+        """Queue a message; None ends the stream.
+
+        If the queue is full, wait for the reader. Without a reader, drop the oldest message instead.
         """
         if self._messages.full() and not self._read:
             self._messages.get_nowait()

@@ -41,7 +41,8 @@ _REFUSED_PREFIXES = {
     "input:": "the result of another build cannot be the context",
     "attest:": "attestations are not supported",
 }
-# Exporter attributes that only require storing the image on this node. The client pushes it through the Docker API.
+# Accepted exporter attributes. For all of them, storing the image on this node is enough: even with `push`, the client
+# pushes the image through the Docker API.
 _OF_EXPORTER = {"name", "push", "load", "unpack", "store", "context", "prefer-image-digest"}
 _EXPORTERS = ("moby", "docker", "image")
 _NOT_USED = "--cache-from is not used: this node has a build cache of its own\n"

@@ -273,6 +273,6 @@ def _bytes(message: Message) -> bytes:
 
 
 async def _fail(context: Any, error: FlotaError | grpc.aio.AioRpcError) -> None:
-    """Abort with UNKNOWN, because clients prefix the message with any other status code."""
+    """Abort the call with status UNKNOWN. Clients would print any other status code in front of the message."""
     text = str(error) if isinstance(error, FlotaError) else error.details()
     await context.abort(grpc.StatusCode.UNKNOWN, text or "")

@@ -68,7 +68,7 @@ async def build(call: Call) -> web.StreamResponse:
 
 
 async def _next(messages: AsyncIterator[BuildImageMessage]) -> BuildImageMessage | None:
-    """Return the next message. A failed RUN's error also gets the classic builder's text, which clients match on."""
+    """Return the next message. If a RUN fails, append the classic builder's error text, which clients look for."""
     try:
         return await anext(messages, None)
     except grpc.aio.AioRpcError as error:

@@ -84,7 +84,10 @@ def _names(task: Task, networks: dict[str, Network]) -> tuple[str, ...]:
 
 
 async def _resolve_filters(call: Call, wanted: Filters, there: list[container.Local]) -> None:
-    """Resolve filter values in place: containers to creation times, images and id prefixes to ids. Raises NotFound."""
+    """Resolve the names in filter values, in place. Raises NotFound.
+
+    The containers in `before` and `since` become creation times. Values of `id` and `ancestor` become full ids.
+    """
     if "id" in wanted:
         wanted.put("id", [_NONE, *(_only_id(there, beginning) for beginning in wanted.get("id"))])
     for key in ("before", "since"):
@@ -126,7 +129,10 @@ async def inspect(call: Call) -> web.StreamResponse:
 
 
 async def _places(call: Call) -> dict[str, str]:
-    """Return volume mount points by name. Empty for viewers, who may not list volumes: options may hold passwords."""
+    """Return volume mount points by name.
+
+    The result is empty for viewers. They may not list volumes, because volume options can hold passwords.
+    """
     try:
         volumes = (await call.backend.agent.ListVolumes(ListVolumesRequest())).volumes
     except grpc.aio.AioRpcError as error:

@@ -29,7 +29,8 @@ from flota.v1.containers_pb2 import ContainerEvent, WatchContainersRequest
 from flota.v1.control_pb2 import EventsRequest, WatchRequest
 from flota.v1.local_pb2 import InfoRequest
 
-# A manager closes the watch when it loses leadership. A new leader is elected well within `_TIMEOUT` seconds.
+# A manager closes the watch when it loses leadership. Reconnect every _PAUSE seconds for up to _TIMEOUT seconds, which
+# is ample for an election.
 _PAUSE, _TIMEOUT = 0.2, 30.0
 
 

@@ -1,6 +1,6 @@
 """/containers/{id}/exec and /exec/{id}/…: runs commands in containers, over a hijacked connection.
 
-An exec instance is kept in memory until an hour after it exits, because `docker exec` then asks for its exit status.
+An exec instance stays in memory for an hour after it exits, so that `docker exec` can still read its exit status.
 """
 
 from __future__ import annotations

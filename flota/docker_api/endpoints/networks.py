@@ -35,7 +35,8 @@ from flota.v1.objects_pb2 import Network, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import PortConfig, TaskState
 
-# Seconds to wait for stopping tasks, and between retries. A task's stop grace period is 10 s by default.
+# While tasks on a network are stopping, its removal is retried every _PAUSE seconds for up to _TIMEOUT seconds. A
+# task's stop grace period is 10 s by default.
 _TIMEOUT, _PAUSE = 60.0, 0.2
 _ALIVE = ("running", "paused")
 

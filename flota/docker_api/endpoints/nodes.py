@@ -32,7 +32,7 @@ async def update(call: Call) -> web.StreamResponse:
     given = await call.body()
     spec = requests.node_spec(given)
     if not given.has("ReservedFor"):
-        # Docker's clients drop the fields that they do not know.
+        # Docker's clients do not know flota's field ReservedFor and drop it, so keep the stored value.
         stored = (await call.backend.control.GetNode(GetNodeRequest(node_id=call.name()))).node
         spec.reserved_for = stored.spec.reserved_for
     request = UpdateNodeRequest(node_id=call.name(), version=Version(index=call.object_version()), spec=spec)

@@ -32,8 +32,8 @@ async def secrets(call: Call) -> web.StreamResponse:
     wanted = call.filters(selection.FILES)
     there = list((await call.backend.control.ListSecrets(ListSecretsRequest())).secrets)
     if any(label.startswith(STACK) for label in wanted.get("label")):
-        # `docker stack rm` removes every secret that this filter matches, but keeps the volumes, whose data depends on
-        # the generated secrets.
+        # `docker stack rm` removes every secret that this filter matches, but keeps the stack's volumes. The data in
+        # those volumes depends on the generated secrets, so these secrets must survive too.
         there = [each for each in there if GENERATED not in each.spec.annotations.labels]
     return answer([responses.secret(secret) for secret in selection.select(selection.FILES, wanted, there, Secret())])
 
@@ -69,13 +69,16 @@ async def remove_secret(call: Call) -> web.StreamResponse:
 
 
 async def configs(call: Call) -> web.StreamResponse:
-    """List matching configs. Stack records are included only with a filter on the record label or the stack label."""
+    """List matching configs.
+
+    Internal configs, such as stack revisions, are included only with a filter on the record label or the stack label.
+    """
     wanted = call.filters(selection.FILES)
     records = any(label.startswith((RECORD, STACK)) for label in wanted.get("label"))
     stored = (await call.backend.control.ListConfigs(ListConfigsRequest())).configs
     there = [each for each in stored if not is_record(each)]
     if records:
-        # Revisions are listed only when a filter asks for them.
+        # The managers return stack revisions only if the request filters on the record label.
         request = ListConfigsRequest(filters=ListFilters(labels={RECORD: ""}))
         there += (await call.backend.control.ListConfigs(request)).configs
     found = selection.select(selection.FILES, wanted, there, Config())

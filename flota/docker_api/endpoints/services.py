@@ -70,7 +70,10 @@ async def inspect(call: Call) -> web.StreamResponse:
 
 
 async def _default_network(call: Call, services: Iterable[Service]) -> str:
-    """Return the default network's id, which is hidden in services that a Docker client wrote; "" if there are none."""
+    """Return the default network's id, or "" if no Docker client wrote the spec of any of the `services`.
+
+    The id is needed only to hide the implicitly added network in such specs.
+    """
     if not any(service.as_given for service in services):
         return ""
     networks = (await call.backend.control.ListNetworks(ListNetworksRequest())).networks
@@ -80,8 +83,8 @@ async def _default_network(call: Call, services: Iterable[Service]) -> str:
 async def _stay_on_default_network(call: Call, asked: ServiceSpec, stored: Service) -> list[str]:
     """Keep the default network when `docker service update --network-add` adds a first network. Returns warnings.
 
-    That command appends to the list that it read, and an implicitly added default network is hidden from that list.
-    Other clients send the complete list that they want. The networks `host` and `none` exclude all others.
+    That command appends to the inspected list of networks, which hides an implicitly added default network. Other
+    clients send the complete list that they want. The networks `host` and `none` exclude all others.
     """
     if not asked.task.networks or not call.request.headers.get("User-Agent", "").startswith("Docker-Client/"):
         return []
@@ -152,7 +155,8 @@ async def _follow_labels(call: Call, asked: ServiceSpec, stored: ServiceSpec) ->
         return []
     services = (await call.backend.control.ListServices(ListServicesRequest())).services
     warnings = traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))
-    # Check the feature level here: a leader of an earlier release would accept routers, which would then answer 403.
+    # Check the feature level here. An older leader would accept Traefik-style routers, but requests to them would get
+    # 403.
     cluster = (await call.backend.control.GetCluster(GetClusterRequest())).cluster
     if not features.supports(cluster, features.ROUTERS) and (what := earlier_releases.simplify_routes(asked)):
         raise FailedPrecondition(features.refusal(cluster, features.ROUTERS, what))

@@ -53,8 +53,8 @@ async def init(call: Call) -> web.StreamResponse:
 async def join(call: Call) -> web.StreamResponse:
     """Join a cluster."""
     given = await call.body()
-    # Ignore the default that Docker's client always sends. It must not make a node that listens on one address listen
-    # on all addresses.
+    # Docker's client sends 0.0.0.0:2377 if the user gave no address. Ignore that default, or a node configured to
+    # listen on one address would listen on all.
     listen = "" if given.text("ListenAddr") == "0.0.0.0:2377" else given.text("ListenAddr")
     await call.backend.local.Join(
         JoinRequest(

@@ -84,7 +84,8 @@ async def inspect(call: Call) -> web.StreamResponse:
     """One task."""
     task = (await call.backend.control.GetTask(GetTaskRequest(task_id=call.name()))).task
     if call.name() in (task.status.container.container_id, task.status.container.container_id[:12]):
-        # `docker inspect` tries every kind of object, and must fail for a container that is gone.
+        # GetTask also matches container ids. Reject those: `docker inspect` tries every kind of object, and would
+        # otherwise show the task of a removed container.
         raise NotFound(f"task {call.name()} not found")
     return answer(_shown(task, await _networks(call, [task])))
 

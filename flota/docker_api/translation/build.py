@@ -84,7 +84,7 @@ def _flag(query: Mapping[str, str], name: str) -> bool:
 
 
 def may_go(cache: GetBuildCacheResponse, *, reserved: int = 0, most: int = 0, free: int = 0) -> bool:
-    """Whether a prune should remove the cache: it is removed as a whole if larger than both `reserved` and `most`.
+    """Whether a prune should remove the whole cache: true if its size exceeds both `reserved` and `most`.
 
     Raises Unsupported if `free` (the disk space that must be free afterwards) is set. All sizes are in bytes.
     """

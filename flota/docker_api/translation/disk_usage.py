@@ -20,7 +20,7 @@ class _Sums(NamedTuple):
 
 
 def usage(lists: Json, *, verbose: bool) -> Json:
-    """Convert `lists`, the requested object lists in the format before API 1.52."""
+    """Convert `lists`, a response in the format before API 1.52, to the newer format."""
     shown = {}
     for old, new, count in _KINDS:
         if old in lists:

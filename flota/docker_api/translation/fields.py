@@ -87,8 +87,8 @@ class Fields:
         try:
             return base64.b64decode(text, validate=True)
         except ValueError:
-            # The message must not quote the data, which may be secret. Swarmpit retries with base64 when an error
-            # begins like this.
+            # The message must not quote the data, which may be secret. Keep its first words: the Swarmpit UI matches on
+            # them and retries with base64-encoded data.
             raise InvalidArgument(f"illegal base64 data in {self.at(name)}") from None
 
     def flag(self, name: str) -> bool:

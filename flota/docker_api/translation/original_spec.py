@@ -1,8 +1,8 @@
 """Shows a service's spec as a Docker client sent it, so that tools that compare the two see no difference. Pure.
 
 A stored spec has its defaults filled in, and omits fields that have no effect. `remember` records both kinds of
-difference for Service.as_given. `restore` reverts them, but never hides or replaces an effective value, even if another
-client has changed the service since.
+difference for Service.as_given, and `restore` reverts them. `restore` never hides or replaces a value that has an
+effect, even if another client has changed the service since.
 """
 
 from __future__ import annotations

@@ -42,9 +42,9 @@ def service_spec(given: Fields) -> specs.ServiceSpec:
 
 
 def replace_network_check(given: Fields, container: specs.ContainerSpec) -> None:
-    """Clear the HTTP or TCP check if the request sets a test (or NONE) instead.
+    """Clear flota's HTTP or TCP health check if the request sets a test command (or NONE) instead.
 
-    The stored check was carried over because Docker's clients do not know these fields.
+    Docker's clients do not know the HTTP and TCP fields, so the caller has copied them from the stored spec.
     """
     check, health = given.part("Healthcheck"), container.healthcheck
     if health.test and not (check.has("HTTP") or check.has("TCP")):

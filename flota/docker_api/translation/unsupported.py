@@ -59,8 +59,8 @@ def refuse_of_container(given: Fields, host: Fields) -> None:
     if not host.text("PidMode").startswith(SHARED):
         _refuse_others(host, {"PidMode": ("", "private", "host")})
     for name, known in _PATHS.items():
-        # Older releases showed fewer of these paths in inspect. An empty list is `--security-opt
-        # systempaths=unconfined`.
+        # Accept any non-empty subset of the default paths, because tools copy them from `inspect`, and older releases
+        # listed fewer. An empty list means `--security-opt systempaths=unconfined`, which is unsupported.
         paths = host.texts(name)
         if host.has(name) and (not paths or any(path not in known and _THERMAL not in path for path in paths)):
             _refuse(host, name, paths)
@@ -117,7 +117,10 @@ def _refuse_others(given: Fields, usual: Mapping[str, tuple[Any, ...]]) -> None:
 
 
 def _refuse_mac_address(given: Fields) -> None:
-    """Reject a MAC address, unless flota would derive it from the IP address: tools copy that value from `inspect`."""
+    """Reject a custom MAC address.
+
+    The address that flota derives from the IP address is accepted, because tools copy it from `inspect`.
+    """
     wanted, address = given.text("MacAddress"), given.text("IPAddress") or given.text("GlobalIPv6Address")
     try:
         is_ours = bool(address) and wanted.lower() == mac_of(address)
