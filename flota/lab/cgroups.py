@@ -3,10 +3,10 @@
 In v2, a group that delegates controllers cannot hold processes, so a machine's own processes live in its child group
 `init` (`settle`). A v2 tree next to v1 trees only tracks processes.
 
-The kernel's scheduler gives a group the same share as one sibling process. If processes run in the root group, as in a
-container without systemd, all nodes of all labs would share the weight of one process. Busy containers would use it up,
-and each daemon would wait for a time slice on every wakeup, a dozen times per request. On such machines labs get a
-higher weight (`_set_cpu_weight`).
+The kernel's scheduler gives a whole group the same CPU share as one sibling process. If other processes run in the root
+group, as in a container without systemd, all labs together would get the share of one process. Busy containers would
+use that share up, and each daemon would wait for a time slice on every wakeup, a dozen times per request. On such
+machines, labs get a higher weight (`_set_cpu_weight`).
 """
 
 import os

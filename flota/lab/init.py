@@ -6,12 +6,13 @@ machine.py finds a machine by this command line. The first line on standard inpu
 "ready" once its namespaces exist, then waits for the line "go", which is sent after its network is connected. EOF
 before "go" means that the lab's creator has died, and the machine exits.
 
-The switch is a machine without a daemon. It owns the bridge, and its PID namespace is the parent of every node's, so
-killing it kills the whole lab.
+The switch is a machine without a daemon. It owns the bridge, and every node's PID namespace is nested in the switch's.
+Killing the switch therefore kills the whole lab.
 
     python -m flota.lab.init LAB launcher DAEMON
 
-This second form serves a whole lab: it imports the modules of the command line DAEMON, and forks each machine.
+This second form is the launcher for a whole lab. It imports the modules that the command line DAEMON needs, then forks
+each machine.
 
 SIGHUP restarts the daemon with the Python interpreter that is recorded on the node's disk (`flota lab upgrade`).
 """
@@ -50,7 +51,7 @@ class Boot:
     disk: str = ""
     command: list[str] = field(default_factory=list)
     environment: dict[str, str] = field(default_factory=dict)
-    # Fork the first daemon from this process, which comes from a launcher that has already imported its modules.
+    # Whether to start the first daemon by fork instead of exec, to reuse the modules that the launcher has imported.
     forked: bool = False
 
     def line(self) -> bytes:
@@ -67,7 +68,10 @@ def main() -> None:
 
 
 def _launch(lab: str, daemon: Sequence[str]) -> None:
-    """Fork one machine per pair of input lines: its name with its stdin and stdout descriptors, then its Boot."""
+    """Fork one machine per pair of input lines.
+
+    The first line holds the machine's name and its stdin and stdout descriptors. The second line is its Boot.
+    """
     imported = False
     while line := _read_line():
         name, stdin, stdout = json.loads(line)
@@ -104,13 +108,13 @@ def _become(boot: Boot) -> NoReturn:
         kernel.unshare(kernel.CLONE_NEWPID | (_NODE_NAMESPACES if boot.switch_pid else kernel.CLONE_NEWNET))
         if os.fork():
             os._exit(0)
-        with layout.machine_lock():  # Removing the last lab also removes the parent group.
+        with layout.machine_lock():  # Without the lock, removing another lab could delete the shared parent group.
             cgroups.make(boot.cgroup)
         cgroups.enter(boot.cgroup)
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM, signal.SIGINT})
         if boot.switch_pid:
             unit_limits.apply()
-            # The current group becomes the root of the machine's view.
+            # The current cgroup becomes the root of the machine's cgroup namespace.
             kernel.unshare(kernel.CLONE_NEWCGROUP)
             _mount_and_name(boot)
     except OSError as error:
@@ -263,7 +267,7 @@ def _fork(boot: Boot) -> int:
 
 
 def _record_exit(boot: Boot, status: int) -> None:
-    """Record a daemon's exit status for the process that waits for the daemon."""
+    """Append the daemon's exit status to the file `ends`, which swarm_setup.py checks while it waits for the daemon."""
     # A full disk must not stop the machine.
     with suppress(OSError), open(Path(boot.disk) / "ends", "a") as file:
         file.write(f"{status}\n")

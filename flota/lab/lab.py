@@ -192,7 +192,7 @@ class Lab:
             if not file.is_file():
                 raise LabError(f"invalid image {str(file)!r}: a file is needed, as docker save makes it")
         machine.check_tools()
-        # Nodes cannot do this themselves, because each has its own cgroup namespace.
+        # Enable the cgroup option `favordynmods`. Nodes cannot do so, because it needs the initial cgroup namespace.
         cgroup_tuning.free()
         plan = layout.claim(name, managers, workers, tuple(command), subnet, tuple(sites))
         lab = cls(name, plan)
@@ -259,7 +259,7 @@ class Lab:
 
         Returns once the node is a healthy member of its swarm again. Raises LabError.
         """
-        # Imported here, as in _form.
+        # Imported here, because the import (gRPC, messages) is slow.
         from flota.lab import swarm_setup
 
         one, python = self.node(node), environment.absolute() / "bin/python"

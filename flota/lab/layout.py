@@ -68,7 +68,7 @@ def set_interpreter(disk: Path, python: Path) -> None:
 
 
 def path_with(python: str, path: str) -> str:
-    """Return `path` with that Python's directory first, so that its flota is found first."""
+    """Return `path` with the directory of `python` at the front, so that its `flota` command takes precedence."""
     first = str(Path(python).parent)
     return ":".join([first, *(part for part in path.split(":") if part != first)])
 

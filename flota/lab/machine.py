@@ -31,7 +31,7 @@ _REBOOT_COMMAND = shlex.join([sys.executable, "-P", "-m", "flota.lab.power_off"]
 class Booting:
     """A machine that has its namespaces and waits for `go`. It exits if the process that holds this object dies.
 
-    `process` is the machine's first process, if that is a child of this one.
+    `process` is the machine's initial process, or None if a Launcher forked the machine.
     """
 
     def __init__(
@@ -71,9 +71,9 @@ class Booting:
 
 
 class Launcher:
-    """A process that imports the daemon's modules once and forks each machine, which takes a third of the CPU time.
+    """A process that imports the daemon's modules once and forks each machine.
 
-    `close` stops the launcher; the machines keep running.
+    Forking takes a third of the CPU time of separate starts. `close` stops the launcher; the machines keep running.
     """
 
     def __init__(self, lab: str, names: Collection[str], daemon: Sequence[str]) -> None:
@@ -143,7 +143,10 @@ def boot(lab: str, name: str, config: Boot) -> Booting:
 
 
 def environment(python: str = "") -> dict[str, str]:
-    """Return the environment for a machine: that Python's flota on PATH, and no variable that selects a daemon."""
+    """Return the environment for a machine's processes.
+
+    The flota installed with `python` is first on PATH. Variables that select a daemon, such as FLOTA_HOST, are removed.
+    """
     leading_away = ("FLOTA_HOST", "FLOTA_CONTEXT", "FLOTA_CREDENTIALS", "DOCKER_HOST")
     kept = {name: value for name, value in os.environ.items() if name not in leading_away}
     path = layout.path_with(python or sys.executable, kept.get("PATH", os.defpath))

@@ -15,7 +15,7 @@ MAX_SITES = 20
 # The bridge of the simulated Internet. It uses documentation addresses (RFC 5737), and the host is not connected.
 INTERNET = "internet"
 _PUBLIC_PREFIX = "203.0.113."
-# The offset of the last byte of routers' public addresses, which is above the nodes' range.
+# The last byte of a router's public address is this offset plus the site's number. Nodes use lower values.
 _FIRST_ROUTER = 210
 
 

@@ -104,7 +104,7 @@ async def until_back(lab: str, member: Member, restarted: Callable[[], bool]) ->
 
 
 async def _missing(channel: grpc.aio.Channel) -> str:
-    """Return why a node is not a healthy member of its swarm, or "" if it is or has no swarm."""
+    """Return why the node is not a healthy swarm member. Return "" if it is healthy or is not in a swarm."""
     try:
         info = await LocalStub(channel).Info(InfoRequest())
         if info.state not in (InfoResponse.STATE_ACTIVE, InfoResponse.STATE_PENDING, InfoResponse.STATE_ERROR):

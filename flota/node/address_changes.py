@@ -24,12 +24,13 @@ from flota.v1.node_reach import is_hidden
 from flota.v1.process_pb2 import NodeRecord
 
 _log = structlog.get_logger("node")
-# Netlink constants: RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR, RTM_DELADDR, and a message header's length and type.
+# Netlink: _GROUPS is RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR, and _DELETED is RTM_DELADDR. _HEADER unpacks a message's
+# length and type.
 _GROUPS, _DELETED, _HEADER = 0x10 | 0x100, 21, struct.Struct("=IH")
 # Seconds to wait for a DHCP client to replace an address, or to restore the same one.
 _SETTLE = 0.2
-# Seconds between polls when the kernel reports no change: while an address is missing, after an address change, and
-# otherwise (for DNS records and routes).
+# Poll intervals in seconds, used when the kernel reports no change. _WHILE_MISSING applies while an address is missing,
+# and _AFTER_MOVE after a recent address change. _OTHERWISE is the default, and detects changed DNS records and routes.
 _WHILE_MISSING, _AFTER_MOVE, _OTHERWISE = 2.0, 5.0, 30.0
 
 
@@ -123,7 +124,8 @@ class AddressWatch:
         if reason := await clone.returned_original(node.identity, move.former, record):
             async with node.lock:
                 if node.move is move and node.record is not None:
-                    # Restore the copied disk's record, so that `swarm join` probes the original's address again.
+                    # Restore the record as it was on the cloned disk, so that `swarm join` probes the original
+                    # machine's address again.
                     node.record.CopyFrom(move.former)
                     await node.become_clone(reason)
 
@@ -163,7 +165,8 @@ async def take_addresses(node: Node, record: NodeRecord, restart_manager: bool =
         node.begin(node.gateway.names_changed())
     if not (node.is_manager and (moved or restart_manager)):
         return
-    # Stop the manager first: anything that then answers as this node is another machine, such as a clone's original.
+    # Stop the local manager before probing the old address. Any manager that still answers with this node's id is then
+    # on a different machine, which means that this machine is a clone.
     await node.manager.stop()
     if reason := await clone.original_manager(node.identity, before):
         node.record.CopyFrom(before)

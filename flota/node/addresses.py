@@ -73,8 +73,9 @@ def _interface(link: dict[str, object]) -> Interface:
     infos = link.get("addr_info")
     for info in infos if isinstance(infos, list) else []:
         address = ipaddress.ip_address(info.get("local", "0.0.0.0"))
-        # Includes loopback addresses, if the interface is named; never link-local ones.
-        # A floating address is deprecated and has no subnet (overlay/ingress/floating_addresses.py).
+        # Keep loopback addresses, because the user may name the loopback interface. Skip link-local, temporary and
+        # floating addresses. A floating address is marked deprecated and has no subnet
+        # (overlay/ingress/floating_addresses.py).
         floats = info.get("deprecated") and info.get("prefixlen") == address.max_prefixlen
         if not (address.is_link_local or address.is_unspecified or info.get("temporary") or floats):
             found.append(address)
@@ -323,7 +324,8 @@ async def followed(record: NodeRecord, interfaces: Interfaces, managers: Sequenc
 async def returned(record: NodeRecord, former: NodeRecord, interfaces: Interfaces) -> bool:
     """Revert to the addresses of `former` that have reappeared on their interfaces. Return whether any changed.
 
-    During a DHCP renewal, a second address of the interface can be mistaken for the replacement.
+    This undoes a mistake of `followed`: while a DHCP renewal briefly removes an address, a second address of the
+    interface can look like its replacement.
     """
     before = hosts(record)
     for old, host, (_, field) in zip(hosts(former), before, _USES, strict=True):

@@ -1,9 +1,9 @@
 """The daemon's part of autolock: encrypts this node's private key on disk.
 
 The manager process encrypts its Raft directory itself and reports that to the daemon (ManagerHere). The daemon protects
-the private key of the node's certificate: while the directory is locked the key is encrypted on disk (PKCS#8, with an
-identity secret from the locked `keys.json`), and in clear only below the run directory, which is in memory, for flota's
-own processes.
+the private key of the node's certificate. While the Raft directory is locked, the key is encrypted on disk (PKCS#8)
+with an identity secret from the locked `keys.json`. flota's own processes read an unencrypted copy in the run
+directory, which is in memory.
 """
 
 from collections.abc import Sequence

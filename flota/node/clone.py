@@ -1,9 +1,11 @@
 """Detects and reports a clone: a machine that was booted from a copy of another node's disk.
 
-The leader detects a second worker (manager/dispatcher/identity/clones.py). The clone of a single manager would be its
-own leader. A manager that is not at its stored address therefore probes that address before it starts, and for some
-minutes afterwards. A clone stays out of the swarm until it leaves, or until `swarm join` confirms that it is the node.
-Otherwise it would take over the node whenever the original restarts.
+The leader detects a cloned worker (manager/dispatcher/identity/clones.py). A clone of a swarm's only manager would
+elect itself leader and go undetected. A manager that no longer has its stored address therefore probes that address for
+the original, before it starts and for some minutes afterwards.
+
+A clone stays inactive until `swarm leave`, or until `swarm join` confirms it as the real node. Otherwise the clone
+would take over the node's identity whenever the original restarts.
 """
 
 import secrets
@@ -56,9 +58,10 @@ def boot_id(path: Path) -> str:
 
 
 async def original_manager(identity: Identity | None, stored: NodeRecord) -> str:
-    """Return why this machine is the clone of a manager, or "" if no original is found.
+    """Probe the stored address for a manager with this node's id, which proves that this machine is a clone.
 
-    `stored` is the record before any address change. This machine's own manager must not be running.
+    Return the reason to report, or "" if no such manager answers. `stored` is the record before any address change.
+    This machine's own manager must not be running.
     """
     if identity is None or not identity.is_manager:
         return ""
@@ -73,7 +76,7 @@ async def returned_original(identity: Identity | None, former: NodeRecord, recor
     if identity is None or not identity.is_manager or former.advertise_address == record.advertise_address:
         return ""
     there = await who_answers(node_channel(identity, former.advertise_address))
-    # The former address may still lead to this machine, whose manager answers with the new one.
+    # Compare the address too: the former address may still reach this machine, whose manager reports the new address.
     if there is None or (there.node_id, there.address) != (identity.node_id, former.advertise_address):
         return ""
     return _reason(identity, former)

@@ -37,7 +37,8 @@ from flota.v1.objects_pb2 import Certificate
 
 _log = structlog.get_logger("node")
 _RENEWAL, _NEW_ROOT = "renewal", "the new root certificate"
-# A renewal fails while the swarm has no leader, and is retried up to a minute later.
+# Seconds before a failing renewal is reported. The delay allows for an election: renewals fail without a leader, and
+# the retry can come a minute later.
 _REPORT_RENEWAL_AFTER = 120.0
 # Seconds before reconnecting to the worker or manager process.
 _PAUSE = 0.1
@@ -58,7 +59,8 @@ class ClusterSync:
         # The last session message whose certificate request was handled. The worker repeats its last message to each
         # new watcher.
         self._answered: SessionMessage | None = None
-        # The managers consider an issued certificate delivered, and do not request the renewal again.
+        # Set if an issued certificate could not be stored. The node must then retry by itself, because the managers
+        # consider the certificate delivered.
         self._failed_to_store = False
         self._due: tuple[x509.Certificate, datetime.datetime] | None = None
 

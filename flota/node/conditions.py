@@ -1,4 +1,4 @@
-"""Passes the conditions of the daemon and the manager process to the worker, which reports them to the leader."""
+"""Forwards the daemon's and manager's health conditions to the worker, which reports them to the leader."""
 
 import asyncio
 

@@ -50,7 +50,10 @@ class Dashboard:
         is_manager: Callable[[], bool],
         host: str = "0.0.0.0",
     ) -> None:
-        """`directory` has the server's PEM files, and `identity` the manager's. `manager` returns its channel."""
+        """`directory` holds the dashboard's PEM files, and `identity` holds the manager's.
+
+        `manager` returns the channel to the local manager process.
+        """
         self._argv = [*argv, f"--daemon=unix://{daemon}", f"--tls={directory}", f"--identity={identity}"]
         self._directory = directory
         self._names = names

@@ -55,7 +55,7 @@ class Gateway:
         self._process: ChildProcess | None = None
 
     async def names_changed(self) -> None:
-        """Stop a server whose certificate has the old names. The next request starts a new one."""
+        """Stop the Docker API server if its certificate has the machine's old names. The next request restarts it."""
         if self._process is not None and self._listen and self._tls is None:
             await self._process.end()
 

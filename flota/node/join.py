@@ -70,7 +70,8 @@ async def init(node: Node, request: InitRequest) -> InitResponse:
         request.data_path_address = record.data_path_address
         request.data_path_mtu = addresses.mtu_of(record.data_path_interface)
         node.bootstrap = BootstrapOptions(request, root_key)
-        # Start the manager first: a worker that connects too early backs off for longer than both starts take.
+        # Start the manager first. A worker that connects too early backs off, which takes longer than starting the two
+        # in sequence.
         await node.manager.start(node.manager_config)
         await enter_session(node)
         if request.spec.encryption.auto_lock_managers:
@@ -144,8 +145,8 @@ async def _enrol(node: Node, request: JoinRequest, record: NodeRecord) -> Issued
         request.token, managers, request.availability, await _address_ranges(node, record)
     )
     record.data_path_port = issued.data_path_port
-    # Store the record before our manager can become a voter. A voter that forgot its membership in a power failure
-    # would be missing from the quorum.
+    # Store the record before this node's manager can become a Raft voter. Otherwise a power failure could leave a voter
+    # that counts toward the quorum but has forgotten its membership.
     storing = asyncio.create_task(asyncio.to_thread(records.store_joining, node.paths.record, record))
     try:
         await node.take_identity(issued)
@@ -168,7 +169,7 @@ async def _force_new_cluster(node: Node, request: InitRequest) -> InitResponse:
     """
     if node.operation:
         raise _busy(node)
-    # The lock also waits for the daemon's own work, such as a certificate renewal.
+    # Taking the lock also waits for background work, such as a certificate renewal.
     async with node.lock:
         node.require_manager()
         record, identity = node.record, node.identity
@@ -305,8 +306,8 @@ async def _undo(node: Node) -> None:
 async def _withdraw(node: Node, from_cluster: bool) -> None:
     """Leave the Raft group and, with `from_cluster`, the cluster.
 
-    Leave the group before our manager stops: in a group of two, removing a member needs both. Leave the cluster only
-    after the manager has stopped, so that it cannot rejoin the group.
+    Call this without `from_cluster` before the local manager stops: in a Raft group of two, removing a member needs
+    both votes. Set `from_cluster` only after the manager has stopped, so that the manager cannot rejoin the group.
     """
     identity = node.identity
     assert identity is not None

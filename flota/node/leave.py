@@ -25,7 +25,7 @@ from flota.v1.objects_pb2 import Node as NodeObject
 from flota.v1.types_pb2 import NodeRole
 
 _log = structlog.get_logger("node")
-# Seconds for a leadership transfer, one membership change of the Raft group, and the role manager's reaction.
+# The demotion timeout in seconds. It covers a leadership transfer, a Raft membership change, and the role update.
 _DEMOTION_LIMIT = 15.0
 _CALL = 5.0
 # Seconds for removing all tasks, in addition to their grace periods. This also covers the default grace period.
@@ -90,7 +90,7 @@ async def _leave(node: Node, force: bool) -> None:
 async def _stop_limit(node: Node) -> float:
     """Return the timeout for stopping all tasks, so that a forced leave ends even if the worker hangs."""
     tasks = (await AgentStub(node.worker.channel).ListTasks(ListLocalTasksRequest(), timeout=_CLEAN_UP)).tasks
-    # Tasks that write to mounts stop before the others.
+    # Allow two grace periods, because tasks stop in two phases: first those that write to mounts, then the others.
     return _CLEAN_UP + 2 * max((task.spec.container.stop_grace_period.ToSeconds() for task in tasks), default=0)
 
 

@@ -128,11 +128,13 @@ class Node:
         # The keys for this node's files, and the error that its manager process reported.
         self.keys = Keys()
         self.manager_problem = ""
-        # A new certificate is needed, because the private key was on disk unencrypted or this manager signed its own.
+        # Whether the certificate must be renewed. Set if the private key was on disk unencrypted before autolock, or if
+        # this manager signed its own certificate.
         self.key_exposed = False
         self._identity_turn = asyncio.Lock()
         self._keys_locked = False
-        # While the certificate is invalid: a manager's clock, and why this manager cannot sign a new one for itself.
+        # Diagnostics for an invalid certificate. `other_clock` is a reading of a remote manager's clock.
+        # `signing_error` is why this manager cannot sign a new certificate for itself.
         self.other_clock: certificate.OtherClock | None = None
         self.signing_error = ""
         # The operation in progress, such as init, join or leave.
@@ -155,7 +157,7 @@ class Node:
         self._boot_id = clone.boot_id(self.paths.boot_id)
         self.record = records.load(self.paths.record)
         if self.record is None and Storage.is_of_a_member(self.paths.raft):
-            # Power failed during a join, and the managers may already count this one as a member.
+            # Power failed during a join, and the other managers may already count this node as a Raft member.
             self.record = records.adopt_joining(self.paths.record)
         if self.record is None:
             # Remove the leftovers of an interrupted init, join or leave.
@@ -509,7 +511,7 @@ class Node:
 
 
 async def _remove_checkouts(paths: NodePaths) -> None:
-    """Remove the working trees that a crashed manager left. Used when no manager process will start to remove them."""
+    """Remove the git checkouts that a crashed manager left. Call this when no manager will start and remove them."""
     if paths.checkouts.exists():
         try:
             await deep_trees.delete(paths.checkouts)

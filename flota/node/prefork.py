@@ -1,9 +1,9 @@
 """Forks the first worker and manager process from the daemon, after the imports that they have in common.
 
-The children then start sooner, and share the memory of those modules. The daemon forks only here, before it has a
-second thread or has used gRPC, which may be used after a fork but not before
+The children then start sooner, and share the memory of those modules. The daemon forks only here, before it starts a
+second thread or uses gRPC. Forking is unsafe once gRPC has been used
 (https://github.com/grpc/grpc/blob/master/doc/fork_support.md). Later children, including restarted ones, are started
-with exec, so that they run the version that an upgrade has installed since.
+with exec, so that they run the newly installed version after an upgrade.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ def load(modules: Iterable[str] = ()) -> None:
     """Import the modules that forked processes will share: the common ones, and the entry points of `modules`."""
     for name in (*_IMPORTS, *map(_main_of, modules)):
         importlib.import_module(name)
-    # Otherwise each child would do this at its start.
+    # Fill the enum and RPC method caches once, instead of in each child at its start.
     settle_enums()
     methods()
     # Warm up the cryptographic library. Its first use takes milliseconds, which would delay a join.
@@ -82,8 +82,8 @@ class Prefork:
             pid = os.fork()
             if not pid:
                 _set_up_child(name, their_stdin, their_stdout)
-                # Import only after the fork: otherwise the other processes would keep the original of each page that
-                # this one modifies.
+                # Import the child's own modules only after the fork. Otherwise each of their pages that the child
+                # modifies would be copied, and the other processes would keep the unused original.
                 sys.exit(importlib.import_module(_main_of(name)).main())
             os.close(their_stdin)
             os.close(their_stdout)

@@ -108,7 +108,10 @@ class ChildProcess:
         return self._process.returncode is None and not self._listening.done()
 
     def make_expendable(self) -> None:
-        """Have the kernel kill this child before the daemon. It stays in the unit's group, to log to its journal."""
+        """Make the OOM killer choose this child before the daemon.
+
+        The child stays in the systemd unit's cgroup, so that it still logs to the unit's journal.
+        """
         memory_budgets.set_oom_score(self.pid, _EXPENDABLE_SCORE)
 
     async def configure(self, line: bytes) -> None:

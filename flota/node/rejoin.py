@@ -24,9 +24,10 @@ from flota.v1.local_pb2_grpc import AgentStub
 from flota.v1.process_pb2 import NodeRecord
 from flota.v1.types_pb2 import Peer
 
-# Seconds: timeout for connecting to a manager, timeout for the session, and interval between checks of the session.
+# All in seconds. _CONNECT limits connecting to a manager. _SESSION limits the wait for the worker's session, which is
+# checked every _POLL_INTERVAL.
 _CONNECT, _SESSION, _POLL_INTERVAL = 5.0, 12.0, 0.1
-# The session timeout of a clone: the leader needs up to three heartbeats to know whether the original is alive.
+# Replaces _SESSION on a clone: the leader needs up to three heartbeats to tell whether the original machine is alive.
 _VERDICT = 40.0
 _MAX_JOIN_ADDRESSES = 16
 
@@ -72,7 +73,10 @@ def _is_meant(identity: Identity, token: str) -> bool:
 
 
 async def _with_own_addresses(stored: NodeRecord, request: JoinRequest, managers: list[str]) -> NodeRecord:
-    """Return a copy of the record with the request's addresses. Other addresses follow their interfaces."""
+    """Return a copy of the record with the request's addresses.
+
+    Any other address that has disappeared is replaced by its interface's new address.
+    """
     record = copy.deepcopy(stored)
     await addresses.followed(record, addresses.machine_interfaces, managers)
     await addresses.change(record, request, managers[0])

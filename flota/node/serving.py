@@ -37,7 +37,7 @@ from flota.v1.local_pb2 import (
     UnlockResponse,
 )
 
-# Timeout in seconds for the worker's status. The response is still useful if a busy worker misses it.
+# Timeout in seconds for the worker's status. If a busy worker does not answer in time, Info responds without it.
 _STATUS_LIMIT = 2.0
 # Seconds to wait for a starting manager or worker, so that the first command after a restart of flota succeeds.
 _START_LIMIT = 5.0

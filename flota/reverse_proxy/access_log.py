@@ -53,7 +53,7 @@ class AccessLog:
         for path in self.path.parent.glob("access.*"):
             path.unlink(missing_ok=True)
         if self.path.exists():
-            # Truncate it first: HAProxy may have it open.
+            # Truncate the current file instead of deleting it, because HAProxy may have it open.
             os.truncate(self.path, 0)
 
     def rotate(self) -> None:

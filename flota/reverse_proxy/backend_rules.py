@@ -23,7 +23,8 @@ _COMPRESSED = (
     "application/rss+xml application/atom+xml application/wasm image/svg+xml"
 )
 _GET = "{ method GET }"
-# Buffer space for an authentication service's headers, such as tokens, and the overhead of one header, in bytes.
+# Buffer sizes in bytes. _AUTH_BYTES is reserved for headers from an authentication service, such as tokens.
+# _HEADER_OVERHEAD is added for each header that a rule sets.
 _AUTH_BYTES, _HEADER_OVERHEAD = 8192, 16
 
 
@@ -85,7 +86,8 @@ class Steps:
             case "headers":
                 secure = [f"{rule} if {{ ssl_fc }}" for rule in self._headers(step.headers.secure_response, 1)]
                 self._responses.append(self._headers(step.headers.response, 1) + secure)
-                # Remove alternative spellings only for middlewares, because the search slows every request.
+                # Remove alternative spellings of the headers (X_Foo for X-Foo) only for Traefik middlewares, which are
+                # the named steps. The search slows every request.
                 spellings = map(without_header, sorted(step.headers.request) if step.name else ())
                 return [*spellings, *self._headers(step.headers.request, 0)]
             case "cors":
@@ -94,7 +96,10 @@ class Steps:
         return ["deny deny_status 403"]
 
     def _allow_forwarded(self, networks: Sequence[str], strategy: RouteStep.Forwarded) -> Iterator[str]:
-        """Check X-Forwarded-For against an allow list. A missing or invalid entry (no `txn.entryN`) is denied."""
+        """Check X-Forwarded-For against an allow list.
+
+        The frontend stores the Nth entry from the end in `txn.entryN`. A missing or invalid entry is denied.
+        """
         numbers = [strategy.depth] if strategy.depth else range(1, MAX_FORWARDED + 1)
         yield "unset-var(txn.allowed)"
         yield f"set-var(txn.depth) int({numbers[0]})"
@@ -116,7 +121,8 @@ class Steps:
         correct, wrong = "{ var(txn.password) -m int 1 }", "{ var(txn.password) -m int 2 }"
         yield "deny deny_status 400 if { req.fhdr_cnt(authorization) gt 1 }"
         yield "unset-var(txn.password)"
-        # Only the first password step can use the request's stick counter as a cache. The checker caches the others.
+        # A request has one stick counter for caching the result, so only the first password step uses it. Later steps
+        # rely on the password checker's own cache.
         remembers, self._remembers_logins = not self._remembers_logins, True
         if remembers:
             yield f'set-var-fmt(txn.said) "{key} %[req.fhdr(authorization)]"'
@@ -164,7 +170,7 @@ class Steps:
         yield f"deny deny_status 429 unless {{ lua.within_rate({key}) eq 1 }}"
 
     def _replaced(self, sample: str, step: RouteStep.Replace, before: str = "") -> Iterator[str]:
-        """Set `txn.new` to the changed sample if the pattern matches."""
+        """If the step's pattern matches the HAProxy sample fetch `sample`, store the rewritten text in `txn.new`."""
         pattern = translate(step.pattern)
         parts = replacement_parts(pattern, step.replacement)
         value = "".join(literal(part) if isinstance(part, str) else f"\\{part + 1}" for part in parts)
@@ -215,7 +221,8 @@ class Steps:
         yield from self._replaced("var(txn.old)", step, before="/")
         if step.former_header:
             yield f"set-header {step.former_header} %[path] if {{ var(txn.new) -m found }}"
-        # The leading slash was added in case the result has none. Traefik's replacements keep any further slashes.
+        # Drop the extra leading slash, which `before` added in case the result has none. Traefik's path replacements
+        # (the steps with `former_header`) keep any further slashes.
         yield from _set_path("^//,/" if step.former_header else "^/+,/")
 
     def _strip(self, sources: Iterable[str]) -> Iterator[str]:
@@ -267,7 +274,10 @@ def clients(networks: Iterable[str], files: Files, address: str = "src") -> str:
 
 
 def _to_https(step: RouteStep) -> Iterator[str]:
-    """Redirect to HTTPS. Traefik's middleware, unlike the managers' unnamed step, also redirects other ports to 443."""
+    """Redirect to HTTPS.
+
+    A named step is a Traefik middleware. As in Traefik, it also redirects HTTPS requests for other ports to port 443.
+    """
     location = "https://%[req.fhdr(host),host_only]%[pathq]"
     for code, method in _codes(step.to_https):
         other_port = f" || {{ req.fhdr(host) -m reg ':(?!443$)[0-9]+$' }} {method}" if step.name else ""
@@ -275,13 +285,16 @@ def _to_https(step: RouteStep) -> Iterator[str]:
 
 
 def _max_body(size: int) -> list[str]:
-    """Limit the body size, and refuse a body of unknown length. In HTTP/2, only its first byte reveals a body."""
+    """Limit the body size, and refuse a body of unknown length.
+
+    An HTTP/2 request need not announce its body in a header, so the rules wait for the body's first byte.
+    """
     unannounced = "{ req.ver 2.0 } !{ req.fhdr(content-length) -m found } !{ req.fhdr(upgrade) -m found }"
     too_large, has_body = f"{{ req.hdr_val(content-length) gt {size} }}", f"{unannounced} {{ req.body_len gt 0 }}"
     return [
         f"wait-for-body time 15s at-least 1 if {unannounced}",
-        # HAProxy 2.6 resets a stream that is still being sent, and clients then miss the response. So wait for the
-        # body, up to the buffer's size.
+        # If HAProxy 2.6 responds while the client is still sending, it resets the stream and the client misses the
+        # response. So wait for the body, up to the buffer's size.
         f"wait-for-body time 5s if {{ req.ver 2.0 }} {too_large} || {has_body}",
         f"deny deny_status 413 if {too_large} || {has_body}",
         "deny deny_status 413 if { req.fhdr(transfer-encoding) -m found }",

@@ -1,4 +1,7 @@
-"""How many connections and replaced processes fit into the reverse proxy's memory budget."""
+"""How many connections and replaced processes fit into the reverse proxy's memory budget.
+
+A replaced process is an old HAProxy process that keeps serving its open connections after a reload.
+"""
 
 import resource
 

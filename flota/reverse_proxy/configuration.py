@@ -27,9 +27,10 @@ from flota.v1.reverse_proxy import BY_SERVER_NAME, DASHBOARD, USUAL_PORT
 from flota.v1.route_order import resolution_of
 from flota.v1.routes_pb2 import HttpRoute
 
-# HAProxy's buffer space in bytes: for received headers, and the minimum for headers that rules add.
+# HAProxy's buffer space in bytes. _RECEIVED is for received headers. _ADDED is the minimum for headers that rules add.
 _RECEIVED, _ADDED = 15360, 1024
-# The part of _ADDED that the frontend and a sticky cookie leave unused, and the size of an error page's headers.
+# _SPARE is the part of _ADDED that remains for a route's rules after the frontend's headers and a sticky cookie.
+# _PAGE_HEADERS is the space for an error page's headers.
 _SPARE, _PAGE_HEADERS = 256, 512
 _SERVER_OPTIONS = {HttpRoute.PROTOCOL_H2C: " proto h2", HttpRoute.PROTOCOL_HTTPS: " ssl verify none"}
 # The largest weight of a server.
@@ -177,7 +178,8 @@ def with_other_tasks(made: Configuration, before: State, state: State) -> Config
     changed = [(old, new) for old, new in zip(before.targets, state.targets, strict=True) if old is not new]
     if any(replace(old, tasks=new.tasks) != new for old, new in changed):
         return None
-    # Two services may briefly have the same route.
+    # Two services may briefly have the same route, and so share a backend. Go through all targets of a changed backend,
+    # so that the last one wins, as in `configuration`.
     names = {new.backend for _, new in changed if not new.route.auth_only}
     servers = {one.backend: _servers_of(one) for one in state.targets if one.backend in names}
     return replace(made, servers={**made.servers, **servers})
@@ -187,7 +189,7 @@ def with_other_tasks(made: Configuration, before: State, state: State) -> Config
 def _certificate_files(
     pems: tuple[tuple[str, bytes], ...], time: float | None, directory: Path
 ) -> tuple[dict[str, bytes], set[str]]:
-    """Return the certificate files and the certificate list by file name, and the host names that they cover."""
+    """Return (contents by file name, covered host names). The files are the certificates and HAProxy's crt-list."""
     files = {f"{id}.pem": pem for id, pem in usable(dict(pems)).items()}
     listed = "".join(f"{directory}/{line}\n" for line in crt_list(files, time))
     return files | {CERTIFICATES: listed.encode()}, {name for pem in files.values() for name in names_of(pem)}
