@@ -7,16 +7,16 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 
-# The longest time in seconds that a worker needs to find a new leader: its pause between attempts, a slow connection,
-# and two managers that answer but have no leader (worker/agent/managers.py).
+# The longest time in seconds that a worker needs to find a new leader. It allows for the retry delay, a slow
+# connection, and attempts at two managers that know no leader (worker/agent/managers.py).
 LEADER_FOUND_WITHIN = 30.0
 
 # Seconds for which the tasks of a node count as running after its daemon has stopped gracefully.
 _RESTART_EXPECTED_WITHIN = 60.0
 # An outage within this many seconds of a node's return counts as consecutive.
 _LOST_AGAIN_WITHIN = 600.0
-# Seconds for which a node counts as flapping after its second consecutive outage, and the maximum to which further
-# outages extend that.
+# A node counts as flapping for _FLAPPING seconds after it returns from its second consecutive outage. Each further
+# outage adds _FLAPPING seconds, up to _MAX_FLAPPING.
 _FLAPPING, _MAX_FLAPPING = 300.0, 1800.0
 
 
@@ -53,7 +53,7 @@ def stable_from(node: Node) -> float:
 
 
 def is_lost_again(node: Node, now: float) -> bool:
-    """Whether an outage of the node at `now` counts as consecutive."""
+    """Whether an outage at `now` follows the node's last return so closely that it counts toward flapping."""
     return now < max(seconds(node.status.returned_at) + _LOST_AGAIN_WITHIN, stable_from(node))
 
 

@@ -33,7 +33,7 @@ INGRESS_NETWORK = "ingress"
 DEFAULT_DATA_PATH_PORT = 4789
 # Docker's default is 5 s. flota's heartbeats cause no store writes, so it can detect a dead node sooner.
 DEFAULT_HEARTBEAT_SECONDS = 1
-# ingress and the default network
+# The number of networks in a new cluster: ingress and the default network.
 _FIRST_NETWORKS = 2
 
 
@@ -143,7 +143,7 @@ def _ingress_subnet(pools: Pools, ranges: list[Range]) -> Range | None:
         return INGRESS_SUBNET
     if pools.have_free_subnets(_FIRST_NETWORKS + 1, ranges):
         return None
-    # A pool this small is left to the other networks.
+    # The pools have too few free subnets to spare one for ingress, so choose a subnet outside them.
     return spare_range([*ranges, *pools.ranges], INGRESS_SUBNET.prefixlen)
 
 

@@ -2,8 +2,8 @@
 
 A decision function reads the store and returns groups of writes. Each group is atomic, and independent of the others.
 `commit` packs groups into transactions and checks that every object is still as the decision saw it. If an object has
-changed, the whole transaction is dropped and its owners decide again from the current state. Decisions are
-level-triggered and never patched up.
+changed, the whole transaction is dropped, and the loop recomputes the affected decisions from the current state.
+Decisions are level-triggered, so a stale one is never adjusted.
 """
 
 from collections.abc import Iterable, Iterator
@@ -20,7 +20,8 @@ from flota.rpc.errors import FlotaError
 from flota.v1.objects_pb2 import Network, Node, Service, Task
 
 _log = structlog.get_logger("orchestrator")
-# Well under the store's limit, so that envelopes and versions fit too.
+# The size limit of a transaction's objects. It is well under the store's limit, to leave space for framing and
+# versions.
 _MAX_BYTES = 1_000_000
 
 Writable = Task | Service | Network | Node

@@ -27,8 +27,9 @@ class Clock(Protocol):
 
 
 class WallClock(Protocol):
-    """A clock for expiry dates and display. It may step, so mypy rejects it as a Clock, and rejects subtracting
-    readings.
+    """A clock for expiry dates and display. It may jump.
+
+    mypy therefore rejects using it as a Clock, and subtracting one reading from another.
     """
 
     def now(self) -> WallTime:

@@ -23,8 +23,8 @@ from flota.rpc.errors import FlotaError
 
 _log = structlog.get_logger("clock")
 _POLL_INTERVAL = 1.0
-# Seconds by which a transaction's time may differ from this manager's when it is noticed: the skew of two clocks, the
-# time that the commit took, and one poll.
+# A new transaction whose timestamp is more than this many seconds from local time indicates that the clocks differ. The
+# value allows for normal clock skew, commit latency and one poll interval.
 _MAX_LAG = 5.0
 
 

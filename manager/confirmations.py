@@ -25,7 +25,7 @@ def is_confirmed(task: Task, until: float, tables: ReadTables) -> bool:
 
 
 def is_asked(task: Task) -> bool:
-    """Whether the leader waits for the node's answer."""
+    """Whether the task is running and has a confirmation request that its node has not answered."""
     is_wanted = task.desired_state <= TaskState.TASK_STATE_COMPLETE
     return task.HasField("confirmation_asked_at") and is_wanted and task.status.state == TaskState.TASK_STATE_RUNNING
 

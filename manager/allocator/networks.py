@@ -26,8 +26,8 @@ from flota.v1.types_pb2 import IpamConfig
 
 FIRST_VNI = 1 << 23
 LAST_VNI = (1 << 24) - 1
-# The number of IPv4 addresses up to which a network grows. Growth needs a feature level, because workers of the first
-# release do not add routes to a new subnet for running tasks.
+# A network stops growing at this many IPv4 addresses. Growth requires a cluster feature level, because workers of the
+# first release do not give running tasks a route to a new subnet.
 LARGEST = 1 << 16
 
 
@@ -53,7 +53,7 @@ class Networks:
         self._subnets: dict[str, list[Subnet]] = {}
         # Uncommitted new subnets by network id. No address is allocated from them before the commit.
         self._coming: dict[str, _Network] = {}
-        # The retired subnets of each network that was ever renumbered.
+        # The former subnets of each renumbered network, by network id.
         self._retired: dict[str, list[_Network]] = {}
         self._vni_of: dict[str, int] = {}
         # Ids of networks in the nodes' LAN, in which services have no virtual addresses.
@@ -66,7 +66,8 @@ class Networks:
         self._pools = {version: pools.of_version(version) for version in (4, 6)}
         self._lengths = {4: pools.length, 6: IPV6_LENGTH}
         self._avoided = list(avoided)
-        # A larger bridge subnet cannot come from these pools, and must not block every deploy.
+        # Ignore bridge subnets larger than the default size. They cannot come from these pools, and avoiding them could
+        # block every deploy.
         self._bridges = [one for one in bridges if one.prefixlen >= pools.length]
 
     def __contains__(self, network_id: str) -> bool:
@@ -114,9 +115,10 @@ class Networks:
         return given
 
     def grow(self, network: Network) -> Network | None:
-        """Return a copy with another IPv4 subnet that doubles the network if possible, or None at the size limit.
+        """Return a copy with an added IPv4 subnet, or None if the network is at the size limit.
 
-        The subnet becomes usable once the copy is passed to `restore`. Raises Exhausted.
+        The subnet doubles the network's size if the pools have space. It becomes usable once the copy is passed to
+        `restore`. Raises Exhausted.
         """
         size = sum(one.network.num_addresses for one in self._subnets[network.id] if one.network.version == 4)
         if size >= LARGEST:
@@ -177,9 +179,9 @@ class Networks:
         return network_id in self._lans
 
     def give(self, network_id: str, asked: Iterable[str] = (), versions: Iterable[int] = (4, 6)) -> list[str]:
-        """Allocate the addresses in `asked`, and one for each other IP version. Return them with prefix lengths.
+        """Allocate the addresses in `asked`, plus a free address for each of `versions` that `asked` lacks.
 
-        IPv4 comes first. Raises Full, Taken, KeyError, and then allocates nothing.
+        Return them with prefix lengths, IPv4 first. Raises Full, Taken, KeyError. Nothing is allocated on an error.
         """
         subnets = self._subnets[network_id]
         given: list[str] = []
@@ -259,7 +261,8 @@ class Networks:
     def _next_subnet(self, version: int, length: int = 0) -> _Network:
         length, pools = length or self._lengths[version], self._pools[version]
         used = [*self._used(), *self._bridges, INGRESS_SUBNET]
-        # One node with a route to a whole pool must not block every deploy. `doctor` then recommends another pool.
+        # If no subnet avoids all of the nodes' routes, ignore the routes that cover a whole pool, and then all routes.
+        # One node's route must not block every deploy. `doctor` then recommends another pool.
         narrow = [
             one
             for one in self._avoided

@@ -14,7 +14,8 @@ def with_retired_in_use(
 ) -> Network:
     """Return a copy of the network that lists the retired addresses still in use.
 
-    The retired subnets are dropped if no task has an address in them and `is_final` says that none can get one.
+    The retired subnets are dropped if no task has an address in them and `is_final` is true. `is_final` means that
+    addresses are no longer allocated from them.
     """
     subnets = parsed(network.retired.subnets)
 

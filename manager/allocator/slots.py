@@ -43,7 +43,7 @@ class KeptAddresses:
         return not self._missing(service, has) and not self._surplus(service, has)
 
     def allocate(self, service: Service) -> list[SlotAddresses]:
-        """Allocate and return the service's slot addresses. Raises Exhausted, Taken, and then changes nothing."""
+        """Allocate and return the service's slot addresses. Raises Exhausted, Taken. Nothing changes on an error."""
         kept = dict(self._services.get(service.id, {}))
         given: list[tuple[str, list[str]]] = []
         surplus = {place: kept.pop(place) for place in self._surplus(service, kept)}

@@ -28,8 +28,8 @@ NODE_LIFE = datetime.timedelta(days=90)
 MINIMUM_NODE_LIFE = datetime.timedelta(hours=1)
 # Certificates are valid from an hour ago, for clocks that are behind.
 BACKDATE = datetime.timedelta(hours=1)
-# The notBefore of root, node and user certificates. With the issue time instead, a certificate issued while the clock
-# was ahead would become invalid after a correction, and its owner could not even renew it.
+# The fixed notBefore of root, node and user certificates. If notBefore were the issue time, a certificate issued under
+# a fast clock would become invalid once the clock is corrected. Its owner could not even renew it.
 EARLIEST = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 # The maximum size of a CSR in bytes. A typical one has about 400.
 LARGEST_REQUEST = 8192

@@ -19,7 +19,7 @@ from flota.rpc.channels import MANAGER_NAME
 
 _LIMIT = 3.0
 _TIME_BYTES = 4
-# The maximum difference in seconds between two consecutive readings of a real clock.
+# Two consecutive readings that are more than this many seconds apart are taken for random bytes.
 _CLOSE = 2 * _LIMIT
 T = TypeVar("T")
 

@@ -1,9 +1,9 @@
 """The joining node's side of the CA protocol: exchanges a join token for an identity.
 
-A bare TLS handshake comes first. The digest of the manager's root shows whether this is the token's cluster. Whether
-the manager accepts the client certificate, or closes the connection, shows whether it knows the token. Only then does
-the node request a certificate. Each failure has its own message: unreachable, another cluster, token refused, clock
-skew.
+A bare TLS handshake comes first. The node compares the digest of the manager's root with the digest in the token. It
+also presents a client certificate made from the token, and the manager closes the connection if the token is wrong.
+Only then does the node request a certificate. Each failure has its own message: unreachable, another cluster, token
+refused, clock skew.
 """
 
 import asyncio

@@ -28,8 +28,8 @@ from flota.v1.node_reach import share_an_address
 from flota.v1.objects_pb2 import Certificate, Cluster, Node
 from flota.v1.types_pb2 import NodeRole
 
-# The number of removed nodes that stay blocked after their certificates appear to have expired, in case the leader's
-# clock is ahead.
+# The blocklist of removed nodes keeps this many entries after they expire. The leader's clock may be ahead, so their
+# certificates may still be valid.
 KEPT_REMOVALS = 100
 
 

@@ -25,7 +25,7 @@ class Backups(ControlBase):
         cluster = store.cluster
         if cluster is None:
             raise FailedPrecondition("this swarm is not set up yet")
-        # Do not await before the next comment: these reads must see a single state of the store.
+        # Do not await until the header is built: these reads must see a single state of the store.
         things = store.everything()
         write = store.snapshot()
         own = store.nodes.get(self._own_node_id)

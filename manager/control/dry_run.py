@@ -31,7 +31,8 @@ class Checking(ControlBase):
                     if request.only_asks and isinstance(error, PermissionDenied):
                         return CheckChangesResponse(denied=str(error))
                     raise type(error)(f"{word.partition('_')[2]} {_name(call)}: {error}") from None
-                # Yield, since a stack may be large and this loop sends Raft heartbeats. Concurrent changes are visible.
+                # Yield, because a stack may be large and this event loop also sends Raft heartbeats. Later iterations
+                # may therefore see concurrent writes.
                 await asyncio.sleep(0)
         return CheckChangesResponse()
 

@@ -41,7 +41,7 @@ class Explaining(ProblemCalls):
     """The RPCs that explain the scheduler's decisions."""
 
     async def ExplainService(self, request: ExplainServiceRequest, context: Any) -> ExplainServiceResponse:
-        """Return each task of a service with its placement decision, and each node's verdict. Raises NotFound."""
+        """Return each task's placement decision, and whether each node could take one more task. Raises NotFound."""
         listed, store = await self._visible_problems(), self._store
         service = find(store.services, "service", request.service_id)
         tasks = store.tasks.by("service", service.id)

@@ -99,7 +99,8 @@ class Nodes(ControlBase):
 
         def change(tx: Transaction) -> None:
             if request.node_id and any(node.replaced_node_id == request.node_id for node in tx.nodes):
-                # Succeed, because scripts remove a machine's former node after the machine has rejoined.
+                # The node was already replaced when its machine rejoined. Report success, because scripts remove the
+                # old node after a rejoin.
                 return
             node = find(tx.nodes, "node", request.node_id)
             check_removal(node, self._members(), request.force)

@@ -37,7 +37,8 @@ from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec
 from flota.v1.task_states import DEBUG_SLOTS, REPLICAS, RUN_SLOTS, is_terminal, task_name
 from flota.v1.types_pb2 import Driver, NodeAvailability, TaskState
 
-# The limit on a service's concurrent tasks of each kind. It also bounds their history, which is kept by slot.
+# A service can have this many run tasks, and this many debug tasks, at a time. Task history is kept per slot, so this
+# limit also bounds the history.
 MAX_AT_ONCE = 20
 
 
@@ -58,7 +59,7 @@ class OneOffs(ControlBase):
 
 
 def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskRequest, id: str) -> Task:
-    """A task like the service's replicas that runs the request's command."""
+    """Create a task from the service's spec that runs the request's command."""
     service, caller = find(tx.services, "service", request.service_id), op.caller_in(tx)
     name = service.spec.annotations.name
     op.record("CreateRunTask", name)
@@ -180,7 +181,8 @@ def _apply(tx: Transaction, process: ProcessOptions, container: ContainerSpec) -
     tx.check_feature(features.PROCESS_OPTIONS)
     given = ContainerSpec(image=container.image, user=process.user, dir=process.dir, command=process.entrypoint)
     for name, equals, value in (one.partition("=") for one in process.env):
-        # The node expands templates in a task's variables, but these are literal, as in an exec.
+        # The node expands templates in a task's environment. Escape them, so that the user's values stay literal, as in
+        # `exec`.
         given.env.append(name + equals + value.replace("{{", '{{"{{"}}'))
     check_container(given)
     names = {one.partition("=")[0] for one in given.env}

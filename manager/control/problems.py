@@ -23,11 +23,11 @@ class ProblemCalls(ControlBase):
 
     @cached_property
     def problems(self) -> Problems:
-        """A manager process replaces this default with the instance that its leader runs."""
+        """The source of the problem list. A manager process replaces this default with its leader loop's instance."""
         return Problems(self._store, self._clock, Facts(members=self._members, clones=self._clones))
 
     async def ListProblems(self, request: ListProblemsRequest, context: Any) -> ListProblemsResponse:
-        """Without a quorum, the list begins with `no-leader` and comes from this manager's own state."""
+        """List problems. Without a quorum, the list begins with `no-leader` and comes from local state."""
         problems = await self._visible_problems()
         if request.detailed:
             first = [no_leader()] if why_stale() not in ("", AS_ASKED) else []

@@ -100,7 +100,7 @@ class RebootCalls(ControlBase):
             return cancel(tx, list(nodes.values()))
 
         def some(tx: Transaction) -> list[Node]:
-            # Cancel the current node last, so that no waiting node starts its reboot in between.
+            # Cancel the node in progress last. Otherwise a waiting node could start its reboot between two batches.
             nodes = [*queue.waiting(tx), *filter(None, [queue.current(tx)])]
             return cancel(tx, queue.first_batch(node for node in nodes if not is_expected_back(node)))
 

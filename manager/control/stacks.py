@@ -36,14 +36,15 @@ class Stacks(ControlBase):
 
     @cached_property
     def followers(self) -> lock.Followers:
-        """Which runs a client is waiting for."""
+        """Tracks the stack runs that clients are waiting for."""
         return lock.Followers(self._store, self._clock)
 
     async def GetStack(self, request: api.GetStackRequest, context: Any) -> api.GetStackResponse:
         """The lock, release and history of a stack; all are empty for an unknown name. Raises PermissionDenied."""
         store, name = await self._fresh(), request.name
         if request.with_source:
-            # The Compose source has comments and disabled services that viewers cannot see in any spec.
+            # Require permission to change the stack. The Compose source has comments and disabled services, which
+            # viewers cannot see in any spec.
             check_stack(current_caller(), name)
         revisions = copy.deepcopy(history.revisions(store, name)) if request.with_revisions else []
         for revision in revisions[1:] if request.with_source else revisions:

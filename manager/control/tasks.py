@@ -69,7 +69,7 @@ def _answer(tasks: Iterable[Task], filters: ListFilters, store: Store) -> ListTa
 def shown_with_node(task: Task, store: Store) -> Task:
     """Return the task as users see it.
 
-    If its node is unreachable, the status is the last reported, with an error note.
+    If its node is unreachable, the task shows its last reported status, with an explanation in `status.error`.
     """
     shown, node = shown_task(task), store.nodes.get(task.node_id)
     if node is None or (node.status.state == NodeState.NODE_STATE_READY and not task.HasField("set_aside")):

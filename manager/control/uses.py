@@ -12,7 +12,7 @@ from flota.v1.control_pb2 import ListUsesRequest, ListUsesResponse
 
 
 class Uses(ControlBase):
-    """Answers from the index of references."""
+    """Implements ListUses with the store's index of references between objects."""
 
     async def ListUses(self, request: ListUsesRequest, context: Any) -> ListUsesResponse:
         """Raises NotFound, InvalidArgument."""

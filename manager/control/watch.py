@@ -22,7 +22,7 @@ from flota.v1.store_pb2 import StoreAction
 
 # The limit on buffered changes per client.
 MAX_WAITING = 20_000
-# Changes in one message, for clients that accept several; fewer when objects are large.
+# Limits of one batched message: the number of changes, and their size in bytes.
 _BATCH = 500
 _BATCH_BYTES = 1 << 20
 _WATCHABLE = tuple(kind.word for kind in KINDS.values() if kind.watchable)
@@ -186,7 +186,10 @@ def _changed(kind: "StoreAction.Kind.ValueType", thing: StoreObject, version: in
 
 
 def _sent(request: WatchRequest, changes: Iterable[WatchMessage]) -> Iterator[WatchMessage]:
-    """Yield the changes, batched if the client accepts that. Each message costs an iteration of both event loops."""
+    """Yield the changes, batched if the client accepts batches.
+
+    Each message costs an event loop iteration in both the manager and the client.
+    """
     if not request.in_batches:
         yield from changes
         return

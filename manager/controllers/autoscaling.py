@@ -1,8 +1,9 @@
 """How many replicas a service needs for its load (docs/reference/autoscaling.md). Pure; load.py collects the samples.
 
-Each poll produces a `Recommendation`. The replica count rises to the lowest recommendation of the last seconds, so that
-a single sample changes nothing, and falls to the highest of the last minutes. Recommendations are kept only in memory,
-so a new leader does not scale down until it has observed a whole window.
+Each poll produces a `Recommendation`. The replica count rises to the lowest recommendation of the last UP_AFTER
+seconds, so that a single sample changes nothing. It falls to the highest recommendation of the scale-down window
+(DOWN_AFTER by default). Recommendations are kept only in memory, so a new leader does not scale down until it has
+observed a whole window.
 """
 
 import math
@@ -24,7 +25,7 @@ from flota.v1.types_pb2 import UpdateStatus
 DOWN_AFTER = 300.0
 # Seconds for which a higher recommendation must last before scaling up. Longer than the interval of load reports.
 UP_AFTER = 2.5
-# Load within this share of the target changes nothing.
+# A service is not scaled while its load differs from the target by at most this fraction.
 _TOLERANCE = 0.1
 # Seconds after a task's start during which its CPU usage is ignored, because it does not reflect the load.
 _WARM_UP = 10.0
@@ -73,7 +74,7 @@ def recommendation(service: Service, tasks: Iterable[Task], load: Load, now: flo
     least, _, why = max(needs, default=(replicas, replicas, ""))
     most = max((one[1] for one in needs), default=replicas)
     if service.gate.percent and target.target_cpu:
-        # The canaries do some of the replicas' work, which returns to the replicas when the canaries stop.
+        # Do not scale down while canaries take part of the load, which returns to the replicas when the canaries stop.
         most = max(most, replicas)
     return Recommendation(now, _whole(least, replicas), _whole(most, replicas), why)
 
@@ -123,7 +124,7 @@ class Recommendations:
 
 
 def down_after(service: Service) -> float:
-    """Seconds for which the load must be low."""
+    """Return the seconds for which the load must stay low before the service is scaled down."""
     target = service.spec.autoscale
     return max(UP_AFTER, target.down_after.ToNanoseconds() / 1e9 if target.HasField("down_after") else DOWN_AFTER)
 
@@ -156,7 +157,7 @@ def _against_growth(service: Service, tasks: Collection[Task]) -> str:
     status = service.update_status
     began = seconds(status.started_at) if update_status.is_under_way(service) else math.inf
     crashed = any(is_replica(one) and ended_by_itself(one) and seconds(one.meta.created_at) >= began for one in tasks)
-    # While an update waits at a gate, new replicas run the old version, so scaling up is safe.
+    # While an update waits for its release command or canary, new replicas run the old version, so scaling up is safe.
     is_failing = crashed or update_status.has_failed(service) or status.state == UpdateStatus.STATE_ROLLBACK_STARTED
     if is_failing and not service.gate.stage:
         return "its update fails"

@@ -58,7 +58,8 @@ def decide(service: Service, digest: str) -> Action:
     is_failing = status.state == UpdateStatus.STATE_PAUSED and not update_status.awaits_user(service)
     if is_own_update and is_failing and service.HasField("previous_spec"):
         return Action.ROLL_BACK
-    # A newer digest supersedes a failed rollback, and this loop's own update if that has failed or is at a canary.
+    # A newer digest may interrupt an unfinished rollout in three cases: a rollback has failed, an update by this
+    # controller has failed, or such an update is in its canary stage.
     has_stopped = update_status.has_failed(service)
     is_at_canary = service.gate.stage == Gate.STAGE_CANARY and not status.paused_by_user
     yields = (is_own_update and (has_stopped or is_at_canary)) or (has_stopped and status.state != status.STATE_PAUSED)

@@ -31,7 +31,8 @@ from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeState
 
 _log = structlog.get_logger("load")
-# Seconds between polls, and between a node's reports. Reports slow down so that the leader gets at most 50 a second.
+# This loop polls every _POLL_INTERVAL seconds. Nodes report every _INTERVAL seconds. In a large cluster they report
+# less often, at _INTERVAL_PER_NODE times the node count, so the leader gets at most 50 reports a second.
 _POLL_INTERVAL, _INTERVAL, _INTERVAL_PER_NODE = 1.0, 2.0, 0.02
 # The number of report intervals after which a report is stale.
 _FRESH_FOR = 2.5
@@ -46,7 +47,7 @@ class _Measured:
     # By node: the time of its last report, and its requests per second.
     rates: dict[str, tuple[float, float]] = field(default_factory=dict)
     recommendations: autoscaling.Recommendations = field(default_factory=autoscaling.Recommendations)
-    # Requests of the canary's step that began at `counts.counted_since`.
+    # Request counts that are not stored yet, for the canary step that began at `counts.counted_since`.
     counts: Gate = field(default_factory=Gate)
     stored_at: float = 0.0
 
@@ -82,7 +83,7 @@ class LoadController(LoadServicer, WatchLoop):
             task = self._store.tasks.get(task_id)
             if task is not None and task.node_id == node_id and 0 <= cpus < math.inf:
                 self._cpus[task_id] = now, cpus
-        # A report names every service that had requests at the node.
+        # Drop the node's earlier rates. Each report lists every service that had requests on the node.
         for service_id in self._reported.pop(node_id, ()):
             if (earlier := self._services.get(service_id)) is not None:
                 earlier.rates.pop(node_id, None)

@@ -26,12 +26,13 @@ from flota.specs.services.task_images import images_of, images_on
 from flota.v1.local_pb2 import PrefetchImagesRequest, PrefetchImagesResponse
 from flota.v1.objects_pb2 import Node, Service, Task
 
-# Attempts after a transient error, and the seconds between them. A task's image pull uses the same.
+# A prefetch that fails with a transient error gets _ATTEMPTS attempts, _PAUSE seconds apart, like a task's image pull.
 _ATTEMPTS, _PAUSE = 10, 1.0
-# Seconds after which answers are stored while other nodes still fetch. Each write changes the service's version, which
-# makes a user's concurrent update fail, so answers are batched.
+# While some nodes are still fetching, the results of the others are batched for up to this many seconds. Each write
+# changes the service's version, which makes a user's concurrent update fail.
 _STORED_WITHIN = 5.0
-# Seconds to pause for each task of a checked service. Without it, a large update would keep this controller busy.
+# After checking a service, the controller pauses this many seconds per task, so that a large update cannot keep it
+# busy.
 _REST_PER_TASK = 0.000_2
 # Characters of a node's error that are stored.
 _MAX_ERROR_LENGTH = 400

@@ -103,8 +103,9 @@ class RoleManager:
         return pending
 
     def _must_await(self, node: Node) -> bool:
-        """Whether to keep waiting for the node's worker to learn of the managers. The wait ends on timeout or if it is
-        down.
+        """Whether to keep waiting for the node's worker to receive the list of managers.
+
+        The wait also ends on timeout, or when the node is down.
         """
         now = asyncio.get_running_loop().time()
         until = self._awaited.setdefault(node.id, now + _TIMEOUT)

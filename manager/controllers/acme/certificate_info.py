@@ -68,7 +68,7 @@ def read(pem: bytes) -> Facts:
             raise InvalidArgument("the private key cannot be read without a password: `openssl pkey` removes it")
         raise InvalidArgument("the certificate's private key is missing: certificate, chain and key belong in one text")
     try:
-        # The check of an RSA key's primes would stall the event loop, and this key signs nothing here.
+        # Validating an RSA key's primes would stall the event loop. It is safe to skip: the key signs nothing here.
         private = serialization.load_pem_private_key(text, None, unsafe_skip_rsa_key_validation=True)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise InvalidArgument(f"the private key cannot be read: {error}") from None

@@ -111,7 +111,7 @@ def log_in(acme: client.ClientV2, job: Job) -> messages.RegistrationResource:
         say(account_key=key.private_bytes(*_PEM).decode())
     acme.net.key = JWKRSA(key=ComparableRSAKey(key))
     if job["account_key"]:
-        # Some servers accept an external account's key only once.
+        # Look up the existing account first, because some servers accept an external account binding only once.
         try:
             return acme.query_registration(messages.RegistrationResource(body=messages.Registration()))
         except messages.Error as error:
@@ -192,7 +192,8 @@ def validate(
     acme.answer_challenge(challenge, response)
     end, is_last = time.monotonic() + _LIMIT, False
     while not is_last:
-        # A very long Retry-After would delay other hosts, and the server usually finishes sooner, so poll once more.
+        # If Retry-After reaches past the deadline, poll one last time within _LAST_WAIT seconds. A long wait would
+        # delay other hosts, and the server usually finishes sooner.
         wait = network.retry_after or 1.0
         is_last = time.monotonic() + wait >= end
         time.sleep(min(wait, _LAST_WAIT) if is_last else wait)
@@ -304,7 +305,7 @@ def work(job: Job, network: Network) -> None:
         try:
             set_contact(acme, account, job["email"])
         except messages.Error:
-            # A refused address must not stop renewals.
+            # A rejected e-mail address must not stop renewals.
             if "host" not in job or network.status in _BUSY:
                 raise
         if "host" in job:

@@ -20,9 +20,11 @@ from flota.v1.types_pb2 import NodeState
 
 _log = structlog.get_logger("acme")
 _CLIENT = (sys.executable, "-P", "-m", "flota.manager.controllers.acme.client")
-# Timeouts in seconds: an order, any other job, a challenge's propagation to the nodes, and one node's response.
+# Timeouts in seconds. _ORDER_LIMIT applies to a certificate order, and _LIMIT to any other job. A challenge must reach
+# all nodes within _SPREAD, and a node must answer each probe within _ANSWER.
 _ORDER_LIMIT, _LIMIT, _SPREAD, _ANSWER = 300.0, 60.0, 20.0, 2.0
-# A replaced HAProxy without the challenge briefly shares the port, so several consecutive probes must succeed.
+# After a reload, the old HAProxy process briefly shares the port but lacks the challenge. Several consecutive probes
+# must therefore succeed.
 _IN_A_ROW, _INTERVAL = 6, 0.1
 Message = dict[str, Any]
 
@@ -38,7 +40,10 @@ class Refused(Exception):
 
 
 def account_of(store: Store, settings: Settings) -> Secret | None:
-    """Return the account for the settings. A binding is permanent, so each external account needs a separate one."""
+    """Return the secret of the ACME account that matches the settings' external account binding, or None.
+
+    An ACME account's binding cannot be changed, so each external account needs its own ACME account.
+    """
     accounts = records.secrets_for(store, ACCOUNT)
     key_id = settings.eab_key_id
     return next((one for one in accounts if one.spec.annotations.labels.get(records.KEY_ID, "") == key_id), None)

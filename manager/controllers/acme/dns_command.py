@@ -1,11 +1,11 @@
-"""Runs the operator's command that writes an ACME server's challenge into DNS (dns-01); each manager needs it.
+"""Runs the operator's command that publishes a dns-01 challenge. The command must be installed on every manager.
 
 It is called like the programs of lego's `exec` provider, so existing ones work:
 
     COMMAND present _acme-challenge.example.com. VALUE      returns when the record is served
     COMMAND cleanup _acme-challenge.example.com. VALUE
 
-Secrets with the label flota.front-door=dns give it environment variables, a NAME=VALUE a line.
+Its environment variables come from secrets with the label flota.front-door=dns, one NAME=VALUE per line.
 """
 
 import os
@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 from flota.base import programs
 
-# Seconds: DNS providers are slow.
+# The command's timeout in seconds. DNS providers are slow.
 LIMIT = 300.0
 
 

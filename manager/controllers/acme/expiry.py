@@ -12,7 +12,7 @@ from flota.v1.reverse_proxy import CERTIFICATE
 
 @dataclass
 class Listed:
-    """A certificate by its secret's name; times are wall seconds."""
+    """A certificate, identified by the name of its secret. `begin` and `end` are Unix times."""
 
     secret: str
     names: tuple[str, ...]

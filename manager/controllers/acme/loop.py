@@ -33,11 +33,13 @@ from flota.v1.objects_pb2 import Cluster
 from flota.v1.reverse_proxy import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
 
 _log = structlog.get_logger("acme")
-# Special keys in the per-host failures: a server-requested pause of all jobs, and a refused e-mail address.
+# Special keys in the map of failures by host. _SERVER records that the server asked to pause all jobs. _CONTACT records
+# a failed update of the account's e-mail address.
 _SERVER, _CONTACT = "@server", "@contact"
 # The source label for a certificate that an earlier release obtained from an unknown server.
 _UNKNOWN = "unknown"
-# In seconds: the maximum sleep (the wall clock may jump), and the retry delay after a failed ARI request.
+# The loop sleeps for at most _MAX_SLEEP seconds, because the wall clock may jump. A failed request for renewal
+# information (ARI) is retried after _ADVICE_RETRY seconds.
 _MAX_SLEEP, _ADVICE_RETRY = 600.0, 3600.0
 # Certificates per renewal information job, limited so that orders need not wait long.
 _ADVICE_BATCH = 50
@@ -54,7 +56,8 @@ class _View:
     settings: Settings | None
     # The internal authority. None if it does not cover all internal domains or is close to expiry.
     authority: Authority | None
-    # All hosts of routes, the hosts served by the internal authority, and the hosts served by the ACME server.
+    # `routed` lists the hosts of all routes. The `internal` hosts get certificates from the internal CA, and the
+    # `public` hosts from the ACME server.
     routed: list[str]
     internal: list[str]
     public: list[str]
@@ -157,13 +160,13 @@ class CertificateLoop:
         return [Stored.of(secret, facts) for secret in secrets if (facts := self._facts[secret.spec.data])]
 
     async def _tidy(self, view: _View) -> bool:
-        """Update the stored records. Return whether anything was written."""
+        """Remove unused secrets, and update labels and failure records. Return whether anything was written."""
         steps: list[Callable[[], Awaitable[None]]] = []
         for one in view.certificates:
             if one.is_managed and not one.facts.is_internal and not one.label(records.SOURCE):
                 labels = {records.SOURCE: _presumed_source(one.facts, view.settings)}
                 steps.append(partial(self._secrets.relabel, one.secret, labels))
-        # Which certificates are obsolete depends on their sources.
+        # Remove no certificate until all have a source label, because the source decides which are obsolete.
         obsolete = [] if steps else [one.secret for one in _obsolete(view)]
         waste = (*secrets_for(self._store, CHALLENGE), *obsolete)
         if unused := [one for one in waste if not self._store.services.by(INDEX, (SECRET, one.id))]:
@@ -334,7 +337,7 @@ def _obsolete(view: _View) -> list[Stored]:
 def _presumed_source(facts: Facts, settings: Settings | None) -> str:
     """Guess the source of a certificate from an earlier release, which did not record it.
 
-    Replacing all such certificates could hit the server's rate limits.
+    Assume the configured server if plausible, because replacing all such certificates could hit its rate limits.
     """
     if settings is None or ("(STAGING)" in facts.issuer and "staging" not in settings.server):
         return _UNKNOWN

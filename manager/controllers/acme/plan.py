@@ -19,7 +19,8 @@ _HOUR, _DAY = 3600.0, 86400.0
 _FIRST_WAIT, _SHORTEST_WAIT, _MAX_RETRY_AFTER = 300.0, 5.0, 7 * _DAY
 # The minimum number of renewal attempts per certificate lifetime: one every three hours for a six-day certificate.
 _ATTEMPTS = 48
-# Seconds between renewal information requests: the default, and the bounds on the server's value (RFC 9773, 4.3).
+# Seconds between renewal information requests. _USUAL_CHECK is the default. A server's Retry-After is clamped to the
+# range from _EARLIEST_CHECK to _LATEST_CHECK (RFC 9773, 4.3).
 _USUAL_CHECK, _EARLIEST_CHECK, _LATEST_CHECK = 6 * _HOUR, 60.0, _DAY
 
 
@@ -62,7 +63,7 @@ def route_hosts(services: Iterable[Service]) -> set[str]:
         for route in service.spec.routes
         if route.protocol != HttpRoute.PROTOCOL_PASSTHROUGH
         and not route.auth_only
-        # Label routes are ignored if a proxy service publishes the HTTP ports itself.
+        # Routes from Traefik labels are ignored if a proxy service publishes the HTTP ports itself.
         and not (has_proxy and route.HasField("router"))
     }
 

@@ -20,7 +20,8 @@ from flota.specs.dashboard import as_service
 from flota.v1.objects_pb2 import CertificateRetry, Cluster, Secret, Service
 from flota.v1.reverse_proxy import ISSUER, PURPOSE
 
-# Certificate labels: Settings.source, the wall time of issuance, and the advised renewal ("ARI_ID SECONDS").
+# Labels of a certificate's secret. SOURCE holds Settings.source. OBTAINED holds the Unix time of issuance. ADVICE holds
+# the renewal time that the server suggests, as "ARI_ID SECONDS".
 SOURCE, OBTAINED, ADVICE = f"{PURPOSE}.source", f"{PURPOSE}.obtained", f"{PURPOSE}.renew"
 # Account labels: the id of the external account's key, and Settings.contact.
 KEY_ID, CONTACT = f"{PURPOSE}.key-id", f"{PURPOSE}.contact"
@@ -36,8 +37,9 @@ class Stored:
 
     @classmethod
     def of(cls, secret: Secret, facts: Facts) -> "Stored":
-        """Add the advised renewal time, if it is for this certificate. Older releases keep stale labels when they
-        renew.
+        """Pair a certificate with its secret, and read the suggested renewal time from the ADVICE label.
+
+        A label for a different certificate is ignored: older releases leave a stale label when they renew.
         """
         ari_id, _, at = secret.spec.annotations.labels.get(ADVICE, "").partition(" ")
         if ari_id and ari_id == facts.ari_id:

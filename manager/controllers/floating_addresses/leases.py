@@ -5,8 +5,8 @@ Two nodes never hold the same address, even in a network partition:
 * A node holds an address for LEASE seconds from sending a renewal request that the leader then granted.
 * Before the leader moves an address, it stops renewing the lease. It then waits until the holder has released the
   address, or until LEASE + MARGIN seconds have passed since the last renewal.
-* A new leader does not know the time of the last renewal, but its voters bound it, because each renewal needs a quorum
-  that answered the leader (loop.py).
+* A new leader does not know when a lease was last renewed. Each renewal needs a quorum (loop.py), so the new leader
+  derives an upper bound from the time at which its voters last heard from a leader.
 
 An address stays on its node while that node is eligible. Otherwise it moves to the node with the fewest addresses. It
 moves for balance only if that evens out the distribution.
@@ -134,7 +134,7 @@ class Grants:
         return min(nodes, key=lambda id: (self._unreachable.get(id, 0.0), load.get(id, 0), id), default="")
 
     def _forget(self, stored: Iterable[FloatingAddress]) -> None:
-        """Forget addresses that are no longer in the store: they never return."""
+        """Forget the leases that are no longer in the store. Their grant numbers are never reused."""
         keys = {_key(one) for one in stored}
         self._confirmed = {key: at for key, at in self._confirmed.items() if key in keys}
         self._withdrawn &= keys

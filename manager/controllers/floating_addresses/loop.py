@@ -1,7 +1,8 @@
 """Assigns floating addresses to nodes, and renews their leases, while this manager leads.
 
 leases.py makes the decisions. They are safe cluster-wide for two reasons. A lease is renewed only after a quorum has
-confirmed that this manager still leads. And a starting loop makes the store reject late proposals of an earlier loop.
+confirmed that this manager still leads. Also, the loop begins with a write that makes the store reject any proposals
+still in flight from an earlier run of the loop.
 """
 
 import asyncio

@@ -30,7 +30,7 @@ from flota.v1.types_pb2 import NodeRole, ResourceRequirements
 # Unreserved memory in bytes: the minimum for a build, and the amount above which nodes rank equally.
 _MIN_MEMORY, _AMPLE_MEMORY = 128 << 20, 2 << 30
 _ONE_CPU, _MAX_PROCESSES = 10**9, 4096
-# Seconds between searches for a node, and until the search fails.
+# The search for a build node is retried every _SEARCH_PAUSE seconds, and fails after _SEARCH_LIMIT seconds.
 _SEARCH_PAUSE, _SEARCH_LIMIT = 5.0, 600.0
 
 

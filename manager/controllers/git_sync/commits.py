@@ -37,7 +37,10 @@ def keeps_plain_variables(cluster: Cluster | None, nodes: Iterable[Node], own_se
 
 
 def after_reading(status: FollowStatus, read: ReadCommitResponse) -> FollowStatus:
-    """Return the status with the commit's warnings. Later commits may leave only the same variables unset."""
+    """Return the status with the commit's warnings and unset variables.
+
+    Later commits are refused if they leave any additional variable unset.
+    """
     changed = copy.deepcopy(status)
     changed.checks_variables = True
     changed.ClearField("unset_variables")

@@ -71,15 +71,16 @@ def pause(spec: FollowSpec, errors: int) -> float:
 
 
 def build_grace(ended_builds: int) -> float:
-    """Return the seconds during which a newer commit does not cancel a build, given the consecutive cancellations.
+    """Return the seconds during which a newer commit does not cancel a build.
 
-    Without this grace period, a branch whose commits arrive faster than they are built would never be deployed.
+    `ended_builds` counts consecutive cancelled builds. Without this grace period, a branch whose commits arrive faster
+    than they are built would never be deployed.
     """
     return 0.0 if ended_builds < _ENDED_AT_ONCE else doubled(60.0, 3600.0, ended_builds - _ENDED_AT_ONCE)
 
 
 def is_to_deploy(status: FollowStatus, head: str, *, has_lost_image: bool = False) -> bool:
-    """Whether to deploy the branch's commit. The running one is deployed again after a failure or a lost image."""
+    """Whether to deploy the commit `head`. The running commit is redeployed after a failure or if an image is lost."""
     again = status.outdated or status.applies_all or bool(status.failed_commit) or has_lost_image
     if status.run.commit:
         return head != status.failed_commit and (head != status.run.commit or status.outdated)

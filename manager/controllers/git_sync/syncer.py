@@ -78,7 +78,8 @@ class StackSyncer:
         # The commit that is being read, and the stack as it was when the read began.
         self.preparation: Preparation | None = None
         self._reading_for: FollowedStack | None = None
-        # The number of consecutive builds cancelled by newer commits, and an event that wakes their watcher.
+        # `_ended_builds` counts consecutive builds that newer commits cancelled. `_recheck` wakes the task that polls
+        # the branch during a build.
         self._ended_builds, self._recheck = 0, asyncio.Event()
         # Lost images for which this leader has already deployed a rebuild. A failed rebuild is not retried.
         self._rebuilt: set[str] = set()
@@ -97,7 +98,10 @@ class StackSyncer:
         self.poll_within(min(self._webhook_due - now, _WEBHOOK_INTERVAL))
 
     def is_read_obsolete(self) -> bool:
-        """Whether the commit being read is obsolete: its source changed or was suspended. Call on each change."""
+        """Whether the stack's git source was changed or suspended while a commit is being read.
+
+        Call this whenever the stack changes, because it also wakes the task that polls the branch during a build.
+        """
         self._recheck.set()
         try:
             return self._reading_for is not None and self._stored(self._reading_for).status.suspended
@@ -138,7 +142,7 @@ class StackSyncer:
         return 0.0
 
     async def _poll(self, stack: FollowedStack) -> None:
-        # Set before the poll, so that a webhook during the poll can move it forward.
+        # Schedule the next poll first, so that a webhook during this poll can make the next one earlier.
         self._due, error = self._clock.now() + decisions.pause(stack.spec, 0), ""
         try:
             with self._operations.begin(caller_of(stack.owner)) as op:
@@ -247,10 +251,9 @@ class StackSyncer:
         self._recheck.set()
 
     async def _until_newer_commit(self, stack: FollowedStack, op: Operation, credentials: bytes, known: str) -> None:
-        """Poll during a build, and return once the branch's head differs from `known` (default: the commit being
-        built).
+        """Poll the branch during a build. Once its head differs from `known`, make a regular poll due and return.
 
-        A regular poll is then due.
+        `known` defaults to the commit that is being built.
         """
         while self.preparation is None or self.preparation.stage != Preparation.STAGE_BUILDING:
             await self._until_recheck(None)
@@ -276,7 +279,7 @@ class StackSyncer:
 
     async def _until_recheck(self, limit: float | None) -> None:
         self._recheck.clear()
-        # A shorter wait could end before the wall clock has advanced.
+        # Wait at least 1 ms, because a shorter wait could end before the wall clock has advanced.
         await until_any_set(self._recheck, limit=limit and max(limit, 0.001))
 
     async def _adopt(self, stack: FollowedStack, op: Operation, credentials: bytes, built: dict[str, str]) -> None:
@@ -360,7 +363,10 @@ class StackSyncer:
         return await asyncio.to_thread(commits.baseline, current, past, list(services), restores=restores)
 
     async def _resolve(self, stack: StackSpec, name: str, op: Operation) -> None:
-        """Resolve the images whose names have changed; a missing one is retried later. Raises GitError."""
+        """Pin the services' images to digests. Only images whose names have changed are looked up.
+
+        Raises GitError if an image cannot be resolved, so that a later poll retries the commit.
+        """
         new, services = [], self._store.services.by("stack", name)
         for spec in stack.services:
             stored = self._store.services.by_name(spec.annotations.name)

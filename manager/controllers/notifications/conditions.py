@@ -21,7 +21,8 @@ class Condition:
     fix: str = ""
     # The kind and name of the problem's object.
     subject: tuple[str, str] = ("", "")
-    # For a consequence, the key of its cause. For a cause, the texts of its consequences.
+    # `cause` is the key of the condition that caused this one. `consequences` holds the texts of the conditions that
+    # this one caused.
     cause: str = ""
     consequences: tuple[str, ...] = ()
 
@@ -31,7 +32,7 @@ class Condition:
 
 
 def conditions_of(listed: ProblemList) -> dict[str, Condition]:
-    """Return the conditions by TOPIC/SUBJECT, without advice.
+    """Return the conditions, keyed by TOPIC/SUBJECT. Problems that are only advice are left out.
 
     Pending, acknowledged and muted problems are `unknown`.
     """

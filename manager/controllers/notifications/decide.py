@@ -21,7 +21,8 @@ from flota.v1.notifications_pb2 import Alert, Notice, Notifier
 
 # Seconds for which a condition must be absent to be resolved, so that a flapping condition is one alert.
 OVER_AFTER = 30.0
-# Limits on alerts per topic. The first keeps a notifier small in the store, and the second applies to pagers.
+# Limits on a notifier's alerts per topic. MAX_ALERTS keeps the stored notifier small. Pagers, where each alert opens an
+# incident, have the lower limit MAX_INCIDENTS.
 MAX_ALERTS, MAX_INCIDENTS = 100, 10
 # A notice names this many consequences, each with at most this many characters.
 _MAX_CONSEQUENCES, _MAX_CONSEQUENCE_LENGTH = 5, 150
@@ -85,7 +86,7 @@ def _subjects(key: str) -> list[str]:
 def _present(
     notifier: Notifier, key: str, condition: Condition, consequences: Mapping[str, Condition], now: float
 ) -> None:
-    """Report an alert that is new, has become critical, or has a consequence that the receiver does not expect."""
+    """Post a notice if the alert is new, has become critical, or has a consequence that is new or has escalated."""
     if key not in notifier.alerts or notifier.alerts[key].episode != condition.episode:
         notifier.alerts[key].CopyFrom(Alert(since=timestamp(now), episode=condition.episode))
     alert = notifier.alerts[key]

@@ -6,7 +6,8 @@ import sys
 
 import requests
 
-# Timeouts in seconds: for connecting and for the response, and for the whole process in case the manager has died.
+# Timeouts in seconds. _REQUEST_TIMEOUT applies to connecting, and again to the response. _PROCESS_TIMEOUT ends this
+# process even if the manager has died.
 _REQUEST_TIMEOUT, _PROCESS_TIMEOUT = 10, 90
 
 

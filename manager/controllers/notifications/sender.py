@@ -64,7 +64,8 @@ def answer(job: dict[str, str]) -> str:
 def main() -> None:
     # Exit eventually even if the manager has died.
     signal.alarm(_MAX_LIFE)
-    # Apprise imports all its plugins. This short process need not scan their objects, neither now nor at its exit.
+    # Apprise imports all its plugins, which creates many objects. This process is short-lived, so skip garbage
+    # collection, both while it runs and at exit.
     gc.disable()
     job = json.load(sys.stdin)
     print(json.dumps({"error": without_secrets(answer(job), job["url"])[:1000]}))

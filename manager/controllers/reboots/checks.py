@@ -116,7 +116,11 @@ def waits(node: Node, tables: ReadTables, facts: Facts) -> Iterator[str]:
 
 
 def _is_needed_by(other: Node, node: Node) -> bool:
-    """Whether a package installation on `other` delays the reboot of `node`. It may restart a needed manager."""
+    """Whether a package installation on `other` delays the reboot of `node`.
+
+    It does if both are the same node, or both are managers: the installation may restart a manager that the quorum
+    needs.
+    """
     return other.id == node.id or other.role == node.role == NodeRole.NODE_ROLE_MANAGER
 
 
@@ -184,7 +188,7 @@ def ready_counts(node: Node, tables: ReadTables, now: float) -> dict[str, int]:
     counts = {}
     for service in _services_on(node, tables):
         if not is_job(service) and service.spec.task.restart.condition != RestartPolicy.CONDITION_NONE:
-            # A task in a crash loop runs at this moment only by chance.
+            # Do not count a task in a crash loop, even if it happens to be running now.
             tasks = _counted(service, node, tables)
             counts[service.id] = sum(
                 not task.restarts.short_runs or now - ran_since(task) >= STABLE_AFTER for task in tasks

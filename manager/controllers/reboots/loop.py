@@ -1,4 +1,4 @@
-"""The controller that works through the queue of reboots, and fills it in the maintenance window."""
+"""Reboots queued nodes one at a time. During the maintenance window, it also queues the nodes that need a reboot."""
 
 import asyncio
 import copy
@@ -100,8 +100,9 @@ class Reboots(KeyedController[str]):
         return None if opens is None else min(opens - now, _MAX_WINDOW_DELAY)
 
     def _tend_queue(self, tx: Transaction) -> None:
-        """Make one change to the queue other than advancing the current node. The change's event triggers the next
-        call.
+        """Make at most one change to the queue, apart from the steps of the reboot in progress.
+
+        The resulting store event triggers the next call.
         """
         now, current, waiting = self._clock.now(), queue.current(tx), queue.waiting(tx)
         if cleared := [node for node in tx.nodes if node.reboot.flag_survived and not node.description.reboot_required]:
@@ -116,7 +117,8 @@ class Reboots(KeyedController[str]):
                     queue.write(tx, node, queue.in_phase(node.reboot, NodeReboot.PHASE_SKIPPED, now, why))
         elif waiting:
             queue.write(tx, waiting[0], queue.in_phase(waiting[0].reboot, NodeReboot.PHASE_CHECKING, now))
-            # An abandoned transaction may still commit and start another node's reboot.
+            # Require the other waiting nodes to be unchanged. An abandoned transaction may still commit and start the
+            # reboot of one of them.
             for node in waiting[1:]:
                 tx.require(node)
         elif due := queue.due_in_window(tx, now):

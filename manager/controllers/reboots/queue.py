@@ -64,7 +64,8 @@ def enqueue(tx: Transaction, nodes: Iterable[tuple[int, Node]], request: NodeReb
     for position, node in nodes:
         if is_pending(node):
             continue
-        # A retried node skips the queue, because its failed reboot may still happen.
+        # A retry goes to the head of the queue, because the node may still carry out the reboot that was marked as
+        # failed.
         is_retry = node.reboot.phase == NodeReboot.PHASE_FAILED
         entry = in_phase(request, NodeReboot.PHASE_CHECKING if is_retry else NodeReboot.PHASE_QUEUED, now)
         entry.position, entry.boot_id = position, node.description.boot_id

@@ -63,7 +63,8 @@ def needs_plan(node: Node, tables: ReadTables) -> bool:
     if has_booted(node):
         return False
     if node.reboot.phase == NodeReboot.PHASE_MOVING:
-        # A task that was to move is stuck on the node if its other eligible nodes were lost since the check.
+        # Plan an unattended reboot again once no task is left to move. A movable task stays on the node if its other
+        # eligible nodes were lost after the CHECKING phase.
         return node.reboot.unattended and not checks.yet_to_leave(node, tables)
     return node.reboot.phase == NodeReboot.PHASE_CHECKING
 
@@ -131,7 +132,8 @@ def _move(node: Node, at: Situation, plan: MaintenancePlan | None) -> Step:
 def _reboot(node: Node, at: Situation) -> Step:
     if not is_node_ready(node) or node.description.shutting_down:
         return Step(_wait(node.reboot, at, "it has not come back"))
-    # Check again: if the previous leader died before it sent the reboot request, the quorum has one voter fewer.
+    # Repeat the checks. The previous leader may have died before it sent the reboot request, which leaves one voter
+    # fewer for the quorum.
     if why := next(checks.waits(node, at.tables, at.facts), ""):
         return Step(_wait(node.reboot, at, why))
     if _leads(node, at):

@@ -21,7 +21,7 @@ from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.v1.objects_pb2 import ScheduleStatus, Service
 from flota.v1.schedules_pb2 import JobRun, Schedule
 
-# A larger backward step of the clock, in seconds, is a correction, and resets the schedule as in Debian's cron.
+# If the clock jumps back by more than this many seconds, the schedule restarts from the new time, as in Debian's cron.
 _CLOCK_CORRECTION = 3 * 3600
 
 
@@ -72,7 +72,7 @@ def _due_at(status: ScheduleStatus, found_by: float) -> float:
 
 
 def _can_be_taken_over(service: Service, tables: ReadTables) -> bool:
-    """Whether the service has valid swarm-cronjob labels that predate feature level 4."""
+    """Whether the service has valid swarm-cronjob labels, set before the cluster supported schedules (level 4)."""
     if not asks_for_runs(service.spec) or not runs.is_supported(tables):
         return False
     try:

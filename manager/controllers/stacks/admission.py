@@ -67,7 +67,7 @@ class Submission:
     # See `make_plan`.
     kept: Collection[str] | None = None
     since: Baseline | None = None
-    # The plan changes nothing.
+    # Whether the plan changes nothing.
     _is_idle: bool = field(default=False, init=False)
 
     async def deploy(
@@ -89,7 +89,8 @@ class Submission:
         run.release.on_failure = ON_FAILURE_HOLD if goes_back else self.options.on_failure
         run.detach, run.unattended = self.options.detach, bool(self.followed_id)
         if run.unattended and not goes_back and features.supports(self.store.cluster, features.HELD_COMMITS):
-            # A commit deploys unattended, so a warning about empty volumes holds the release for promotion.
+            # Nobody reads the warnings of a deploy from git. If a service would start on empty volumes, hold the
+            # release until a user promotes it.
             run.release.awaits_promotion = bool(planned.empty_copies)
             run.release.reason = _text("; ".join(planned.empty_copies))
         needs_verdict = not run.detach or run.release.on_failure == ON_FAILURE_ROLLBACK
@@ -220,7 +221,8 @@ class Submission:
             earlier = release.newest(tx, self.name)
             run.release.members.extend(members.inherited(tx, earlier))
             if not run.unattended:
-                # A followed stack tracks services that were not rolled back in its own status instead.
+                # Carry over the services that the earlier release did not roll back. A stack that follows git tracks
+                # those in its own status instead.
                 run.release.members.extend(members.left_by(tx, earlier, run.release.members))
         if (previous := release.newest_run(tx, self.name)) is not None and not previous.finished:
             previous = copy.deepcopy(previous)

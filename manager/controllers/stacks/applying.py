@@ -39,7 +39,8 @@ def apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) ->
         return
     what = f"{change.kind} {change.name}"
     if not is_newest(tx, run):
-        # Only pruning happens after the lock is released. Skip it, because the later deploy may need the object.
+        # A later run has taken the lock, so only pruning can remain for this run. Skip it, because the later deploy may
+        # need the object.
         run.events.add(
             kind=StackEvent.KIND_NOT_REMOVED, text=f"{what}: it is left to a later deploy", counts_as=change.counts_as
         )
