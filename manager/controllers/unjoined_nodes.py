@@ -21,7 +21,7 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 
 _log = structlog.get_logger("node")
-# Seconds. A join times out after 30 seconds, and undoes its changes within another 10.
+# Seconds after which an unjoined node is removed. A join times out after 30 s, and undoes its changes within 10 s more.
 UNJOINED_AFTER = 90.0
 _EVERY = 15.0
 

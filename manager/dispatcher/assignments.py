@@ -57,7 +57,7 @@ class Urgency(Enum):
     # Like OWN, but sent only after all nodes that route to the task have confirmed that they stopped doing so.
     STOP = 3
     # Like OWN, but sent only after the nodes that enforce a policy on the task's networks have acknowledged the task.
-    # It may be their client, or have a former client's address.
+    # The task may be a client that the policy allows, or may reuse the address of a former client.
     START = 4
     # A peer must no longer receive traffic.
     WITHDRAWN = 1
@@ -96,15 +96,15 @@ class Assignments:
         self._peers: dict[str, dict[str, AssignmentChange]] = {}
         self._services: dict[str, dict[str, AssignmentChange]] = {}
         self._networks_of_service: dict[str, set[str]] = {}
-        # Network id → its services with `allow_from`. `_without_policy` has the nodes that would ignore a port's
-        # `allow`.
+        # `_restricted` maps a network id to its services that have `allow_from`. `_without_policy` holds the nodes that
+        # do not enforce network policies, and so would ignore a port's `allow`.
         self._restricted: dict[str, set[str]] = {}
         self._without_policy: set[str] = set()
         self._endpoints: dict[str, Endpoint] = {}
         # Nodes that are DOWN. Their tasks get no traffic, whatever the tasks' state.
         self._unreachable: set[str] = set()
-        # The ingress network's id ("" = none), the services that publish ports on it, and the nodes that can serve
-        # them.
+        # `_ingress` is the ingress network's id ("" = none). `_publishing` holds the services that publish ports on
+        # that network, and `_able` the nodes that can serve those ports.
         self._ingress = ""
         self._publishing: set[str] = set()
         self._able: set[str] = set()
@@ -148,7 +148,7 @@ class Assignments:
     # Queries.
 
     def may_be_apart(self, node: Node) -> bool:
-        """Whether required tunnels may isolate the node from other nodes. Takes constant time."""
+        """Whether the cluster's tunnel requirement may cut the node off from other nodes. Takes constant time."""
         return self._apart.would_concern(standing_of(node, self._wan.policy))
 
     def complete(self, node_id: str) -> Iterator[AssignmentChange]:
@@ -173,9 +173,7 @@ class Assignments:
             yield AssignmentChange(action=_UPDATE, task=for_node(as_sent(task), self._tables.nodes.get(node_id)))
 
     def senders(self, task_id: str) -> dict[str, list[Key]]:
-        """Map each node that may send to the task, including its own node, to the peer keys under which it knows the
-        task.
-        """
+        """Return the task's peer keys for each node that may send traffic to the task, including its own node."""
         found: dict[str, list[Key]] = {}
         for need in self._placements[task_id].needs if task_id in self._placements else ():
             if need[0] == "network" and task_id in self._peers.get(need[1], ()):
@@ -434,9 +432,7 @@ class Assignments:
             self._set_service(service)
 
     def _set_publishing(self, service: Service, is_so: bool) -> None:
-        """Record whether the service publishes a port. The first such service forms the mesh, and the last dissolves
-        it.
-        """
+        """Record whether the service publishes a port. The routing mesh exists only while some service does."""
         if is_so and service.id not in self._publishing:
             self._publishing.add(service.id)
             if len(self._publishing) == 1:

@@ -190,8 +190,8 @@ def _move(node: Node, change: StatusChange, now: float) -> None:
         if not is_lost_again(node, now):
             status.losses = 1
         elif node.reboot.phase != NodeReboot.PHASE_REBOOTING:
-            # A reboot ordered by the leader does not count as flapping: the next rebooted node's tasks may need this
-            # node.
+            # A reboot ordered by the leader does not count as flapping. This node must stay eligible for the tasks of
+            # the next node to be rebooted.
             status.losses += 1
         status.ClearField("returned_at")
     elif change.state == NodeState.NODE_STATE_READY and status.losses and not status.HasField("returned_at"):

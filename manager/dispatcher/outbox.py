@@ -52,7 +52,8 @@ class Outbox:
         self._assignments = assignments
         self._complete = list(assignments.complete(node_id))
         self._waiting: tuple[dict[Key, None], ...] = tuple({} for _ in _ORDER)
-        # Keys whose withdrawal must be confirmed, and the task ids awaiting confirmation by message number.
+        # `_asked` holds the queued peer keys that the worker must confirm. `_unconfirmed` maps the number of each sent
+        # message to the task ids that await its confirmation.
         self._asked: set[Key] = set()
         self._unconfirmed: dict[int, list[str]] = {}
         self._asked_at_first: list[str] = []

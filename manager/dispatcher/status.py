@@ -26,13 +26,14 @@ from flota.v1.types_pb2 import TaskState, TaskStatus
 
 Update = UpdateTaskStatusRequest.Update
 
-# Seconds between commits unless a transaction is full: the minimum, the maximum, and a factor. The factor is multiplied
-# by the last batch's size and by the number of tasks still starting or stopping (at most _MANY).
+# The delay between commits, in seconds, is _GAP_PER_REPORT * (size of the last batch) * (reports still expected). One
+# report is expected per starting or stopping task, up to _MANY. The delay is clamped between GAP and LONG_GAP. A full
+# transaction is committed without delay.
 GAP = 0.005
 LONG_GAP = 0.25
 _GAP_PER_REPORT = 0.005
 _MANY = 10
-# Well under the store's limit of 1.5 MB, so that envelopes fit too.
+# The size limit of one batch. It is well under the store's limit of 1.5 MB, to leave space for framing.
 _MAX_BYTES = 1_200_000
 # Characters of a message or error that are kept.
 _MAX_TEXT = 4096

@@ -47,7 +47,7 @@ from flota.v1.types_pb2 import NodeRole, NodeState, Peer
 _log = structlog.get_logger("dispatcher")
 # The heartbeat period in seconds, if the cluster's spec has none.
 DEFAULT_PERIOD = 1.0
-# The longest time in seconds between checks of the heartbeat deadlines, which may move forward during a wait.
+# The longest time in seconds between checks of the heartbeat deadlines. A deadline may become earlier during a sleep.
 _POLL_INTERVAL = 0.25
 # The event loop iterations that gRPC needs to accept a call (grpc/_cython/_cygrpc/aio/server.pyx.pxi).
 _ROUNDS = 5
@@ -92,8 +92,8 @@ class Term:
         # New tasks that must not be sent to their nodes yet (Urgency.START).
         self._held_back: set[Key] = set()
         self._pace = LoopShare()
-        # Limits complete assignment sets. All workers request one from a new leader at once, and each takes 1 ms or
-        # more.
+        # Limits how many complete assignment sets are built per event loop iteration. All workers request one from a
+        # new leader at once, and each takes 1 ms or more.
         self._first_messages = LoopShare(turns=4)
         self._error: FlotaError | None = None
         # Set once the store has been read, so that complete assignments can be sent.
@@ -147,7 +147,7 @@ class Term:
 
     @contextmanager
     def keeps_waiting(self, node_id: str) -> Iterator[None]:
-        """Wrap the time in which a node's session request waits for consensus. It does not count against the node."""
+        """Keep the node from being marked DOWN during the block, in which its session request waits for consensus."""
         began = self._time()
         self._presence.begin_wait(node_id)
         try:

@@ -41,7 +41,7 @@ def adopt(tx: Transaction, config_id: str, stack_id: str) -> None:
     if all(each.number != revision.number for each in tx.stack_revisions.by("stack", revision.stack)):
         revision.ClearField("meta")
         tx.create(revision)
-        # An older client removes old revisions only when an admin runs it.
+        # Trim the history here, because an older client does so only when an admin runs it.
         drop_oldest(tx, revision.stack)
 
 

@@ -24,7 +24,7 @@ _RECONNECT_SECONDS = 5.0
 
 
 class Followers:
-    """Tracks which runs a client is following. A new run may preempt a waiting run that no client follows."""
+    """Tracks the runs that clients are watching. A new run may preempt a waiting run that no client watches."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store, self._clock = store, clock

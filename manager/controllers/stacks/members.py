@@ -18,7 +18,8 @@ from flota.v1.stack_pb2 import Release
 from flota.v1.task_states import REPLICAS, is_replica, is_wanted
 from flota.v1.types_pb2 import TaskState
 
-# The size limit for keeping the specs of removed services in a release. A Raft entry contains the release twice.
+# A release keeps the specs of removed services only while it stays within this size in bytes. One Raft entry contains
+# the release twice: in the run and in the stack.
 _MAX_BYTES = 200_000
 # Changes of these fields affect no task.
 _WITHOUT_EFFECT = ("annotations", "update", "rollback")
@@ -26,7 +27,7 @@ _WITHOUT_COMPLETED_ROLLBACK = (Release.STATE_ROLLING_BACK, Release.STATE_ROLLBAC
 
 
 def inherited(tables: ReadTables, previous: Release) -> list[Release.Member]:
-    """Return the members that the next release inherits, because no completed release covers their versions."""
+    """Return the members of `previous` that the next release takes over, because their rollout never completed."""
     members = []
     for member in previous.members:
         never_ran = previous.state == Release.STATE_FAILED and member.id == previous.failed_service_id
@@ -53,7 +54,7 @@ def left_by(tables: ReadTables, previous: Release, taken_over: Iterable[Release.
 
 
 def as_of_now(tables: ReadTables, release: Release) -> Release:
-    """Return a copy of the release with `left` cleared for members whose service has been updated since."""
+    """Return a copy of the release in which services updated since are no longer marked as skipped by its rollback."""
     current = copy.deepcopy(release)
     for member in current.members:
         service = tables.services.by_name(member.name)

@@ -1,8 +1,8 @@
 """Sorts the changes of a deploy into the phases of a release. Pure.
 
 The phases are: (1) release commands; (2) canaries; (3) every service is updated, after its dependencies; (4) once all
-services are stable, scheduled jobs are updated. A service that has passed phase 1 or 2 waits at a barrier for the
-others. Phases that a release does not need are omitted.
+services are stable, scheduled jobs are updated. Phases 1 and 2 are called gates. A service that has passed a gate waits
+at a barrier for the others. Phases that a release does not need are omitted.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -37,7 +37,8 @@ def in_release_order(
     order = _Order([change for change in head if change.HasField("service")], plan, live, detach)
     objects = [change for change in head if change.kind != "service" and not change.dependencies]
     gates = order.through_gates(is_alone=not removals)
-    # A removed service keeps running during the gates, unless an earlier change needs its port, route or volume.
+    # Services are removed after the gates. A service is removed first only if a change during the gates needs its port,
+    # route or volume.
     first = [one for one in removals if not gates or any(order.is_in_the_way(one.name, other) for other in gates)]
     ordered = order.earlier_commands(removed={one.name for one in removals})
     ordered += [*first, *objects, *gates, *(one for one in removals if one not in first), *order.remaining()]
@@ -128,10 +129,10 @@ class _Order:
         return [change for name, change in self._writes.items() if name in self._deferred - self._done]
 
     def is_in_the_way(self, name: str, change: StackChange) -> bool:
-        """Whether `change` takes over a port, route or volume of service `name`, or reverses a dependency between the
-        two.
+        """Whether service `name` must be updated or removed before `change` can be applied.
 
-        A volume that both services keep is shared, not taken over.
+        True if `change` takes over one of the service's ports, routes or volumes, or reverses a dependency between the
+        two services. A volume that both services keep is shared, not taken over.
         """
         spec = self._live[name].spec
         is_cycle = change.name in {one.service for one in spec.depends_on} and any(

@@ -50,10 +50,11 @@ class Planned:
     state: StackState
     plan: Plan
     warnings: list[str]
-    # All storage warnings, and the subset about empty volumes, which holds a commit's release for promotion.
+    # `empty_copies` is the subset of `storage_warnings` about replicas that would start on empty volumes. Such a
+    # warning holds a deploy from git until a user promotes it.
     storage_warnings: Sequence[str] = ()
     empty_copies: Sequence[str] = ()
-    # As in StackChange.
+    # Whether this is a rollback to a revision that was deployed completely. See StackChange.has_run.
     has_run: bool = False
 
 
@@ -143,7 +144,8 @@ async def make_plan(
         state, services=in_hand, secrets=secrets, all_networks={network.id: network for network in store.networks}
     )
 
-    # A followed stack's credentials are in no Compose file, and their content cannot be read back.
+    # Never prune the secrets that a followed stack uses as credentials. No Compose file declares them, and their
+    # content cannot be read back.
     in_use = {secret for secret in state.secrets if store.followed_stacks.count(INDEX, (SECRET_NAME, secret))}
     past = store.stack_revisions.by("stack", name)
     seen.converts_to_jobs = not rollback and features.supports(store.cluster, features.SERVICES_TO_JOBS)
@@ -199,7 +201,8 @@ async def _storage_warnings(store: Store, op: Operation, made: Plan, state: Stac
             )
             others += [f"service {name}: {one}" for one in found]
         await asyncio.sleep(0)
-    # Other users may not add a bind mount, and must not learn which paths a node has.
+    # Check bind mount sources only for admins. Other users may not add a bind mount, and must not learn which paths a
+    # node has.
     if op.check_task is not None and is_admin(op.caller_in(store.trial())):
         others += await bind_sources.missing(changes, before, store, op.check_task)
     return empty_copies, others

@@ -100,7 +100,7 @@ def observe(tx: Transaction, run: StackRun, seen: Observation, now: float) -> No
 
 
 def _hold(tx: Transaction, run: StackRun, advice: tuple[str, ...]) -> None:
-    """Hold the release and release the lock. If there is `advice`, the client prints it and stops waiting."""
+    """Put the release on hold and free the deploy lock. The client prints any `advice` and then stops waiting."""
     lock.release(tx, run)
     run.release.refuses_promotion = not _can_promote(tx, run)
     if advice:

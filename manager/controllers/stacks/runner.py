@@ -66,7 +66,8 @@ class Runner:
         failed_in: list[str] = []
         while (run := self._store.stack_runs.get(self._id)) is not None and not run.finished:
             if list(run.batch_ids) != failed_in:
-                # New batches, such as a rollback, must not inherit the failure that started them.
+                # Forget the failure once the run has new batches. Otherwise a rollback would fail with the error that
+                # triggered it.
                 failure, failed_in = None, list(run.batch_ids)
             try:
                 await (self._fail(run, failure) if failure else self._next(run))
@@ -174,8 +175,9 @@ class Runner:
         return text
 
     async def _record_partial_deploy(self, seen: StackRun) -> None:
-        """Record a revision for a failed deploy. Otherwise the history would omit it and a rollback would go back two
-        deploys.
+        """Record a revision for a failed deploy.
+
+        Otherwise the history would omit the deploy, and a rollback would go back two deploys.
         """
         revision = await history.revision_of(self._store, seen, self._clock.now())
 
@@ -302,8 +304,9 @@ class Runner:
         return is_active(run.release) and created.issuperset(ids)
 
     async def _create_independent(self, seen: StackRun, blocker_id: str) -> None:
-        """In a first deploy, create the services that do not depend on the blocker first. Raises _Redirected if there
-        are any.
+        """In a stack's first deploy, move up the creation of services that do not depend on service `blocker_id`.
+
+        Raises _Redirected if the run's changes were reordered.
         """
         blocker, batch = self._store.services.get(blocker_id), self._store.stack_batches.get(seen.batch_ids[0])
         if blocker is None or batch is None or not self._is_first(seen):

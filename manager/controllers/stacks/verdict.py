@@ -1,4 +1,4 @@
-"""Combines the rollouts of a release's services during one wait into an event for the release's state machine. Pure."""
+"""Evaluates the rollouts that a release is waiting for, and derives the next event for its state machine. Pure."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -30,7 +30,7 @@ class Wait:
     """The conditions that a release waits for. Services are identified by id."""
 
     goals: Mapping[str, Goal] = field(default_factory=dict)
-    # The services that have to pass `stage` of their gates.
+    # The services that must pass `stage`, which is their release command or their canary.
     gates: Collection[str] = ()
     stage: "Gate.Stage.ValueType" = Gate.STAGE_OPEN
     # The members whose failure ends the wait, even if they are not in `goals` or `gates`.
@@ -62,8 +62,9 @@ class Failure(Stuck):
 
 
 class Judge:
-    """Evaluates one wait. The caller keeps `services` up to date, and calls `check` on changes and when `next_check`
-    expires.
+    """Decides whether a release's wait is over, on hold, or has failed.
+
+    The caller keeps `services` up to date. It calls `check` after each change, and after the delay from `next_check`.
     """
 
     def __init__(

@@ -25,7 +25,8 @@ from flota.v1.stack_pb2 import StackRun
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState
 
-# Seconds to sleep after each check, and additionally per task read, so that a large stack does not overload the leader.
+# After each check, sleep for _REST seconds plus _REST_PER_TASK for each task, so that a large stack does not overload
+# the leader.
 _REST, _REST_PER_TASK = 0.01, 0.0002
 
 
@@ -154,8 +155,9 @@ async def until_task_ends(store: Store, id: str) -> None:
 
 
 async def until_tasks_gone(store: Store, service_ids: Sequence[str], stopped_is_enough: bool) -> None:
-    """Wait until the services' tasks are removed or stopped. Tasks on down nodes are ignored, as these may never
-    return.
+    """Wait until the services' tasks are removed or, with `stopped_is_enough`, stopped.
+
+    Tasks on down nodes are ignored, because those nodes may never return.
     """
 
     def counts(task: Task) -> bool:

@@ -22,8 +22,8 @@ from flota.v1.objects_pb2 import FormerMachine, Node, NodeDescription
 from flota.v1.types_pb2 import NodeState
 
 _PROOF = 2
-# Seconds that a machine without a session has to return before another machine gets the node. RESTART_WITHIN applies if
-# it announced a daemon restart, and counts from the announcement.
+# If a node's last machine has no session, a claimant waits RETURN_WITHIN seconds for that machine to reconnect. If the
+# machine announced a daemon restart, the claimant waits until RESTART_WITHIN seconds after the announcement.
 RETURN_WITHIN, RESTART_WITHIN = 5.0, 30.0
 # Seconds for which a claim or a clone is remembered after its last report. Clones report every three seconds.
 _REMEMBERED = 12.0
@@ -66,7 +66,8 @@ def note_machine(node: Node, told: NodeDescription, wall: float) -> None:
         del formers[places[0] :]
     elif len(formers) < _MAX_PER_NODE:
         formers.append(lost)
-    # Each machine timestamps its confirmation with its own clock, so compare by identity and not by age.
+    # `confirmed_at` records when a user confirmed the machine with `swarm join`. It comes from that machine's own
+    # clock, so a confirmation counts as new if its value was not seen before, whatever its age.
     seen = dict.fromkeys(filter(None, [*node.former_confirmations, node.description.confirmed_at]))
     node.former_confirmations[:] = list(seen)[-_MAX_PER_NODE:]
     if told.confirmed_at and told.confirmed_at not in seen:
@@ -138,7 +139,8 @@ class Clones:
         name, there = node_name(node), last.address or node.status.address
         if live is not None and live.heartbeats >= claim.heartbeats + _PROOF:
             self.report(node.id, seen, now)
-            # The claimant's next claim needs new proof, as the original may be shut down in its favour.
+            # Drop the claim, so that a later claim needs new proof. A user may shut down the original to let the clone
+            # take over.
             self._contest(node.id, now).claims.pop(claimant, None)
             raise AlreadyExists(f"node {name} is running at {there}, and this machine has a copy of its disk")
         is_elsewhere = rebooted and (moved or _differ(node.status.address, seen))

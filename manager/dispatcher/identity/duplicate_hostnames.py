@@ -31,7 +31,7 @@ _MAX_TOLD = 5
 
 
 def is_new(node: Node, now: float) -> bool:
-    """Whether the node has just joined. A creation time far in the future comes from a since corrected clock."""
+    """Whether the node has just joined. False if a wrong clock put its creation time far in the future."""
     return abs(now - seconds(node.meta.created_at)) < _NEW
 
 

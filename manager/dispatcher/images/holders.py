@@ -19,7 +19,7 @@ from flota.v1.platforms import normal_architecture
 MAX_HOLDERS = 5
 # The maximum number of images recorded per node.
 MAX_IMAGES = 2_000
-# Characters of a layer's digest.
+# The length of a layer digest: "sha256:" and 64 hex digits.
 _DIGEST = 71
 
 Holder = GetImageHoldersResponse.Holder
@@ -35,7 +35,7 @@ class ImageHolders:
         self._address = address
         self._processor = processor
         self._told: dict[str, HeldImages] = {}
-        # Image → nodes; name or digest → image → nodes.
+        # `_by_id` maps an image id to the nodes that have the image. `_by_name` maps name or digest → image id → nodes.
         self._by_id: dict[str, set[str]] = {}
         self._by_name: dict[str, dict[str, set[str]]] = {}
         # Like `_by_name`, for names pulled from a registry. The registry is authoritative for them while it is
@@ -111,8 +111,9 @@ class ImageHolders:
         return found
 
     def _named(self, image_id: str, name: str) -> int:
-        """Return when the image was given this name, or else its creation time. A cached build keeps the old creation
-        time.
+        """Return when the image was tagged with `name`, or its creation time if that is unknown.
+
+        The creation time alone does not show which image is newer, because a cached build keeps the old one.
         """
         return self._named_at.get(image_id, {}).get(name) or self._images[image_id].created_at.ToNanoseconds()
 
@@ -141,8 +142,10 @@ class ImageHolders:
         return self.find(found[0].id, asking) if len(found) == 1 else GetImageHoldersResponse()
 
     def claim(self, name: ImageReference, image_id: str, digest: str, asking: str) -> list[Holder]:
-        """Claim a layer, and return its sources: the parent in the claim tree, two image holders, then earlier
-        claimants.
+        """Record that node `asking` is fetching a layer, and return the nodes to fetch it from, best first.
+
+        The order is: the node's parent in the claim tree (layer_claims.py), up to two nodes that have the whole image,
+        then other nodes that claimed the layer earlier.
         """
         earlier = self._claims.claim(name.host, digest[:_DIGEST], asking)
         is_meant = self.means(name.digest or str(name), image_id)

@@ -18,7 +18,7 @@ from flota.rpc.errors import Unavailable
 from flota.v1.image_references import ImageReference
 
 _log = structlog.get_logger("dispatcher")
-# The helper's timeout, and the cache lifetime of its result, in seconds. Many nodes pull at once.
+# A helper times out after _LIMIT seconds. Its result is cached for _FRESH seconds, because many nodes pull at once.
 _LIMIT = 30.0
 _FRESH = 60.0
 # The username by which a helper marks the secret as an identity token.

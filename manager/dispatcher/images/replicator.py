@@ -28,9 +28,9 @@ from flota.v1.types_pb2 import NodeRole, NodeState
 _log = structlog.get_logger("dispatcher")
 # Seconds between iterations.
 _PERIOD = 2.0
-# Seconds to wait for nodes to report: their images to a new leader, or a copy that they have just made.
+# Seconds to wait for the nodes' image reports, both after becoming leader and after a node has made a copy.
 _REPORTED_AFTER = 5.0
-# In seconds: the delay before a failed copy is retried on the same node, and the timeout of one copy.
+# A failed copy is retried on the same node after _RETRY_AFTER seconds. A copy times out after _COPY_LIMIT seconds.
 _RETRY_AFTER = 60.0
 _COPY_LIMIT = 3600.0
 _AT_ONCE = 4
@@ -166,7 +166,6 @@ def _among(uses: Iterable[Use], holders: ImageHolders, alone: Mapping[str, str])
                     one = wanted.setdefault(image_id, _Wanted(use.image))
                     one.constraints.add(use.constraints)
                     one.names.add(use.image)
-                    # Prefer a tag as the reference: a copy is always found by id, but by tag only if it is given the
-                    # tag.
+                    # Prefer to copy by tag. Every copy can be found by its id, but only a tagged copy by its tag.
                     one.reference = one.reference if name.digest else use.image
     return wanted

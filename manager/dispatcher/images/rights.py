@@ -1,5 +1,6 @@
-"""Lists the images that a node may fetch from other nodes: those of its tasks, their updates, and incoming volume
-moves.
+"""Lists the images that a node may fetch from other nodes.
+
+These are the images of the node's tasks, of updates to those tasks, and of tasks whose volumes are moving to the node.
 """
 
 from collections.abc import Iterator

@@ -42,7 +42,7 @@ GRACE = 3
 UNKNOWN_GRACE = 2 * GRACE
 # Seconds for which a node that announced a restart is waited for.
 RESTART_WITHIN = 300.0
-# Seconds that an operator has to give the nodes the managers' addresses, after all of those have changed.
+# After all managers' addresses have changed, an operator has this many seconds to give the nodes the new ones.
 TOLD_WITHIN = 300.0
 # Seconds between two counts of the unreachable nodes.
 _COUNT_EVERY = 0.25
@@ -54,7 +54,8 @@ _MAX_TRANSIT_TIME = 0.5
 _LATENESS_WEIGHT = 1 / 16
 # The cap in seconds on one lateness sample, so that one deliberately slow node cannot extend all deadlines.
 _MAX_LATENESS = 20.0
-# "Many" missing nodes means at least MANY and at least MANY_PART of all. It also caps DOWN transitions per second.
+# "Many" nodes means MANY nodes or the fraction MANY_PART of all nodes, whichever is more. At most that many are marked
+# DOWN per second.
 MANY, MANY_PART = 10, 1 / 20
 # The maximum extra wait in seconds for a missing node while other nodes are reconnecting.
 MAX_RETURN = 60.0
@@ -91,12 +92,13 @@ class _Node:
     opened: deque[float] | None = None
     # When this leader began to wait for the node: at its election, or after a stall. Reset once the node connects.
     expected: float = -math.inf
-    # Since when the connection is known to be idle or broken. In a big cluster, heartbeats are too rare to tell.
+    # The time since which the connection is known to be idle or broken. In a big cluster, heartbeats are too rare to
+    # detect that quickly.
     quiet: float = -math.inf
     restarts: bool = False
     loss: Loss | None = None
-    # For a node that became unreachable together with most others: when its tasks may be replaced, and whether
-    # `_expect_doubted` has already given it extra time to reconnect.
+    # These fields apply to a node that became unreachable together with most others. `turn` is when its tasks may be
+    # replaced. `second_chance` is whether `_expect_doubted` has already given it extra time to reconnect.
     turn: float | None = None
     second_chance: bool = False
 
@@ -120,10 +122,10 @@ class Presence:
         self._alarms: list[tuple[float, str]] = []
         # The number of each node's session requests that are waiting for consensus.
         self._waiting: Counter[str] = Counter()
-        # The current time in seconds that this manager takes to accept a call.
+        # How many seconds this manager currently takes to accept a call.
         self.accepting = 0.0
-        # The number of UNKNOWN or DISCONNECTED nodes, when one last reconnected, and whether a mass return is under
-        # way.
+        # `missing` counts the UNKNOWN or DISCONNECTED nodes. `_came` is when such a node last reconnected. `_returning`
+        # is whether many of them are reconnecting.
         self.missing = 0
         self._came = -math.inf
         self._returning = False
@@ -255,9 +257,9 @@ class Presence:
         self._waiting[node_id] += 1
 
     def end_wait(self, node_id: str, began: float, now: float) -> None:
-        """End the wait.
+        """Record that the node's session request no longer waits for consensus.
 
-        After a long wait, the node gets three more heartbeat periods to send one or to retry its call.
+        After a long wait, the node gets three more heartbeat periods to send a heartbeat or to retry its request.
         """
         self._waiting[node_id] -= 1
         if not self._waiting[node_id]:
@@ -287,7 +289,7 @@ class Presence:
     def detach(self, session: Session, now: float) -> None:
         """Record that the session's stream broke.
 
-        The node must return soon, even if a big cluster has a long period.
+        The node must reconnect within GRACE configured heartbeat periods, even if a big cluster uses a longer period.
         """
         node = self._nodes.get(session.node_id)
         if node is not None and node.session is session and node.state == NodeState.NODE_STATE_READY:

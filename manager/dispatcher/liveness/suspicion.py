@@ -5,7 +5,8 @@ minute before the first replacement task, and then replaces the tasks of one nod
 slows down for the same reason.
 """
 
-# In seconds: the delay before the first node's tasks are replaced, the interval between nodes, and the overall limit.
+# The first node's tasks are replaced after FIRST_WAIT seconds, and each further node's PACE seconds later. In a large
+# swarm that interval shrinks, so that the intervals add up to at most _LONGEST seconds.
 FIRST_WAIT = 60.0
 PACE = 10.0
 _LONGEST = 600.0

@@ -12,10 +12,11 @@ No I/O. The module works with ids only.
 import asyncio
 from collections.abc import Callable, Iterable
 
-# Seconds. A confirmation takes some milliseconds, on a node with very much to do a few hundred.
+# Seconds to wait for a node's confirmation. It usually takes milliseconds, and a few hundred on a very busy node.
 LIMIT = 1.0
 START_LIMIT = 5.0
-# Seconds. A worker starts in one or two, and its reverse proxy takes a little longer.
+# Seconds to wait for a node whose session has ended. A worker restarts in 1-2 s, and its reverse proxy takes a little
+# longer.
 RETURN = 5.0
 
 

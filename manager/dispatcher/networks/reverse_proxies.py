@@ -47,7 +47,8 @@ class ReverseProxies:
         told.routed_ports[:] = sorted({backend_port(one) for one in told.routes if not one.maintenance} - {0})
         for route in told.routes:
             if is_misread(route):
-                # Earlier releases then refuse all clients, while later ones use the resolution.
+                # Workers of earlier releases would misread this route, so make them refuse all its clients. Later
+                # releases use the route's `resolution` instead.
                 route.allowed[:] = [LATCH]
             else:
                 # The route references nothing, so nodes derive the same resolution (route_order.resolution_of).

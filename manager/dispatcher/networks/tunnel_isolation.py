@@ -25,9 +25,9 @@ class NodesApart:
         self._kinds: Counter[Standing] = Counter()
 
     def set_node(self, node_id: str, standing: Standing | None) -> bool:
-        """Set a node's standing, or None if it was removed.
+        """Record whether a node has a WireGuard key and is on the private network. None removes the node.
 
-        Return whether the nodes it is isolated from have changed.
+        Return whether the node is now isolated from a different set of nodes.
         """
         old = self._standings.pop(node_id, None)
         if old is not None:
@@ -42,9 +42,7 @@ class NodesApart:
         return [] if own is None else list(filter(own.is_apart_from, self._kinds))
 
     def would_concern(self, standing: Standing) -> bool:
-        """Whether a node with this standing may be isolated from another node. Works before `set_node` is called for
-        it.
-        """
+        """Like `concerns`, for a node that may not have been passed to `set_node` yet."""
         return bool(self._apart_from(standing))
 
     def concerns(self, node_id: str) -> bool:
