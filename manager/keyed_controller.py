@@ -58,7 +58,7 @@ class KeyedController(ABC, Generic[K]):
     max_concurrency: ClassVar[int | None] = None
     # Seconds between an event and the reconciliation, so that a burst of events causes only one.
     batch_delay: ClassVar[float] = 0.0
-    # Seconds before the first retry of a key, and between retries at most.
+    # The initial and the maximum retry delay of a failed key, in seconds.
     retry_delays: ClassVar[tuple[float, float]] = RETRY_DELAY, 30.0
 
     def __init__(self, store: Store, clock: Clock) -> None:

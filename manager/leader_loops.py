@@ -108,14 +108,14 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         return [allocator, orchestrator, scheduler, *([parts.dispatcher] if parts else [])]
 
     def external(group: LoopGroup) -> LoopGroup:
-        """Mark a loop with external or scheduled effects.
+        """Delay a loop that has external or scheduled effects until a disaster recovery has finished.
 
-        It waits for a recovery to finish, and never runs in a drill.
+        In a recovery drill, the loop never runs.
         """
         return replace(group, until_allowed=partial(wait_while, store, is_isolated))
 
     def after_restore(group: LoopGroup) -> LoopGroup:
-        """Make a loop wait for a restore. It would otherwise treat the services that the recovery holds as failed."""
+        """Delay a loop until a restore has finished. Services that wait for the restore would look failed to it."""
         return replace(group, until_allowed=partial(wait_while, store, is_restoring))
 
     groups = [

@@ -11,8 +11,8 @@ from flota.v1.types_pb2 import TaskState
 # The maximum length of a search text, and the maximum `tail` of a search. A worker keeps `tail` matches per task in
 # memory.
 MAX_TEXT, MAX_SEARCH_TAIL = 1000, 10_000
-# Limits on the number of search texts, the context lines on each side of a match, and the total context lines in a
-# tail.
+# A search may have MAX_TEXTS texts, and MAX_CONTEXT context lines on each side of a match. MAX_TAIL_CONTEXT limits
+# `tail` times the context lines per match.
 MAX_TEXTS, MAX_CONTEXT, MAX_TAIL_CONTEXT = 20, 1000, 50_000
 
 

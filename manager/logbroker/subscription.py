@@ -26,8 +26,9 @@ from flota.rpc.errors import FlotaError, NotFound
 from flota.specs.log_cursor import MAX_POSITIONS, LogCursor
 from flota.v1.logs_pb2 import LogMessage, LogPosition, SubscribeLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 
-# Approximate byte limits: one node's buffer, all buffers of a subscriber, and one message to the subscriber. A worker's
-# message is never split, and each of very many nodes may have one buffered.
+# Approximate limits in bytes. MAX_WAITING applies to one node's buffer, _MAX_TOGETHER to all buffers of a subscriber,
+# and MAX_MESSAGE to one message to the subscriber. A worker's message is never split, so each node can buffer one
+# message even if that exceeds the limits.
 MAX_WAITING = 1 << 20
 _MAX_TOGETHER = 16 << 20
 MAX_MESSAGE = 256 << 10
@@ -39,7 +40,7 @@ _LAST_LINES = 3.0
 _ORDER = 1.0
 # The limit on buffered warnings, in addition to one per node.
 _MAX_NOTES = 100
-# Bytes. A position has two ids and a timestamp.
+# The maximum size in bytes of a LogPosition, which has only two ids and a timestamp.
 _MAX_POSITION_SIZE = 256
 # Added to a timeout, so that the awaited time has really passed.
 _MOMENT = 0.001
@@ -169,8 +170,9 @@ class Subscription:
         return self._follows
 
     def leave(self) -> None:
-        """Stop following, since nothing more will be written. Lines in flight are delivered, and idle nodes cause no
-        warning.
+        """Stop following, because the selected tasks will write no more lines or the `until` time has passed.
+
+        Lines in flight are still delivered, and idle nodes cause no warning.
         """
         if self._follows:
             self._follows, self._leaving = False, True

@@ -18,7 +18,7 @@ from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState, TaskState
 
-# Characters of a worker's warning.
+# A worker's warning is truncated to this many characters.
 _MAX_WARNING = 500
 
 

@@ -98,7 +98,8 @@ class ServiceMetrics:
         tasks, node_of = self._store.tasks.by("service", service_id), self._store.nodes.get
         status = status_of(service, tasks, node_of, wall_time())
         if any(map(is_restarting, filter(None, map(node_of, {task.node_id for task in tasks})))):
-            # No event marks the moment at which the node becomes overdue.
+            # Keep polling: the tasks stop counting as running if the node's daemon stays stopped for too long, and no
+            # event marks that moment.
             self.note(service)
         self._desired.labels(*labels[:-1]).set(tasks_to_run(service, status))
         self._running.labels(*labels[:-1]).set(status.running_tasks)

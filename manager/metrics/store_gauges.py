@@ -67,7 +67,11 @@ class StoreGauges(Collector):
 
 
 class BackupMetrics(StoreGauges):
-    """Gauges of backups. The swarm's own backup has no volume, and only a volume on every node has a node_id."""
+    """Gauges of backups.
+
+    The label `volume` is empty for the swarm's own backup. `node_id` is set only for a volume that exists on every
+    node.
+    """
 
     _LABELS = ("volume", "target", "node_id")
     gauges = (

@@ -46,9 +46,10 @@ from flota.v1.types_pb2 import NodeState
 
 _CHECK = "/flota.v1.NetworkChecks/CheckNetworks"
 _HOLD = "/flota.v1.NetworkChecks/HoldTrial"
-# The number of nodes that are checked at the same time, and share trial networks.
+# The number of nodes that are checked together. They join the same trial networks, which are temporary overlay
+# networks.
 _AT_ONCE = 50
-# Other nodes that take part in the check of one node.
+# The number of other nodes that take part in the check of a single node.
 _NEIGHBOURS = 4
 # Timeouts in seconds for a node's check, and for joining the trial networks.
 _LIMIT = 60.0
@@ -70,7 +71,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         """Yield one report per node that is not DOWN. If a node fails to answer, its report has the reason."""
         up = await self._up()
         groups = -(-len(up) // _AT_ONCE)
-        # Each check of a large swarm tries other pairs.
+        # Shuffle a large swarm, so that each check covers different pairs of nodes.
         mixed = random.sample(up, len(up)) if groups > 1 else up
         for first in range(groups):
             group = mixed[first::groups]
@@ -124,8 +125,9 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
     async def _check(
         self, group: Sequence[Node], targets: Sequence[Node], added: Sequence[str] = ()
     ) -> list[NetworkReport]:
-        """Make each node of `group` probe the rest of the group, a neighbour's ports, and the paths to
-        all `targets`.
+        """Run the check on each node of `group`, and return the reports.
+
+        Each node probes the rest of the group, a neighbour's ports, and the paths to all `targets`.
         """
         cluster = self._store.cluster or Cluster()
         tunnels = cluster.spec.node_tunnels
@@ -160,8 +162,8 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         async with self._trying, AsyncExitStack() as stack:
             async with TaskGroup() as tasks:
                 for node in group if len(group) > 1 else ():
-                    # Stagger the joins: crossing WireGuard handshakes both fail, and are retried only after five
-                    # seconds.
+                    # Stagger the joins. If two nodes start a WireGuard handshake with each other at once, both
+                    # handshakes fail, and are retried only after five seconds.
                     holding = tasks.create_task(hold(node, stack), name="trial networks")
                     await asyncio.wait([holding], timeout=_ALL_TURNS / len(group))
             ports = own_ports_by_asker(group, set(added), tunnels) if added else await self._ports_by_asker(group)

@@ -20,7 +20,7 @@ _LIMIT, _AT_ONCE = 30.0, 50
 async def purge_logs(selector: LogSelector, caller: Caller, store: Store, nodes: NodeCalls) -> PurgeLogsResponse:
     """Purge logs on all nodes, and return the totals. Raises InvalidArgument, PermissionDenied.
 
-    Only the nodes still know the stack of a removed service, so they enforce an operator's stack limit.
+    Only the nodes still know the stack of a removed service, so the nodes restrict the purge to the caller's stacks.
     """
     name = selector.service_name or selector.stack or selector.task_name
     if not name or selector.service_ids or selector.task_ids:

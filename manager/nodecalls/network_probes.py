@@ -94,7 +94,7 @@ def failed_trials(held: Sequence[HeldTrial]) -> Iterator[CheckedTrial]:
 def may_probe(node: Node, target: Node, tunnels: NodeTunnels.ValueType) -> bool:
     """Whether `node` can reach the target at its address.
 
-    In another private network, the address is another machine's.
+    If the nodes are in different private networks, the target's address would lead to an unrelated machine.
     """
     if node.id == target.id or not data_path_of(target):
         return False

@@ -12,7 +12,7 @@ from flota.v1.local_pb2 import (
 
 
 class WorkerRegistry:
-    """Implements `operations.pins.Registry`."""
+    """Implements `operations.image_pins.Registry`."""
 
     def __init__(self, nodes: NodeCalls, node_id: str) -> None:
         self._nodes, self._node_id = nodes, node_id

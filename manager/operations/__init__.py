@@ -4,9 +4,9 @@
         warnings = await op.pin_images([spec])
         await op.commit(lambda tx: services.create_service(tx, op, spec))
 
-The functions of `services`, `networks` and `files` validate a spec, resolve its references, and check the caller's
-rights and the image policy on the result, inside the transaction that also carries the audit record. The
-orchestrator writes the state of an update itself; `rollbacks` checks and records the rollback of a failed one.
+The functions of `services`, `networks` and `secrets_and_configs` validate a spec and resolve its references. They then
+check the caller's rights and the image policy. All of this happens in the transaction that carries the audit record.
+The orchestrator writes an update's state itself; `rollbacks` checks and records the rollback of a failed update.
 """
 
 from flota.manager.operations.operation import Operation, Operations

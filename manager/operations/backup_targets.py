@@ -94,7 +94,10 @@ def _check(tx: Transaction, target: BackupTarget) -> None:
 
 
 def _reserve(tx: Transaction, op: Operation, secret: Secret) -> None:
-    """Restrict the secret to admins. It opens all stacks' backups, and swarm backups, which contain the root key."""
+    """Restrict the secret to admins.
+
+    It gives access to the backups of all stacks, and to swarm backups, which contain the root CA's key.
+    """
     if BACKUP_SECRET in secret.spec.annotations.labels:
         tx.require(secret)
         return

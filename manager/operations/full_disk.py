@@ -17,7 +17,7 @@ def refuse_growth(store: Store, tx: Transaction) -> None:
     """Raise DiskFull if `tx` creates an object, starts or scales up a service, or changes a service's task spec."""
     for (word, id), action in tx.actions.items():
         if action.kind == StoreAction.KIND_CREATE:
-            # Exempt record configs, because even `stack rm` creates one as the stack's lock.
+            # Exempt the configs that hold a stack's lock or revisions, because even `stack rm` creates the lock.
             grows = word in _ADDED_KINDS and not is_record(action.object.config)
         elif action.kind == StoreAction.KIND_UPDATE and word == "service":
             before = store.services.get(id)

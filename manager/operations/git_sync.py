@@ -1,4 +1,4 @@
-"""Starts, changes and stops a stack's following of a Git repository, inside a transaction."""
+"""Starts, changes and stops git sync for a stack, inside a transaction."""
 
 import copy
 from collections.abc import MutableMapping, Sequence
@@ -50,8 +50,9 @@ def check_may_follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec
 
 
 def follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec) -> FollowedStack:
-    """Make a stack follow a repository, whose commits then deploy with the caller's rights. Raises like
-    `check_may_follow`.
+    """Make a stack follow a repository, whose commits then deploy with the caller's rights.
+
+    Raises the errors of `check_may_follow`.
     """
     check_may_follow(tx, op, name, spec)
     stored = tx.followed_stacks.by_name(name)

@@ -111,8 +111,9 @@ def _of_ingress(tx: Transaction) -> list[Use]:
 
 
 def _held_at_gate(tx: Transaction, word: str, id: str) -> list[Service]:
-    """Return the services whose old version needs this secret or config for restarts while an update
-    waits at a gate.
+    """Return the services whose old version still needs this secret or config.
+
+    While an update waits for its release command or canary, replicas are restarted with the old version.
     """
     ids = {task.service_id for task in tx.tasks.by(word, id) if is_replica(task) and is_wanted(task)}
     return [service for service in map(tx.services.get, sorted(ids)) if service is not None and service.gate.stage]

@@ -44,9 +44,10 @@ def keep_scale(changed: Service, stored: Service) -> None:
 
 
 def scale_rollback_target(changed: Service, stored: Service) -> None:
-    """Apply a scaling made during an unfinished update to the rollback target too, since the load is the same.
+    """If a service is scaled during an unfinished update, scale its rollback target too, since the load is the same.
 
-    Outside a gate this applies only to autoscaling settings. As in Swarm, a rollback undoes `service scale`.
+    Autoscaling settings are always copied. The replica count alone is copied only while the update waits for its
+    release command or canary. Otherwise a rollback undoes `service scale`, as in Swarm.
     """
     old, new = stored.spec, changed.spec
     is_scaled = old.autoscale != new.autoscale or (is_closed(stored) and old.replicated != new.replicated)

@@ -9,7 +9,8 @@ from flota.manager.store import Transaction
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
-# A template whose value the operator does not choose. Any other, such as a label or a string, could yield any name.
+# Matches the templates whose value an operator cannot choose. Other templates, such as a label or a string literal,
+# could expand to any name.
 _FIXED_TEMPLATE = re.compile(r"\{\{-?\s*\.(Service\.(ID|Name)|(Node|Task)\.[\w.]+)\s*-?\}\}", re.IGNORECASE)
 
 

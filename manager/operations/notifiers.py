@@ -121,7 +121,10 @@ def former_admin(tx: Transaction, notifier: Notifier) -> str:
 
 
 def adopted(tx: Transaction, notifier: Notifier) -> Notifier:
-    """Return a working notifier of release 0.2.0 without its owner, so that it outlives that user."""
+    """Return the notifier without the owner that release 0.2.0 recorded, so that it outlives that user.
+
+    A notifier that is already disabled (see `former_admin`) is returned unchanged.
+    """
     if not notifier.owner.user or former_admin(tx, notifier):
         return notifier
     changed = copy.deepcopy(notifier)
