@@ -21,7 +21,7 @@ MAX_BYTES = 400_000
 
 
 def record(tx: Transaction, service: Service, why: str, now: float) -> None:
-    """Keep the service's spec as a revision, unless it is one already. `now` is wall time in seconds."""
+    """Add the service's spec to its history, unless that spec version is recorded. `now` is Unix time."""
     stored = tx.histories.get(service.id)
     if stored is not None and any(each.spec_version == service.spec_version for each in stored.revisions):
         return
@@ -30,7 +30,7 @@ def record(tx: Transaction, service: Service, why: str, now: float) -> None:
         history.CopyFrom(stored)
     append(history, service, why, now)
     while len(history.revisions) > KEPT or (len(history.revisions) > 2 and history.ByteSize() > MAX_BYTES):
-        # Keep the previous version, however often the service is scaled.
+        # Never evict the last revision before a real spec change, however many scaling revisions follow it.
         is_needed = _version_before(history.revisions, service.spec) == history.revisions[0].number
         del history.revisions[1 if is_needed else 0]
     if stored is None:

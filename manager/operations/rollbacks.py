@@ -1,7 +1,7 @@
 """Checks for the automatic rollback of a failed update. The cluster may have changed since the target spec ran.
 
-The user's rights to the target are checked when the update begins (services.py). So are its signatures, because that
-needs a registry. Everything else is checked when the update fails.
+The user's right to deploy the target spec is checked when the update begins (services.py). Image signatures are also
+checked then, because that needs a registry. Everything else is checked when the update fails.
 """
 
 import copy

@@ -22,7 +22,7 @@ def check_routes_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> No
     """Check that no other service has the same host and path. Raises AlreadyExists, FailedPrecondition."""
     if not spec.routes:
         return
-    # Routers without guards become the plain routes that managers of earlier releases understand.
+    # Managers of earlier releases do not understand routers, so convert routers to plain routes where possible.
     if not features.supports(tx.cluster, features.ROUTERS) and (what := earlier_releases.simplify_routes(spec)):
         tx.check_feature(features.ROUTERS, what)
     for route in spec.routes:
@@ -109,9 +109,7 @@ def takes_proxy_port(port: PortConfig) -> bool:
 
 
 def resolution_warnings(store: Store, services: Iterable[Service]) -> Iterator[tuple[Service, str]]:
-    """Yield warnings about the services' routes that reject all requests, and about settings that their
-    routes ignore.
-    """
+    """Yield a warning for each route that rejects all requests, and for each setting that a route ignores."""
     naming = [one for one in services if any(route.HasField("router") or route.auth for route in one.spec.routes)]
     catalog = catalog_of(store) if naming else Catalog()
     for service in naming:

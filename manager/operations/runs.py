@@ -60,8 +60,9 @@ def is_supported(tables: ReadTables) -> bool:
 
 
 def _check_labels(spec: ServiceSpec) -> None:
-    """Validate swarm-cronjob labels. The spec rules skip them for long-running services, and a rollback skips the
-    rules.
+    """Validate swarm-cronjob labels.
+
+    `check_service` ignores these labels on long-running services, and is not called for a rollback.
     """
     if not is_enabled_by_labels(spec):
         return
@@ -107,7 +108,7 @@ def take_over(tables: ReadTables, service: Service, now: float) -> None:
 
 
 def label_zone(tables: ReadTables) -> str | None:
-    """The time zone in which a deployed swarm-cronjob reads the labels; None if there is none."""
+    """Return the `TZ` of the deployed swarm-cronjob service, or None if it is not deployed or its zone is invalid."""
     deployed = tables.services.by("swarm_cronjob", True)
     if not deployed:
         return None
@@ -168,7 +169,7 @@ def end_run(status: ScheduleStatus, state: "JobRun.State.ValueType", now: float,
 def pass_over(status: ScheduleStatus, state: "JobRun.State.ValueType", planned: int, why: str) -> None:
     """Record a scheduled time that gets no run.
 
-    Consecutive ones share a record, so that they do not evict real runs.
+    Consecutive skips for the same reason share one history entry, so that they do not evict real runs.
     """
     run = JobRun(state=state, planned_at=timestamp(planned), message=why[:_MAX_MESSAGE])
     if status.history and (status.history[-1].state, status.history[-1].message) == (state, run.message):
@@ -186,7 +187,7 @@ def _remember(status: ScheduleStatus, run: JobRun) -> None:
 
 
 def refusal(tx: Transaction, op: Operation, service: Service) -> str:
-    """Return why the schedule's owner, who is the caller, may not start a run, or an empty string."""
+    """Return why the caller (the schedule's owner) may not start a run, or an empty string if the run is allowed."""
     annotations = service.spec.annotations
     try:
         check_stack(op.caller_in(tx), stack_of(annotations), f"the service {annotations.name}")
@@ -203,8 +204,9 @@ def store_status(tx: Transaction, changed: Service) -> None:
 
 
 def based_on(stored: Service, version: Version | None) -> Version | None:
-    """Return the version to check an update against, or None if only runs have started or ended since the client's
-    read.
+    """Return the client's `version` for the optimistic concurrency check, or None to skip the check.
+
+    The check is skipped if only the schedule status has changed since the client read the service.
     """
     since = stored.schedule_status.unchanged_since.index
     return None if version is not None and 0 < since <= version.index <= stored.meta.version.index else version

@@ -124,7 +124,7 @@ def relabel_file(
     name = stored.spec.annotations.name
     op.record(f"Update{kind.word.title()}", name)
     caller = op.caller_in(tx)
-    # Check rights before comparing the data, since the comparison would confirm a guess.
+    # Check permissions first. Otherwise the comparison below would let any caller test a guess of the secret.
     _check_owner(tx, caller, kind.word, stored.spec.annotations)
     check_version(f"{kind.word} {name}", version, stored.meta.version)
     if spec.annotations.name not in ("", name) or (spec.data and spec.data != stored.spec.data):
@@ -203,7 +203,10 @@ def _check_proxy_config(annotations: Annotations, data: bytes) -> None:
 
 
 def _check_purpose(annotations: Annotations, data: bytes) -> None:
-    """Raise InvalidArgument unless a reverse proxy secret's data matches its purpose label. It is sent to all nodes."""
+    """Raise InvalidArgument unless the data of a reverse proxy secret has the format that its purpose label names.
+
+    The label can cause the secret to be sent to all nodes.
+    """
     purpose = annotations.labels.get(PURPOSE)
     if purpose is None:
         return

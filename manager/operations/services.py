@@ -55,7 +55,7 @@ _NOT_COMPLETED = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
 def create_service(
     tx: Transaction, op: Operation, spec: ServiceSpec, id: str = "", as_given: bytes = b"", *, has_passed: bool = False
 ) -> Service:
-    """A new service; one without a name gets a random one. If `id` exists, this is a retry and nothing changes.
+    """Create a service, with a random name if `spec` has none. If `id` exists, this is a retry and nothing changes.
 
     `has_passed`: the spec has run before, so its release command does not run again, and it waits for no job.
 
@@ -103,10 +103,13 @@ def update_service(
 
     An unchanged spec resumes a paused update, clears the result of one that was rolled back, and changes nothing else.
 
-    `as_given` comes from Docker's API, which shows even an unchanged update. Such an update is recorded, but keeps the
-    rollback target. `goes_back` marks the spec of an earlier revision, which skips the gate if it passed the gate
-    before. If it also `has_run`, it waits for no job. Raises the errors of `create_service`, OutOfSequence, Unsupported
-    (a changed name or mode), FailedPrecondition.
+    `as_given` is the spec as a Docker API client sent it. Docker shows even a no-op update, so a no-op with `as_given`
+    is stored, but keeps the rollback target.
+
+    `goes_back` means that `spec` is an earlier revision. It skips the release command and canary if it passed them
+    before. With `has_run`, the service also does not wait for the jobs that it depends on.
+
+    Raises the errors of `create_service`, OutOfSequence, Unsupported (a changed name or mode), FailedPrecondition.
     """
     stored = _stored(tx, op, "UpdateService", reference)
     name = stored.spec.annotations.name
@@ -259,7 +262,7 @@ def promote_update(tx: Transaction, op: Operation, reference: str, one_step: boo
 
 
 def move_barrier(tx: Transaction, service: Service, barrier: "Gate.Stage.ValueType") -> Service:
-    """Set the last stage of its gate that a service may pass. An open gate has no barrier."""
+    """Set the last rollout stage that the service may pass. Does nothing if its rollout gate is already open."""
     changed = Service()
     changed.CopyFrom(service)
     if gate_status.is_closed(service) and service.gate.barrier != barrier:
@@ -300,9 +303,10 @@ def _without_login(spec: TaskSpec) -> TaskSpec:
 
 
 def _keeps_rollback_target(tx: Transaction, op: Operation, spec: ServiceSpec, stored: Service) -> bool:
-    """Whether the previous spec remains the rollback target, as it does until the stored spec has completed.
+    """Whether `previous_spec` stays the rollback target, because the stored spec has not finished rolling out.
 
-    A failed update rolls back automatically, so a caller who could make it fail needs the right to that target.
+    A failed update rolls back automatically. A caller whose change could fail the update must therefore be allowed to
+    deploy `previous_spec`.
     """
     is_completed = stored.update_status.state not in _NOT_COMPLETED and not gate_status.is_closed(stored)
     if not stored.HasField("previous_spec") or is_completed:
@@ -338,7 +342,7 @@ def roll_back_service(
 
 
 def restore_service(tx: Transaction, op: Operation, id: str, spec: ServiceSpec, version: Version | None) -> Service:
-    """Roll back to a spec that the service had at `version`, or to a new one. Raises like `roll_back_service`."""
+    """Roll back to `spec` under its old `version`, or a new version if None. Raises like `roll_back_service`."""
     stored = _stored(tx, op, "UpdateService", id)
     check_service(spec)
     changed = Service()

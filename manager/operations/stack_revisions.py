@@ -1,5 +1,6 @@
-"""Authorizes a stack revision that a client writes as a config, since a rollback applies it with another
-user's rights.
+"""Authorizes a stack revision that a client writes as a config.
+
+The check is needed because a later rollback applies the revision with the rights of whoever rolls back.
 """
 
 from flota.manager.access.fields import admin_fields
@@ -16,8 +17,8 @@ from flota.v1.specs_pb2 import NetworkSpec
 def check_revision(tx: Transaction, op: Operation, config: Config, before: Config | None = None) -> None:
     """Check that the writer of a revision config could deploy its content now. Raises the errors of a deploy.
 
-    Clients write the revision after its services, so an admin's privileged settings that the deploy left unchanged
-    pass.
+    Clients write the revision after they deploy its services. Privileged settings that an admin added earlier therefore
+    count as unchanged, and are allowed.
     """
     caller, stored = op.caller_in(tx), from_config(config)
     if stored is None or is_admin(caller):

@@ -69,7 +69,10 @@ def _ipv4_subnets(network: Network) -> list[Range]:
 
 
 def _subnets_needed(tx: Transaction, network: Network, length: int) -> int:
-    """Return the subnets needed to replace every task. Each loses three addresses to network, gateway and broadcast."""
+    """Return how many subnets of prefix `length` are needed to hold the addresses that `network` uses.
+
+    Each subnet reserves three addresses: network, gateway and broadcast.
+    """
     return max(1, -(-use_of(tx, network).used // ((1 << 32 - length) - 3)))
 
 

@@ -8,9 +8,10 @@ from flota.v1.types_pb2 import NodeTunnels
 
 
 def check_tunnels(tx: Transaction, wanted: NodeTunnels.ValueType, before: NodeTunnels.ValueType) -> None:
-    """Raise FailedPrecondition if tunnels are turned on while a node cannot use them. Relaxing is always allowed.
+    """Raise FailedPrecondition if tunnels are turned on while a node cannot use them.
 
-    Such a node would be cut off, or send packets that are too large for the other nodes' tasks.
+    Such a node would be cut off, or send packets that are too large for the other nodes' tasks. Changing to a less
+    strict tunnel mode is always allowed.
     """
     if wanted in (NodeTunnels.NODE_TUNNELS_UNSPECIFIED, before):
         return

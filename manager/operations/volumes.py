@@ -10,7 +10,7 @@ from flota.v1.types_pb2 import Mount, Volume
 
 
 def check_volume_options(tx: Transaction, spec: ServiceSpec, stored: Service) -> None:
-    """Check changed volume options. Nodes can change options, but cannot add the first or remove the last.
+    """Check changed driver options. A node cannot convert a volume without options to one with options, or back.
 
     Raises InvalidArgument, FailedPrecondition.
     """

@@ -1,4 +1,7 @@
-"""Asks nodes whether tasks still run, for a wait that is about to report success (manager/confirmations.py)."""
+"""Asks nodes to confirm that tasks are still running before a waiting client is told of success.
+
+See manager/confirmations.py.
+"""
 
 import asyncio
 from collections.abc import Iterable, Sequence
@@ -13,7 +16,8 @@ from flota.v1.types_pb2 import TaskState
 
 # Seconds to wait for the nodes after the last confirmation request.
 _TIMEOUT = 5.0
-# Requests per pass, and seconds to sleep per pending request, so that a large service does not block the event loop.
+# To keep a large service from blocking the event loop, each iteration sends at most _AT_ONCE requests. It then sleeps
+# _REST_PER_TASK seconds per unconfirmed task.
 _AT_ONCE, _REST_PER_TASK = 300, 0.0001
 
 

@@ -38,7 +38,7 @@ def waits_for(service: Service, tables: ReadTables) -> str:
 
 
 def _is_held_back(other: Service, service: Service, tables: ReadTables) -> bool:
-    """Whether a release updates the dependency `other` only after `service`, so that waiting would be a deadlock."""
+    """Whether a stack release updates the dependency `other` only after `service`, so that waiting would deadlock."""
     if other.gate.stage == Gate.STAGE_WAITING:
         return bool(service.gate.stage) or is_at_barrier(other, other.gate.step)
     if not service.gate.barrier or not service.gate.stage or other.spec.stopped:

@@ -2,8 +2,8 @@
 
 When a node's labels, role or resources change, each of its tasks is checked against the task's own spec. A running task
 that no longer fits is marked (`Task.evicted`), and the orchestrator moves it using the service's update order and pace
-(relocation.py). Other tasks are shut down. Both become REJECTED once they have stopped. A task that reads a volume
-whose home is now another node is also evicted.
+(relocation.py). A task that cannot be moved is shut down. Either way, the task becomes REJECTED once it has stopped. A
+task is also evicted if it reads a volume whose data has moved to another node.
 
 Only active nodes are checked: a drained node is emptied anyway, and a paused node keeps its tasks. Based on SwarmKit's
 manager/orchestrator/constraintenforcer, which stops all tasks at once and uses the service's newest constraints.
@@ -42,7 +42,8 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
     ):
         return []
     resources = node.description.resources
-    # Do not subtract the system reserve. An upgrade adds it and a promotion increases it, and neither may evict a task.
+    # Do not subtract the resources reserved for the system. Upgrading flota introduces that reserve, and promoting the
+    # node to manager increases it. Neither change may evict a task.
     cpu, memory = resources.nano_cpus, resources.memory_bytes
     generic = GenericPool(resources)
     groups: list[Group] = []

@@ -16,7 +16,7 @@ from flota.specs.rollout.updates import monitor_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_wanted
 
-# Seconds for which a successful move unblocks other moves, in addition to the next moved task's monitor time.
+# After one move succeeds, other moves may start without waiting for this many seconds plus the monitor time.
 _PROOF_LASTS = 60.0
 
 

@@ -21,7 +21,7 @@ class Equipment:
         self._scheduler = scheduler
 
     def is_coming(self, service: Service) -> bool:
-        """Whether the allocator is about to allocate the service's endpoint, which equipping its tasks requires."""
+        """Whether the allocator is about to allocate the service's endpoint, which inline scheduling needs."""
         return self._allocator.is_at_work_on(service)
 
     def equip(self, groups: Sequence[Group]) -> "Equipped":
@@ -44,7 +44,7 @@ class Equipment:
 
 
 class Equipped:
-    """Equipped tasks that are not yet committed."""
+    """New tasks that have been allocated and scheduled inline, but are not committed yet."""
 
     def __init__(self, allocator: Allocator, scheduler: Scheduler) -> None:
         self.new: list[Task] = []

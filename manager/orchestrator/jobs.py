@@ -93,7 +93,10 @@ def _slots(service: Service, world: World, decision: Decision, per_node: bool) -
 
 
 def _stops_earlier_run(service: Service, decision: Decision) -> bool:
-    """Whether the decision stops a task of an earlier run. New tasks wait for it only once that is committed."""
+    """Whether the decision stops a task of an earlier run.
+
+    The stop must be committed before new tasks are created. Otherwise they would not wait for that task to exit.
+    """
     tasks = (one for group in decision.groups for one in group.update if isinstance(one, Task))
     return any(may_run(task) and task.job_iteration.index != service.job_status.iteration.index for task in tasks)
 

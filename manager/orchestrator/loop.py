@@ -50,7 +50,7 @@ _MODES = {
 _SERVICES_AT_ONCE = 100
 # Tasks examined or created per iteration. More would block the event loop, which sends Raft heartbeats.
 _TASKS_AT_ONCE = 1000
-# Tasks that get addresses and nodes between two transactions.
+# The maximum number of new tasks that are allocated and scheduled inline per commit.
 _EQUIPPED_AT_ONCE = 100
 # Seconds before rechecking whether a service has its endpoint. The store event usually arrives sooner.
 _ENDPOINT_WITHIN = 0.1
@@ -128,8 +128,9 @@ def _update_in_place(service: Service, tasks: Iterable[Task], world: World, deci
 
 
 def _ask_nodes(service: Service, world: World, decision: Decision) -> None:
-    """Add the writes for the decision's confirmation requests. Tasks that it already updates are deferred to the next
-    decision.
+    """Add the writes that ask nodes to confirm that the tasks in `decision.questions` are still running.
+
+    A task that `decision` already updates is deferred to the next decision.
     """
     busy = {changed.id for group in decision.groups for changed in group.update}
     for task_id in sorted(decision.questions):
@@ -140,9 +141,7 @@ def _ask_nodes(service: Service, world: World, decision: Decision) -> None:
 
 
 def _is_held(service: Service, tables: ReadTables) -> bool:
-    """Whether dependencies currently apply: before the service's first tasks, and while it has outdated tasks to
-    replace.
-    """
+    """Whether unmet dependencies would block the service: it has no tasks yet, or has an update to roll out."""
     if not dependencies.has_begun(service, tables):
         return True
     if service.update_status.state == UpdateStatus.STATE_UPDATING:
@@ -156,7 +155,7 @@ def _is_held(service: Service, tables: ReadTables) -> bool:
 
 
 def _parts(groups: list[Group]) -> Iterator[list[Group]]:
-    """Split the groups, in order, into batches whose new tasks can be equipped without blocking the event loop."""
+    """Split the groups, in order, into batches small enough to schedule inline without blocking the event loop."""
     part: list[Group] = []
     new = 0
     for group in groups:
@@ -265,7 +264,7 @@ class Orchestrator(WatchLoop):
         return RETRY_DELAY if failed else 0.0
 
     def _tasks_to_read(self, service_id: str) -> int:
-        """The size of a decision. A service that waits also reads the tasks of its dependencies."""
+        """Count the tasks that a decision for the service reads, including those of dependencies it waits for."""
         store = self._store
         service = store.services.get(service_id) if service_id in self._waiting else None
         others = (store.services.by_name(one.service) for one in service.spec.depends_on) if service is not None else ()
@@ -365,7 +364,8 @@ class Orchestrator(WatchLoop):
         )
         is_moved = task.moves or task.failed_move
         awaited = told and (is_moved or task.standby or task.on_trial or self._is_updating(task.service_id))
-        # Both tasks are needed to decide whether the original or its replacement keeps running.
+        # After an unreachable node returns, the states of both the presumed-lost task and its replacement decide which
+        # of them keeps running.
         contested = old.HasField("set_aside") or (moved and bool(task.replaces) and self._is_contested(task))
         decided = (
             old.desired_state != task.desired_state or old.evicted != task.evicted or old.on_trial != task.on_trial

@@ -163,9 +163,10 @@ def _why(service: Service, old: Task, world: World) -> str:
 
 
 def _clear_the_way(service: Service, slot: Slot, old: Task, world: World) -> list[Group]:
-    """Cancel an update's new task in a slot whose old task must move.
+    """Cancel an update's new task in a slot whose old task must move, if the update cannot proceed.
 
-    The new task is kept unless the update has failed, is at its gate, or is paused while the task is unschedulable.
+    That is the case if the update has failed, awaits its release command or canary, or is paused while the new task is
+    unschedulable.
     """
     tried = [task for task in slot.live if task is not old]
     if not (has_failed(service) or service.gate.stage) and not (

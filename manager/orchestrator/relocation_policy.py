@@ -59,7 +59,7 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
 def moves_before_reboot(service: Service, task: Task, node: Node, tables: ReadTables) -> bool:
     """Whether the task moves before its node is rebooted. Other tasks run until the machine shuts down.
 
-    A task with an affinity to another service stays, because that service's task may stay.
+    A task that must share a node with another service is not moved, because that service's task might not move.
     """
     if not _gets_successor(service, task) or not is_replica(task):
         return False
@@ -76,7 +76,7 @@ def leaves_with_its_volume(task: Task, tables: ReadTables) -> bool:
     """Whether a task that must leave its node keeps running until it is moved together with its volume.
 
     False if no other node can run the task. Also false if the machine is shutting down, in which case the task waits
-    for it.
+    for the machine to return.
     """
     node = tables.nodes.get(task.node_id) if task.spec.container.mounts else None
     if node is None or node.status.state == NodeState.NODE_STATE_DOWN or node.description.shutting_down:

@@ -196,9 +196,9 @@ def no_restart_in_words(service: Service, task: Task) -> str:
 def may_start_at(task: Task, slot: Iterable[Task], node_of: NodeOf, waits_restart_at: float = 0.0) -> float:
     """Return the Unix time at which a task with desired state READY may start. 0 means immediately.
 
-    The task waits for every stopping task in its slot, because its direct predecessor may itself have been waiting for
-    another. The time is an upper bound, as these tasks may stop sooner. A standby task waits indefinitely while another
-    task in its slot is wanted (standby.py).
+    The task waits for every stopping task in its slot, because its predecessor may itself have been waiting for an
+    older task. The time is an upper bound, as these tasks may stop sooner. A standby task waits indefinitely while
+    another task in its slot is wanted (standby.py).
     """
     slot = list(slot)
     if task.standby and any(one.id != task.id and one.desired_state <= TaskState.TASK_STATE_RUNNING for one in slot):
@@ -217,7 +217,8 @@ def _gone_by(task: Task, node: Node | None, waits_restart_at: float) -> float:
     grace = float(STOP_GRACE_SECONDS)
     if container.HasField("stop_grace_period"):
         grace = container.stop_grace_period.seconds + container.stop_grace_period.nanos / 1e9
-    # The task's last update is no earlier than the stop request. An unreachable node gets the request when it returns.
+    # The grace period starts when the node gets the stop request. Use the task's last update as an upper bound for the
+    # request, or the node's return if the node was unreachable.
     told = max(seconds(task.meta.updated_at), seconds(node.status.since) if node is not None else 0.0)
     return max(told, waits_restart_at) + grace + STOP_TIMEOUT
 

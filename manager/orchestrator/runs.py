@@ -41,7 +41,7 @@ def decide(service: Service, world: World) -> Decision:
 
 
 def as_job(service: Service) -> Service:
-    """The active run as an ordinary job. It is never stored."""
+    """Return a temporary service that describes the active run as an ordinary job. The result is never stored."""
     status = service.schedule_status
     changed = status.HasField("active_spec")
     job = Service(

@@ -75,7 +75,8 @@ class World:
     held: str = ""
     # The Unix time by which every reachable worker should have connected to this leader.
     found_by: float = 0.0
-    # Slots of the current service that returned.py must decide first, because a presumed-lost task's node may be back.
+    # Slots of the current service that have a presumed-lost task whose node may be back. They are left unchanged until
+    # lost_nodes/returned.py has decided which task stays.
     undecided: frozenset[Key] = frozenset()
     # Returns the reason why a service cannot be rolled back, or "" if it can.
     rollback_refusal: Callable[[Service], str] = lambda _: ""
@@ -124,7 +125,7 @@ class Decision:
         return False
 
     def has_started(self, task: Task, monitor: float, world: World) -> bool:
-        """Whether the task may replace another (start_time.py). If not, schedule a decision for when it may."""
+        """Whether the task counts as started (start_time.py). If that time is still ahead, schedule a wake-up."""
         at = started_at(task, monitor)
         if at is None:
             return False
@@ -209,7 +210,10 @@ def _serves_beside(slot: Slot, task: Task, world: World) -> bool:
 
 
 def end_trials(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
-    """Route traffic to on-trial tasks whose predecessor is gone. Returns whether there were any."""
+    """Route traffic to `on_trial` tasks whose predecessor is gone. Return whether there were any.
+
+    A start-first replacement is `on_trial`, and gets no traffic, until it takes over its slot.
+    """
     alone = [task for task in slot.live if task.on_trial and not task.standby and not _serves_beside(slot, task, world)]
     decision.groups += [Group(service.id, update=[trusted(task, world.now)]) for task in alone]
     if alone:
@@ -326,8 +330,8 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
     if replacing.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world):
         replacing.set_aside(stopped, task)
     if not replaced_already and not restarts and task is not slot.newest:
-        # An update or move abandoned a newer task in this slot, but this task must determine whether the slot is
-        # refilled.
+        # The newest task determines whether the slot is refilled. Make this task sort after the newer task that an
+        # update or move abandoned.
         world.make_newest(stopped, slot.tasks)
     group = Group(service.id, update=[stopped])
     if restarts:
@@ -370,8 +374,8 @@ def fresh(
 def fill(service: Service, key: Key, world: World, node_id: str = "", why: str = "") -> Group:
     """Create a task for an empty slot. It waits for earlier tasks of the slot to stop.
 
-    A service with `sleep_after` does not wait unless it writes to shared files, because a request may be waiting for
-    the task.
+    A service with `sleep_after` starts the task immediately, because a client request may be waiting for it. Such a
+    service waits only if the two tasks could write to the same files.
     """
     running = TaskState.TASK_STATE_COMPLETE if is_job(service) else TaskState.TASK_STATE_RUNNING
     at_once = service.spec.HasField("sleep_after") and not _writes_to_shared_files(service)

@@ -56,8 +56,9 @@ def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
 
 
 def awaits_gate(service: Service, task: Task, tables: ReadTables) -> bool:
-    """Whether replacing `task` must wait, because its version cannot be recreated and the new one has not passed its
-    gate.
+    """Whether `task` cannot be replaced until the new version passes its release command and canary.
+
+    This happens if the task's own version can no longer be created.
     """
     return (
         bool(service.gate.stage)
@@ -68,9 +69,10 @@ def awaits_gate(service: Service, task: Task, tables: ReadTables) -> bool:
 
 
 def version_for_new_slots(service: Service, tables: ReadTables) -> Service | None:
-    """Return the service to create additional replicas from. While the gate is closed, this is the old version.
+    """Return the service version to create additional replicas from.
 
-    Returns None if new replicas must wait for the gate, because no old version can be recreated.
+    Until the new version passes its release command and canary, this is the old version, or None if the old version can
+    no longer be created.
     """
     if not service.gate.stage:
         return service

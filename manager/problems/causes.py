@@ -1,7 +1,7 @@
 """Links each problem to its cause, so that one failure raises one alarm. Pure.
 
-A rule that knows the cause passes it to `Code.problem`. Otherwise the tables below apply. A cause counts only while it
-is an alarm, so a problem that is pending or acknowledged hides no other.
+A rule that knows the cause passes it to `Code.problem`. Otherwise the tables below apply. Only a problem that currently
+raises an alarm can be a cause, so a pending or acknowledged problem never hides other problems.
 """
 
 from collections.abc import Iterator, Sequence
@@ -41,7 +41,7 @@ SAME_STACK: dict[str, tuple[str, ...]] = {
 
 
 def link(problems: Sequence[Problem]) -> None:
-    """Set each problem's `cause` to its root cause, which becomes as severe as its worst active consequence."""
+    """Set each problem's `cause` to its root cause. Raise the root's severity to that of its worst active effect."""
     alarms = {one.id: one for one in problems if is_alarm(one) and not one.admin_only}
     of_object = {(one.code, one.kind, one.name): one for one in alarms.values()}
     of_stack = {(one.code, one.stack): one for one in alarms.values() if one.stack}
@@ -60,7 +60,7 @@ def link(problems: Sequence[Problem]) -> None:
 
     for problem in problems:
         cause = next(filter(None, candidates(problem)), None)
-        # Two problems that name each other must not both become consequences.
+        # Avoid a cycle if two problems name each other as their cause.
         if cause is not None and not is_advice(problem) and root_of(cause) is not problem:
             causes[problem.id] = cause
     for problem in problems:

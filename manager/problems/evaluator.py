@@ -1,7 +1,8 @@
 """Runs the rules incrementally, and caches their findings.
 
-Only what an event has touched is evaluated again. A sweep covers the rest a few objects at a time, so that rules which
-depend on the time, or on other objects, catch up. An idle swarm therefore costs the same whatever its size.
+A store event triggers evaluation of only the objects that it affects. A periodic sweep evaluates the other objects in
+fixed-size batches, for rules that depend on the time or on other objects. The cost in an idle swarm is therefore
+independent of its size.
 """
 
 import asyncio
@@ -135,9 +136,7 @@ class Evaluator:
             self._swarm[rule] = found
 
     def _failed(self, check: Callable[..., object], error: Exception) -> Finding:
-        """Report a rule's exception as a problem, so that it neither hides other findings nor looks like
-        good health.
-        """
+        """Report a rule's exception as a problem, so that a broken rule does not make the swarm look healthy."""
         if check not in self._logged:
             self._logged.add(check)
             _log.error("a problem rule failed", rule=check.__name__, exc_info=error)

@@ -37,7 +37,7 @@ class ProblemList:
 
 
 class _State:
-    """The findings and the list of one term."""
+    """The rules' findings and the problem list during one term of leadership."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -124,7 +124,7 @@ class Problems(WatchLoop):
     async def _round(self) -> float:
         self._has_events, self._ran_at = False, self._clock.now()
         await self._refresh()
-        # While a manager of an earlier release is left, start times are kept only in memory.
+        # Problems are stored only once all managers support them. Until then, start times are kept in memory.
         if features.supports(self._store.cluster, features.PROBLEM_LIST) and self._state.needs_storing:
             await self._store_records()
         return self._pause()
@@ -156,7 +156,7 @@ class Problems(WatchLoop):
 
 
 def _put(record: Problem, tx: Transaction) -> None:
-    """Store a problem's record. The acknowledgement of the same episode is kept."""
+    """Store a problem's record. An acknowledgement is kept if it is for the same occurrence (`episode`)."""
     stored = tx.problems.get(record.id)
     if stored is None:
         tx.create(record)

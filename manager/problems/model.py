@@ -30,7 +30,7 @@ class Facts:
     """The inputs of rules that exist only in the leader's memory. Each field must be cheap to call."""
 
     members: Callable[[], Sequence[MemberStatus]] = tuple
-    # The addresses of the refused clones of a node, by the node's id.
+    # Given a node id, returns the addresses of the machines that were refused as clones of that node.
     clones: Callable[[str], Sequence[str]] = lambda _: ()
     loop_failures: Callable[[], Sequence[Failure]] = tuple
     # When each volume move that is copying data last made progress, by the move's id.
@@ -49,7 +49,7 @@ class View:
 
 @dataclass(frozen=True)
 class Subject:
-    """The object of a problem. Nodes and services are converted by `Subject.of`."""
+    """The object that a problem is about. `Subject.of` builds one from a node or service."""
 
     kind: str
     name: str
@@ -118,7 +118,7 @@ class Code:
         """Build a problem of `thing`. `part` distinguishes several problems with the same code and object.
 
         With `pending`, the problem raises no alarm even after the code's delay. With `planned`, it raises one only if
-        it outlasts the delay without interruption. `cause` is `id_of` a problem that explains this one (causes.py).
+        it outlasts the delay without interruption. `cause` is the id of a problem that explains this one (causes.py).
         """
         subject = Subject.of(thing)
         return Problem(

@@ -30,7 +30,7 @@ def grouped(view: View, code: str, key: Callable[[NodeCondition], K]) -> dict[K,
 
 
 def by_service(view: View, code: str) -> list[tuple[Service, list[Report]]]:
-    """The reports of each service that still exists."""
+    """Group the nodes' conditions with this code by service, omitting removed services."""
     found = grouped(view, code, lambda one: one.service_id)
     return [(service, found[id]) for id in found if (service := view.store.services.get(id)) is not None]
 

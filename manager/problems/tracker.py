@@ -7,8 +7,8 @@
 | after that, or while its outages exceed their budget (base/outages.py) | active |
 
 A problem that is absent for less than RESOLVE_AFTER is the same problem when it returns, so a flapping service keeps
-its start time and its acknowledgement. Planned work is timed separately. A problem that lasts is stored, and a new
-leader starts from those records.
+its start time and its acknowledgement. This does not apply to a `planned` problem, such as a replica missing during an
+update, which gets a new start time. A problem that lasts is stored, and a new leader starts from those records.
 """
 
 import copy
@@ -24,8 +24,8 @@ from flota.manager.store.tables import Reader
 from flota.v1.problems_pb2 import Problem
 
 RESOLVE_AFTER = 30.0
-# A problem is stored once it has been listed for STORE_AFTER seconds, or hidden by its grace period for
-# _MAX_UNSTORED_GRACE. Most problems of a starting service end sooner, and cost no write.
+# A problem is stored STORE_AFTER seconds after its grace period ends. For this purpose, the grace period is capped at
+# _MAX_UNSTORED_GRACE seconds. Most problems of a starting service end sooner, and cost no write.
 STORE_AFTER, _MAX_UNSTORED_GRACE = 3.0, 60.0
 
 
@@ -128,7 +128,7 @@ class Tracker:
         for id, entry in list(self._entries.items()):
             record = records.get(id)
             is_stored = record is not None and record.episode == entry.problem.episode
-            # Rewrite the record if planned work has moved the start time forward. Allow a second for rounding.
+            # Rewrite the record if a `planned` problem has got a later start time. Allow a second for rounding.
             is_stored &= record is not None and entry.since < seconds(record.since) + 1
             if not is_stored and entry.absent_since is None and now >= entry.stored_at:
                 yield record_of(entry.problem, entry.since)

@@ -150,8 +150,8 @@ class Config:
     # shorter than election_ticks - 1 by more than the possible clock drift. 0 disables leases. Raft.lease_ticks can
     # change it later.
     lease_ticks: float = 0
-    # Whether members withhold votes as leases require, also across restarts and while no lease is in use. Must be the
-    # same on all members.
+    # Whether this member refuses to vote for election_ticks after hearing from a leader or restarting, even while
+    # lease_ticks is 0. Read leases depend on that. Must be the same on all members.
     promises_leases: bool = False
     max_message_bytes: int = 1 << 20
     # Appends, and bytes of entries, in flight to one follower.
@@ -201,8 +201,8 @@ class Raft:
         self._no_vote_ticks = 0
         # Ticks since this member last counted towards a quorum that confirmed a leader (6.4).
         self._ticks_without_leader = 0
-        # The lowest `_ticks_without_leader` among the members that voted for this one. For that long before this
-        # member's election, no leader can have confirmed its leadership.
+        # A lower bound on the ticks for which the group had no confirmed leader before this member was elected. It is
+        # the lowest `_ticks_without_leader` among the members that voted for this one.
         self.leaderless_ticks = 0
         self._withhold_votes()
         self._messages: list[RaftMessage] = []
@@ -244,7 +244,7 @@ class Raft:
 
     @property
     def quiet_ticks(self) -> int:
-        """The number of ticks that the driver may sleep through, because no timer fires before the last. At least 1."""
+        """How many ticks the driver may sleep without delaying a timer. At least 1."""
         if self.role is Role.LEADER:
             if membership.is_joint(self.conf):
                 return 1
@@ -383,9 +383,7 @@ class Raft:
         return ready
 
     def urgent(self) -> list[RaftMessage]:
-        """Take the messages that may be sent while a Ready is being persisted, so a slow disk does not
-        stop heartbeats.
-        """
+        """Take the messages that may be sent during a disk write, so that a slow disk does not delay heartbeats."""
         messages, self._messages = self._messages, []
         return messages
 
@@ -855,7 +853,7 @@ class Raft:
 
 
 def sender_of(message: RaftMessage) -> int:
-    """The sender's id: `from` is a Python keyword."""
+    """Return the message's `from` field, which needs getattr because `from` is a Python keyword."""
     sender: int = getattr(message, "from")
     return sender
 

@@ -10,7 +10,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-# The reserve is a fiftieth of the disk, up to this many bytes. It is allocated and refilled in steps.
+# The reserve is 1/_SHARE of the disk, up to _MAX_BYTES. It is allocated in _STEPS equal parts.
 _SHARE, _MAX_BYTES = 50, 32 << 20
 _STEPS = 16
 _BLOCK = 4096

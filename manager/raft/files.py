@@ -7,9 +7,8 @@ from pathlib import Path
 def settle(path: Path) -> None:
     """Make later reads of `path` return what is on the disk. Raises OSError.
 
-    A killed process may have left writes that were never synced, and after a failed sync the kernel marks pages as
-    clean that never reached the disk: such a file must be synced first, and then read from the disk, not from the page
-    cache.
+    The file is synced first, because a killed process may have left unsynced writes. Its cached pages are then dropped,
+    because after a failed sync the kernel marks pages as clean although they never reached the disk.
     """
     descriptor = os.open(path, os.O_RDWR)
     try:

@@ -91,8 +91,9 @@ class StorageLocked(Exception):
 
 # RaftConfig's defaults in seconds. They must be the same on all managers, because leases depend on them.
 TICK, ELECTION = 0.05, 0.6
-# Followers withhold their votes for ELECTION minus one tick. MAX_LEASE, the limit in the cluster's spec, is chosen so
-# that clock rates may differ by 10 % before a read can be stale. NTP slews by 0.05 % at most, and quartz drifts less.
+# A read lease is safe only while followers withhold their votes, which they do for ELECTION minus one tick. MAX_LEASE,
+# the longest lease that the cluster's spec allows, leaves a margin for clock rates that differ by 10 %. NTP slews by
+# 0.05 % at most, and quartz drifts less.
 
 
 @dataclass(frozen=True)

@@ -31,10 +31,10 @@ def has_several_replicas(service: Service) -> bool:
 
 
 def _awaited_volume(service: Service, cluster: Cluster | None) -> str:
-    """Return the volume that prevents replacement, because a new task would lack its data or be a second writer.
+    """Return the name of a volume that prevents replacing the service's tasks, or "" if there is none.
 
-    An explicit lost-after overrides this, unless the task has a lease. controllers/leases terminates tasks with a
-    lease.
+    A replacement would lack the volume's data or be a second writer. An explicit lost-after on the service allows
+    replacement anyway, unless the task has a lease. controllers/leases terminates tasks with a lease.
     """
     mount = awaited_volume(service.spec, cluster.spec if cluster is not None else None)
     is_leased = lease_of(service.spec.task.container.mounts) > 0

@@ -23,10 +23,10 @@ from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState
 
-# Seconds after a node's return before an unreported task counts as unchanged. The shorter time is for 0.1.0 workers,
-# which report only changes.
+# If a task is not reported within _REPORTED_WITHIN seconds of its node's return, its stored state is assumed. Workers
+# of 0.1.0 report only changes, so the shorter _CHANGES_WITHIN applies to them.
 _REPORTED_WITHIN, _CHANGES_WITHIN = 30.0, 5.0
-# Seconds between checks of a replacement task's node that is about to be READY or DOWN.
+# Seconds between checks while it is unknown whether a replacement task's node is READY or DOWN.
 _RECHECK_INTERVAL = 0.25
 # Seconds to wait for a starting replacement task after a flapping node has returned.
 _STARTED_WITHIN = 30.0

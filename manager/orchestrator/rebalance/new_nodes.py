@@ -18,8 +18,9 @@ SETTLE = 3.0
 
 
 class Arrivals:
-    """Tracks node arrivals and departures that are not recorded yet. The rebalancer's own writes also go through
-    `note`.
+    """Tracks node arrivals and departures that are not yet stored in `Node.arrival_handled`.
+
+    Call `note` for every node update, including the rebalancer's own.
     """
 
     def __init__(self) -> None:
@@ -36,7 +37,7 @@ class Arrivals:
         return min(times, default=None)
 
     def is_due(self, now: float) -> bool:
-        """Whether arrived nodes have settled, so that rebalancing should start now."""
+        """Whether rebalancing should start, because the latest node arrived at least SETTLE seconds ago."""
         for node_id in [node_id for node_id, at in self._flapping.items() if at <= now]:
             del self._flapping[node_id]
             self._came.add(node_id)

@@ -2,9 +2,9 @@
 
 Pure: it works on a snapshot of the nodes, which `plan` restores before it returns. There are two goals, in this order:
 
-Goal 1 balances each service. At every level of its spread tree, and then among nodes, no two branches differ by two or
-more of its tasks if a task could move from the fuller to the emptier one. Every move reduces that difference, so no
-move is wasted.
+Goal 1 balances each service. Nodes are grouped by each spread preference in turn, and finally compared individually. If
+one group has at least two more of the service's tasks than a sibling group, a task moves there if it fits. Every move
+reduces that difference, so no move is wasted.
 
 Goal 2 balances the total number of tasks per node, using only moves that preserve goal 1. This lets single-task
 services use a new node too.
@@ -165,7 +165,7 @@ class _Part:
         return info.id in self._usable_ids
 
     def _branches(self, info: NodeInfo) -> list[tuple[str, ...]]:
-        """The branches a node is in, outermost first."""
+        """Return the node's branch at each level of the spread preferences, as label values, outermost first."""
         values = [label_of(level, info) for level in self._levels]
         return [tuple(values[: depth + 1]) for depth in range(len(values))]
 

@@ -29,7 +29,7 @@ from flota.v1.releases_pb2 import CanaryConfig, Gate
 from flota.v1.task_states import CANARY_SLOTS, REPLICAS, is_canary, is_replica, is_wanted, of_kinds, slot_name
 from flota.v1.types_pb2 import RolloutCause, TaskState
 
-# Seconds between checks of a canary whose node is about to be READY or DOWN.
+# Seconds between checks while it is unknown whether a canary's node is READY or DOWN.
 _RECHECK_INTERVAL = 1.0
 
 

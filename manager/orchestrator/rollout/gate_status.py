@@ -18,7 +18,7 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec
 
-# The number of unpassed versions to remember. It exceeds the number of revisions that a service or stack keeps.
+# How many versions that did not pass the gate are remembered. More than the revisions that a service or stack keeps.
 _MAX_UNPASSED = 20
 
 
@@ -42,7 +42,7 @@ def close(service: Service) -> None:
     if not stage and not service.HasField("gate"):
         return
     digest, unpassed = _digest(spec), _other_unpassed(service)
-    # An update may return to the version that the replicas still have.
+    # Do not list the previous version as unpassed when an update returns to it: the replicas still run that version.
     is_previous = service.HasField("previous_spec") and _digest(service.previous_spec) == digest
     if stage and (not is_previous or digest in service.gate.unpassed):
         unpassed.append(digest)
@@ -50,9 +50,7 @@ def close(service: Service) -> None:
 
 
 def has_not_passed(service: Service, spec: ServiceSpec) -> bool:
-    """Whether the version in `spec` reached the service's gate without passing: it failed, was abandoned or
-    is pending.
-    """
+    """Whether the release command or canary of the version in `spec` failed, was abandoned or is still pending."""
     return bool(service.gate.unpassed) and _digest(spec) in service.gate.unpassed
 
 
@@ -73,7 +71,10 @@ def _digest(spec: ServiceSpec) -> str:
 
 
 def at_step(service: Service, step: int, verdict: str, now: float) -> Service:
-    """Advance to canary step `step`, or open the gate if no step is left. At a barrier, the service waits instead."""
+    """Advance to canary step `step`, or open the gate if no step is left.
+
+    If the stack's release blocks that step (`is_at_barrier`), the service waits instead.
+    """
     changed = copy.deepcopy(service)
     gate = changed.gate
     if verdict:
@@ -101,7 +102,7 @@ def is_at_barrier(service: Service, step: int) -> bool:
 
 
 def has_passed_canary(service: Service) -> bool:
-    """Whether the gate is open, or only a barrier keeps it closed."""
+    """Whether the gate is open, or the service has passed all its checks and only waits for the rest of its stack."""
     gate = service.gate
     return not gate.stage or (gate.stage == Gate.STAGE_WAITING and gate.step >= len(service.spec.canary.steps))
 
@@ -121,7 +122,10 @@ def telling(service: Service, message: str, now: float) -> Service:
 def failed(
     service: Service, failure: str, task_id: str, refusal: str | None, now: float, cause: Cause = TASK_FAILED
 ) -> Service:
-    """Fail the update: roll it back if `refusal` is "", otherwise pause it. A non-empty `refusal` says why."""
+    """Fail the update, and roll it back or pause it.
+
+    `refusal` is "" to roll back, None to pause, or the reason why a rollback is impossible, which also pauses.
+    """
     if update_status.is_paused(service):
         service = update_status.resumed(service, now)
     because = f"before any task was replaced: {failure}" + (f"; it cannot be rolled back: {refusal}" if refusal else "")

@@ -113,7 +113,7 @@ def _new_task(service: Service, world: World) -> Task:
 
 
 def _with_steps(task: Task, spec: ServiceSpec) -> Task:
-    """Give the task the steps that run once for the service, and the network shares that they may write to."""
+    """Add the once-per-service `pre_start` steps to the task, and mount the network shares that they may write to."""
     container = task.spec.container
     task.runs_service_steps = bool(service_steps(spec)) and not runs_service_steps_in_task(spec)
     del container.pre_start[:], container.post_start[:], container.pre_stop[:]

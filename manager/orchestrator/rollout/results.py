@@ -22,7 +22,7 @@ from flota.v1.volume_moves import is_moving
 
 # Seconds for which a service's events are batched: a base time, plus a time per task.
 _GATHER, _GATHER_PER_TASK = 0.1, 0.001
-# The minimum time in seconds between writes that change neither phase, step nor cause.
+# Minimum seconds between writes of one rollout, unless its phase, step or cause has changed.
 _WRITE_INTERVAL = 1.0
 # Tasks evaluated per iteration. More would delay Raft heartbeats on the event loop.
 _TASKS_AT_ONCE = 1000
@@ -34,7 +34,7 @@ def awaits_volume(tables: ReadTables, task: Task) -> bool:
 
 
 def rollout_of(store: Store, service: Service, now: float) -> Rollout:
-    """The stored rollout of the service's latest change. It is evaluated if the leader has stored none."""
+    """Return the rollout status of the service's latest change: the stored one, or else a fresh evaluation."""
     stored = store.rollouts.get(service.id)
     return stored if stored is not None and is_about(stored, service) else evaluated(store, service, now).rollout
 
@@ -45,7 +45,7 @@ def evaluated(store: Store, service: Service, now: float) -> Evaluation:
 
 
 def evaluation_steps(store: Store, service: Service, now: float) -> Steps[Evaluation]:
-    """Like `evaluated`, but in steps. The service's tasks are read at the time of this call."""
+    """Like `evaluated`, but resumable, so that the caller can yield to the event loop. Tasks are read immediately."""
     tasks, previous = store.tasks.by("service", service.id), store.rollouts.get(service.id)
     return evaluate_in_steps(service, tasks, store.nodes, previous, now, awaits_volume=partial(awaits_volume, store))
 

@@ -9,7 +9,7 @@ from flota.specs.volumes.writers import starts_first
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import UpdateConfig, UpdateStatus
 
-# The ratio is stored with 32 bits, in which 0.7 is less than 7 / 10.
+# Tolerance for comparing `max_failure_ratio`. It is a 32-bit float, so a stored 0.7 is slightly less than 7 / 10.
 _RATIO_ROUNDING = 1e-7
 
 

@@ -30,7 +30,7 @@ def answers(service: Service) -> ImagePrefetch:
 
 
 def missing(service: Service, tables: ReadTables) -> set[str]:
-    """The nodes that run a task which the update will replace, may lack its images, and have not answered."""
+    """Return the nodes that have not reported a prefetch result, run an outdated task and may lack the new images."""
     if not is_under_way(service) or not standby.is_known_in(tables):
         return set()
     known = answers(service)

@@ -71,7 +71,7 @@ def fall_back_to_stop_first(service: Service, slot: Slot, clean: Task, world: Wo
 
 
 def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
-    """Create an up-to-date task in the slot, and shut down the old tasks that need not run until it takes over."""
+    """Create an up-to-date task in the slot. Shut down the old tasks, except one that serves until the handover."""
     old = max(slot.live, key=lambda task: (task.status.state if not is_terminal(task) else -1, not task.on_trial))
     node_id = old.node_id if isinstance(slot.key, str) else ""
     order = "start-first" if plan.start_first else "stop-first"
@@ -98,7 +98,8 @@ def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
 def _is_still_expected_to_run(service: Service, old: Task, world: World) -> bool:
     """Whether the task that replaces `old` is expected to keep running, rather than run to completion.
 
-    The expectation is not always inherited, or one hung run of a one-shot program would fail all later versions.
+    The replacement does not always inherit this expectation from `old`. Otherwise one hung run of a one-shot program
+    would mark the program as long-running, and every later version would fail its update by exiting.
     """
 
     def keeps_running(task: Task) -> bool:

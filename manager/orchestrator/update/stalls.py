@@ -67,7 +67,7 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
 
 def stall_for_others(service: Service, plan: Plan, world: World) -> Stall:
     """Return the stall of an update that is waiting for its dependencies."""
-    # A deadline that the user chose also bounds the wait for a job.
+    # A running job that the service depends on extends the default deadline, but not an explicit deadline.
     progress = _last_progress(service, world, with_jobs=not service.spec.update.HasField("deadline"))
     since = max(seconds(service.update_status.started_at), progress)
     return Stall(

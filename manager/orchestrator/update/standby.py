@@ -42,7 +42,7 @@ def is_prepared(task: Task) -> bool:
 
 
 def awaits_images(new: Task, others: Iterable[Task]) -> bool:
-    """Whether `new` is still pulling images that none of `others` already has on its node."""
+    """Whether `new` is still preparing, and needs an image that no task in `others` uses on the same node."""
     if new.status.state < TaskState.TASK_STATE_ASSIGNED or is_prepared(new):
         return False
     there = {image for old in others if old.node_id == new.node_id for image in images_of(old.spec)}

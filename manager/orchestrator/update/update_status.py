@@ -42,8 +42,9 @@ def begun(service: Service, message: str, now: float) -> Service:
 
 
 def begun_by_now(service: Service, now: float) -> Service:
-    """Move the update's start to `now` if this leader's clock is behind, so that new tasks count as part of
-    the update.
+    """Reset the update's start time to `now`.
+
+    Needed if this leader's clock is behind the stored start time: new tasks would otherwise predate the update.
     """
     changed = copy.deepcopy(service)
     changed.update_status.started_at.CopyFrom(timestamp(now))

@@ -5,7 +5,8 @@ Pure and level-triggered: all state is in the service's `update_status` and its 
 A slot is busy until its new task runs or fails, and then for the configured delay. At most `parallelism` slots are busy
 at once, including moves. Slots without a working task go first, so that a newer spec first takes over the slots that a
 superseded update was changing. No further slot starts until the first batch has been ready for the monitor time. A slot
-without a node is skipped, unless the update stopped its task or no other slot can verify the version.
+whose new task is unschedulable is skipped, unless the update stopped its old task or no other slot can test the
+version.
 
 With stop-first, the old task stops once the new task is certain to get a node (standby.py). With start-first, it stops
 once the new task has started (start_time.py), or earlier if it holds a resource that the new task needs, such as a host
@@ -151,7 +152,7 @@ class _Step:
         return not self._has_passed(ran_since(task) + self.plan.delay)
 
     def _first_batch(self) -> set[Key]:
-        """Return the slots whose running tasks count against parallelism until the version passes the monitor time."""
+        """Return the first batch's slots. They count against parallelism until the batch passes the monitor time."""
         verdicts = self.verdicts
         if any(map(_serves, self.dirty)):
             # A task that exits with 0, as in an added slot, does not prove that the version can replace a running task.
@@ -197,7 +198,8 @@ class _Step:
                 continue
             clean = _newest_clean(service, slot, world)
             if clean is None:
-                # A moving slot passes its share of the parallelism to the update, unless the update is held.
+                # A slot that is being moved already counts against parallelism, so it can be updated even if `free` is
+                # 0. This does not apply while the update is paused or waits for a dependency.
                 if slot.key not in self.busy and free + (slot.key in moving and not self._is_held()) > 0:
                     free -= slot.key not in moving
                     decision.groups.append(replacement.replace(service, slot, plan, world))
@@ -358,7 +360,8 @@ def _serves(slot: Slot) -> bool:
 def _turn(slot: Slot, plan: Plan, world: World) -> tuple[bool, ...]:
     """The sort key for slots: the least reliable come first, and working slots on paused nodes last.
 
-    A task in a crash loop runs part of the time. If it counted as working, each bad version would cost another replica.
+    A task in a crash loop runs part of the time, but is ranked as failing. Otherwise each new bad version could replace
+    a healthy replica instead of the crashing one.
     """
     task = slot.live[0]
     node = world.node(task.node_id)

@@ -132,7 +132,7 @@ def _judge_task(
         if task.desired_state <= TaskState.TASK_STATE_RUNNING:
             # The task's replacement is about to be created.
             return Verdict(Outcome.STARTING, task)
-        # An unwanted task is live only if the restart policy allows no replacement.
+        # An unwanted task remains in `slot.live` only if the restart policy allows no replacement.
         return _without_successor(service, task, plan, world, decision) if task in slot.live else None
     if proof := proof_of(service, task, plan, world, decision):
         return Verdict(proof, task)
@@ -210,7 +210,8 @@ def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: D
         return None
     if is_terminal(task):
         if task.HasField("confirmation_asked_at"):
-            # The task had already exited when confirmation was requested. Its exit time may be recorded too late.
+            # The task exited without being confirmed as running. Its recorded exit time may be too late, so its run
+            # time proves nothing.
             return None
         run = ran_for(task)
         return Outcome.PROVEN if ended_by_itself(task) and run is not None and run >= plan.monitor else None

@@ -60,7 +60,8 @@ def path_findings(view: View) -> Findings:
         named.add(node_id)
         paths, root = {one: found for one, found in ends[node_id].items() if one not in named}, ""
         if not paths and node_id in listed:
-            # The other end has turned out to be the cause. Dropping this problem would announce it as resolved.
+            # The peer node is now the likely cause. Keep this node's problem as a consequence, because dropping it
+            # would announce it as resolved.
             paths = ends[node_id]
             root = PATH_LOSS.id_of(nodes[min(paths, key=ranked.index)])
         if others := {node_name(nodes[one]): found for one, found in paths.items()}:
@@ -100,7 +101,10 @@ def lossy_balancers(view: View) -> Findings:
 
 
 def _service_name(condition: NodeCondition) -> str:
-    """Empty for the reverse proxy. Nodes of release 0.3.0 identify the service only in the subject."""
+    """Return the name of the service that the condition is about, or "" if it is about the reverse proxy.
+
+    The name is parsed from the subject, because nodes of release 0.3.0 identify the service nowhere else.
+    """
     return condition.subject.partition(conditions.OF_SERVICE)[2]
 
 

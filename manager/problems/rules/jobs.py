@@ -52,7 +52,10 @@ def failed_jobs(view: View, service: Service) -> Findings:
 
 
 def _why_unplaced(service: Service, tasks: Sequence[Task], now: float) -> str:
-    """The reason why none of the job's tasks is scheduled. A job that runs its tasks in batches is not reported."""
+    """Return why all unfinished tasks of the job have been unschedulable for _PLACEMENT_TIMEOUT, or "".
+
+    The timeout restarts whenever a task ends, so a job that runs its tasks in batches is not reported.
+    """
     current = [task for task in tasks if task.job_iteration == service.job_status.iteration]
     waiting = [
         task for task in current if task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task)

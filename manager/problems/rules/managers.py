@@ -73,12 +73,13 @@ def unavailable_managers(view: View) -> Findings:
             # When a machine returns, its worker connects before its manager does. Restart the delay at that point.
             episode = str(node.status.returned_at.seconds or "")
             problem = UNREACHABLE.problem(node, f"manager {name} is unreachable{risk}", fix, episode=episode)
-            # Muted if notifiers get `node-down` instead. A drained manager has no `node-down`, but it still votes.
+            # Mute this problem if `node-down` already alerts for the node. A drained manager raises no `node-down`, but
+            # still counts towards the quorum, so it is not muted.
             problem.muted = is_lost(node)
             problem.pending = is_expected_back(node)
             yield problem
         elif member.behind:
-            # Any progress is a new episode, which restarts the grace period.
+            # The manager's match index is the episode, so any replication progress restarts the grace period.
             text = f"manager {name} answers but stores nothing: it stays {member.behind} changes behind"
             fix = f"flota node demote {name}; check its disk before you promote it again"
             yield STALLED.problem(node, text, fix, episode=str(member.match))

@@ -208,9 +208,9 @@ def reported_conditions(view: View, node: Node) -> Findings:
 
 
 def _episode(wording: _Wording, found: Sequence[NodeCondition]) -> str:
-    """Return the episode key.
+    """Return the key that identifies one occurrence of the problem: the names of the failing components, or "".
 
-    Components fail independently, so one's alert or acknowledgement must not cover another.
+    Components fail independently, so an alert or acknowledgement for one component must not cover the others.
     """
     return ", ".join(sorted(one.subject for one in found)) if wording.code is COMPONENT_FAILING else ""
 

@@ -22,7 +22,8 @@ NOTIFIER_FAILING = Code(
 @whole_swarm("notifier")
 def failing_notifiers(view: View) -> Findings:
     for notifier in view.store.notifiers:
-        # A notifier that still has an owner is reported as `owner-lost`.
+        # A notifier keeps its owner only if that admin was removed or demoted under release 0.2.0. `owner-lost` reports
+        # that case.
         if notifier.failures >= _MIN_FAILURES and not notifier.owner.user:
             name, word = notifier.name, "heartbeat" if is_heartbeat(notifier) else "notifier"
             fix = f"flota notify test {name}; if its URL is no longer valid: flota notify rm {name}"

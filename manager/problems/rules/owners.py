@@ -1,4 +1,7 @@
-"""Problems of delegations and notifiers whose owner was removed or has lost a required right."""
+"""Problems of automation that acts for a user, after that user was removed or has lost a required right.
+
+This covers schedules, followed stacks and images, webhooks and notifiers.
+"""
 
 from flota.manager.access import delegations
 from flota.manager.access.delegations import Delegation

@@ -62,7 +62,10 @@ def unencrypted_traffic(view: View) -> Findings:
 
 
 def _when_possible(cluster: Cluster, fix: str) -> str:
-    """Add a note to `fix` if the cluster lacks the feature level of volume homes, which introduced both settings."""
+    """Prefix `fix` with a note to upgrade the managers first, if the cluster's feature level is too low for it.
+
+    Both `--volume-on-loss` and `--node-tunnels` need the level of VOLUME_HOMES.
+    """
     if features.supports(cluster, features.VOLUME_HOMES):
         return fix
     return f"ten minutes after the last manager is upgraded: {fix}"

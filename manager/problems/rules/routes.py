@@ -124,7 +124,8 @@ async def routes(view: View) -> AsyncFindings:
     if any(service.spec.routes for service in routed):
         for finding in _proxies(view, proxies, ready):
             yield finding
-    # A Traefik that still publishes the ports answers the routes of labels itself.
+    # A service on port 80 or 443 may be Traefik, which itself serves the routes defined by Traefik labels. Report the
+    # taken ports only if there are other routes.
     if any(not route.HasField("router") for service in routed for route in service.spec.routes):
         for service in on_proxy_ports(store):
             for finding in _taken_ports(service):
@@ -136,7 +137,7 @@ async def routes(view: View) -> AsyncFindings:
             service_id, _, title = what.partition(" ")
             faults.setdefault(service_id, []).append(f"route {title} is left out (503): {why}")
     outdated = [node for node in ready if not features.supports(node, features.ROUTERS)]
-    # Only labels and single sign-on refer to other objects, and the catalog is expensive to build.
+    # The catalog is expensive to build. Only Traefik labels and single sign-on need it, to look up other objects.
     referring = labelled.keys() | {one.id async for one in each(routed) if _has_router_or_auth(one)}
     catalog = catalog_of(store) if referring else Catalog()
     async for service in each(routed):

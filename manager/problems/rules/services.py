@@ -29,7 +29,7 @@ from flota.v1.releases_pb2 import Gate
 from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeState, TaskState
 
-# A slot is in a crash loop after this many crashes, if the runs between them were shorter than _MAX_CRASH_INTERVAL.
+# A slot is in a crash loop after _CRASHES crashes, if each run between them was under _MAX_CRASH_INTERVAL seconds.
 _CRASHES, _MAX_CRASH_INTERVAL = 3, 1800.0
 # A crash loop is over once a task has run twice as long as its predecessors, and for at least this many seconds.
 _MIN_RECOVERY = 30.0
@@ -104,7 +104,8 @@ def replicas(view: View, service: Service) -> Findings:
     else:
         why = _why_short(view, service, tasks)
         text = f"service {name} has {ready} of {wanted} replicas" + (f": {why}" if why else "")
-    # The delay alone does not cover a service that is scaled up in steps, because each step prolongs the same problem.
+    # Keep the problem pending while new replicas start. A scale-up in several steps is one continuous problem, which
+    # could outlast the code's delay.
     is_expected |= bool(ready) and ready + _new_replicas(view, service, tasks, wanted) >= wanted
     lost = _lost_nodes(view, tasks)
     yield REPLICAS.problem(
@@ -244,7 +245,7 @@ def _has_crashed(task: Task) -> bool:
 
 def _loops(current: Task, crashes: Sequence[Task], now: float) -> bool:
     """Whether the slot of `current` is in a crash loop. `crashes` are its crashed tasks, the oldest first."""
-    # The restart counter also works when the swarm keeps too short a task history.
+    # Also use the restart counter, because the task history limit may be too low to keep all crashed tasks.
     if not crashes or max(len(crashes), current.restarts.short_runs) < _CRASHES:
         return False
     longest = max(ran_for(task) or 0.0 for task in crashes[1 - _CRASHES :])

@@ -127,7 +127,7 @@ def stalled_drain(view: View, node: Node) -> Findings:
     first = min(task.service_annotations.name for task in left)
     others = f" and {len(left) - 1} more" if len(left) > 1 else ""
     text = f"node {node_name(node)} is drained, but still runs a task of service {first}{others}"
-    # Every task that leaves begins a new episode, which restarts the grace period.
+    # The number of remaining tasks is the episode, so each task that leaves restarts the grace period.
     yield DRAIN_STALLED.problem(node, text, f"flota service explain {first}", episode=str(len(left)))
 
 

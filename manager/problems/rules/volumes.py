@@ -232,7 +232,7 @@ def swarm_backup(view: View) -> Findings:
     if any(target.swarm.schedule for target in store.backup_targets):
         return
     saved = [one for one in store.backup_statuses if one.HasField("last") or (one.volume and one.schedule)]
-    # The state in a swarm's first backup does not list that backup.
+    # A recovered swarm has a backup even if no status shows one: its first backup contains no record of itself.
     recovered_from = store.backup_targets.by_name(store.cluster.recovery.target) if store.cluster else None
     if saved and all(one.volume for one in saved) and recovered_from is None:
         text = "the swarm has backups of volumes but no backup of its own, which `flota recover` needs"
