@@ -22,10 +22,11 @@ from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FlotaError, TurnedAway, Unavailable
 
-# The grace period in seconds for calls to a former leader: the minimum, and the maximum while it is reachable.
+# Calls to a former leader get _GRACE seconds to finish, and up to _MAX_GRACE while that leader is reachable.
 _GRACE = 0.5
 _MAX_GRACE = 10.0
-# A few heartbeat periods. A leader that hands over gracefully has not been idle for this long.
+# A former leader that has sent nothing for this many seconds (a few heartbeats) has failed, rather than transferred
+# leadership. Its channel is closed without a grace period.
 _IDLE_TIMEOUT = 0.45
 # Idle seconds after which a channel disconnects. Garbage collection is not enough: a failed call keeps its channel in a
 # reference cycle, and the manager of a large swarm rarely collects old objects.
@@ -73,8 +74,9 @@ class LeaderRouter:
         return self._raft
 
     async def leader_channel(self) -> grpc.aio.Channel | None:
-        """Return a channel to the leader, or None if this manager leads. Raises Unavailable (starting, stopping),
-        NoQuorum.
+        """Return a channel to the leader, or None if this manager leads.
+
+        Raises NoQuorum, or Unavailable while this manager is starting or stopping.
         """
         address = await self._member().wait_for_leader()
         if not address:

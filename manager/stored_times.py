@@ -38,7 +38,8 @@ WAITS = frozenset({
 })  # fmt: skip
 # Expiry times of credentials. Unlike waits, they must never be restarted.
 EXPIRIES = frozenset({"BrowserSession.expires_at", "Invitation.expires_at"})
-# Ages that bound data loss. Clamping would make a copy look newer, so its age becomes unknown instead.
+# Timestamps of volume copies, whose age bounds data loss. Clamping would make a copy look newer than it is, so a future
+# timestamp is cleared instead.
 AGES = frozenset({"VolumeCopy.taken_at"})
 # Calendar times, and times that are compared with the dates of certificates or backups. Schedules and backup plans
 # follow a corrected clock by their own rules.

@@ -110,7 +110,7 @@ class RaftLog:
         return (term, index) >= (self.last_term, self.last_index)
 
     def index_before_last(self, max_bytes: int, last: int) -> int:
-        """The compaction index that leaves at most `max_bytes` of the entries up to `last`."""
+        """Return the index to compact to, so that the remaining entries up to `last` total at most `max_bytes`."""
         for entry in reversed(self.slice(self.first_index, last)):
             if (max_bytes := max_bytes - len(entry.data)) < 0:
                 return entry.index

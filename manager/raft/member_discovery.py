@@ -32,8 +32,8 @@ class Finder:
         self._raft, self._transport, self._quorum = raft, transport, quorum
         # Candidate addresses, as an ordered set with the newest last.
         self._hints: dict[str, None] = {}
-        # Members that have connected from another address. They may look reachable: their messages arrive, and another
-        # manager that now has their old address accepts the messages sent to them.
+        # Members that have connected from a new address. Such a member may wrongly look reachable: its messages arrive,
+        # and a different manager may now accept the replies at its old address.
         self._doubted: set[int] = set()
         self._news = asyncio.Event()
 

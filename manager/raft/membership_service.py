@@ -35,7 +35,8 @@ from flota.v1.raft_pb2_grpc import RaftMembershipServicer
 
 _log = structlog.get_logger("raft.membership")
 _POLL_INTERVAL = 0.1
-# The poll interval while there is no learner. `join` signals new learners, so this only checks our own address.
+# The poll interval while there is no learner. `join` wakes the loop for a new learner, so these polls only check
+# whether this member's address has changed.
 _SLOW_POLL_INTERVAL = 0.5
 # Seconds before retrying the promotion of a learner that did not respond.
 _PAUSE = 0.01
@@ -145,7 +146,8 @@ class GroupChanges:
         known = self._known(self._raft.id)
         if known is None or known.address == self._member.address:
             return
-        # The leader cannot reach this member, so it may be unknown here. Any other manager forwards the request.
+        # The leader cannot reach this member's new address, so this member may not know who leads. Any other manager
+        # forwards the request to the leader.
         leader, connected = self._transport.address_of(self._raft.leader), self._transport.addresses(connected=True)
         for through in sorted(connected, key=lambda address: address != leader):
             try:
@@ -207,7 +209,8 @@ class GroupChanges:
         for member in [member for member in self._raft.conf.members if member.node_id == node_id]:
             if member.address == address or not self._quorum.takes_part(member.raft_id):
                 continue
-            # One machine may answer at both addresses. In that case it advertises the new address at the old one.
+            # One machine may answer at both addresses. It is no clone if the responder at the old address advertises
+            # the new address.
             there = await self._transport.ask(member.address)
             if there is not None and there.node_id == node_id and there.address not in ("", address):
                 raise AlreadyExists(f"node {node_id} is running at {member.address}: {address} has a copy of its disk")

@@ -55,7 +55,8 @@ _log = structlog.get_logger("raft")
 _T = TypeVar("_T")
 # Seconds. If a disk sync takes longer, the leader stops its heartbeats, so that a new leader is elected.
 _DISK_TIMEOUT = 2.0
-# Seconds between attempts to refill the reserve, and between transfers of leadership because the disk is full.
+# While the disk is full: seconds between attempts to refill the log's reserved space (disk_reserve.py), and the minimum
+# seconds between leadership transfers.
 _REFILL_INTERVAL = 0.5
 _FULL_TRANSFER_INTERVAL = 600.0
 
@@ -111,7 +112,8 @@ class RaftNode:
         self._changed = asyncio.Event()
         self._on_reserve = asyncio.Event()
         self._seen: tuple[object, ...] = ()
-        # The ticks of the current sleep (`_tick`) not yet passed to the core, and the time when the next one is due.
+        # `_tick` sleeps for several ticks at once. These are the number of ticks not yet passed to the core, and the
+        # monotonic time at which the next one is due.
         self._ticks_ahead, self._tick_ends = 0, 0.0
         self._stopping = False
         self._main: asyncio.Task[None] | None = None
@@ -248,7 +250,7 @@ class RaftNode:
 
     @property
     def leaderless_seconds(self) -> float:
-        """On a leader, the seconds before its election in which no other leader can have answered a read barrier."""
+        """On a leader, how many seconds before its election no other leader could have served a linearizable read."""
         # Subtract one tick, since the first may have come at once. Also subtract the lease, during which the previous
         # leader answered reads without a quorum.
         ticks = self.raft.leaderless_ticks - 1
@@ -425,7 +427,8 @@ class RaftNode:
             raise NotLeader(self.leader_address)
         target = self.changes.transferee(node_id)
         term = self.raft.term
-        # Send a heartbeat first. Its response shows that the transferee is alive, before disk writes delay it.
+        # Send a heartbeat first. Its response proves that the transferee is alive, whereas later responses may be
+        # delayed by the transferee's disk writes.
         self.raft.begin_round()
         try:
             self.raft.transfer_leadership(target)
@@ -529,7 +532,8 @@ class RaftNode:
                 self.raft.tick()
                 self._send_urgent()
             if (since := self._disk.busy_since) is not None and time.monotonic() - since >= _DISK_TIMEOUT:
-                # `_loop` is blocked on the disk. Notify watchers here, so that a deposed leader releases its nodes.
+                # `_loop` is blocked on the disk and cannot report lost leadership. Notify watchers here, so that a
+                # deposed leader disconnects its workers.
                 self._notify()
             self._fail_stalled_proposals()
             self._metrics.commit_index.set(self.raft.log.committed)
@@ -565,7 +569,7 @@ class RaftNode:
             self.raft.tick()
 
     def _set_clock(self) -> None:
-        """Leases need a clock that runs while this process, or the whole machine, sleeps."""
+        """Set the core's clock from CLOCK_BOOTTIME, so that leases also expire while the machine is suspended."""
         self.raft.clock = time.clock_gettime(time.CLOCK_BOOTTIME) / self.config.tick
         self.raft.lease_ticks = min(self.config.lease, MAX_LEASE) / self.config.tick
 
@@ -614,7 +618,7 @@ class RaftNode:
             self.raft.read_index(context)
 
     async def _handle(self, ready: Ready) -> None:
-        # Read the hard state now, so that it matches these entries. The core is fed during a snapshot install.
+        # Read the hard state now, so that it matches these entries. Messages may change it during a snapshot install.
         state = self.raft.hard_state()
         self._sender.send(ready.messages)
         restored = 0

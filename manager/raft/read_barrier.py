@@ -28,7 +28,10 @@ class ReadBarrier:
         return future
 
     def begin_round(self, led: bool) -> bytes:
-        """Batch the waiting reads, and return the context for their ReadIndex request. Empty if none can be made."""
+        """Batch the waiting reads, and return the context for their ReadIndex request.
+
+        Return b"" if no read is waiting, or if no leader is known (`led` is False).
+        """
         self._asked = [future for future in self._asked if not future.done()]
         if not self._asked or not led:
             return b""

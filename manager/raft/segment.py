@@ -113,7 +113,8 @@ class SegmentWriter:
             sync_directory(directory)
         except OSError:
             os.close(self._descriptor)
-            # Make the next attempt recreate the file: a later sync would not persist a name that a failed sync lost.
+            # Delete the file, so that the next attempt recreates it. After a failed directory sync, a second sync would
+            # not persist the file's name.
             with suppress(OSError):
                 self.path.unlink()
             raise

@@ -29,7 +29,7 @@ from flota.manager.raft.transport import RaftTransport
 from flota.rpc.errors import FlotaError
 from flota.v1.raft_pb2 import RaftMessage, SnapshotMeta
 
-# Subjects of node conditions.
+# The subjects of the node conditions that report a failure of these operations.
 _SAVING, _COMPACTING = "saving the manager's snapshot", "compacting the manager's log"
 _log = structlog.get_logger("raft")
 T = TypeVar("T")
@@ -94,7 +94,8 @@ class Snapshotter:
         arrival = self._arrived.pop((meta.index, meta.term))
         keep = self._config().max_snapshots
         await self._disk.retry_until_written(lambda: self._storage.keep_snapshot(arrival.draft, keep))
-        # Mark the disk as busy so that heartbeats continue: reading a snapshot takes a second for 50,000 tasks.
+        # Reading a snapshot takes a second for 50,000 tasks. While `busy_since` is set, RaftNode keeps sending urgent
+        # messages, such as heartbeat responses.
         self._disk.busy_since = time.monotonic()
         replace = await self._disk.thread.call(lambda: self._state_machine.reader(self._storage.state(), meta.index))
         replace()

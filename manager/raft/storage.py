@@ -332,7 +332,8 @@ def _follows_the_snapshot(first: Entry, loaded: Loaded) -> bool:
     """
     snapshot, kept = loaded.snapshot, loaded.entries
     if first.index != snapshot.index + 1:
-        # A gap in the log. It is harmless only if the current snapshot covers it: an older snapshot left it.
+        # The log has a gap, as installing an older snapshot leaves. That is harmless only if the current snapshot
+        # covers the gap.
         return first.index <= snapshot.index
     position = snapshot.index - kept[0].index
     if position >= len(kept):

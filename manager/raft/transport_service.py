@@ -168,7 +168,7 @@ class TransportServicer(RaftTransportServicer):
 
 
 def _check_sender(receiver: Receiver, messages: Iterable[RaftMessage], introduced: str = "", sender: int = 0) -> None:
-    """Raise PermissionDenied unless all messages come from the caller's own member and introduce no other node.
+    """Raise PermissionDenied unless the messages' sender and the node id `introduced` both match the calling node.
 
     `sender` is the member that sent earlier messages on the same stream.
     """

@@ -151,7 +151,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         return node
 
     async def _take_survivor(self, index: int, volume: LostVolume, holders: Sequence[Node], recovery: Recovery) -> Node:
-        """Use the chosen node's volume or copy. Other volumes of its name are renamed, as after a promotion."""
+        """Use the surviving volume or copy on the chosen node. Rename same-named volumes on other nodes."""
         name = volume.volume.name
         if (node := self._store.nodes.get(volume.holder_id)) is None:
             raise FailedPrecondition(f"no node has a copy of it: let that node join, or decide with --volume {name}=ID")
@@ -164,12 +164,12 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         return node
 
     async def _promote(self, index: int, volume: LostVolume, node: Node, recovery: Recovery) -> None:
-        """Promote the node's copy, using the newest sync cycle that the copies of all the task's volumes have."""
+        """Promote the node's copy, at the newest sync cycle that it shares with copies of the task's other volumes."""
         name = volume.volume.name
         copied = (one for one in recovery.volumes if (one.source, one.holder_id) == (volume.source, node.id))
         names = sorted({name, *(one.volume.name for one in copied if are_mounted_together(one, volume))})
         found = await self._copies.measure(node.id, names)
-        # A copy that is already promoted has kept its serial.
+        # A copy that an earlier attempt promoted is now listed as a volume, with the same sync cycle number.
         states = {one: found.copies[one] if one in found.copies else found.volumes[one] for one in names}
         if not (serial := common_serial(list(states.values()))):
             raise FailedPrecondition(f"its copy on {node_name(node)} is incomplete: decide with --volume {name}=ID")
@@ -220,7 +220,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         await self._until_gone(name, node)
 
     async def _until_gone(self, name: str, node: Node) -> None:
-        """Wait for the node's report, since a stale one would be mistaken for the restored volume."""
+        """Wait until the node stops reporting the volume. A stale report would be mistaken for the restored volume."""
         try:
             async with asyncio.timeout(_REPORT_TIMEOUT):
                 while any(one.id == node.id for one in self._store.nodes.by("volume", name)):
@@ -287,7 +287,10 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
 
 
 def _raise_epoch(name: str, tx: Transaction) -> None:
-    """Raise the home's epoch to that of the surviving data, which may have moved after the swarm's backup."""
+    """Raise the volume's stored epoch to the highest one that a node reports.
+
+    The stored epoch comes from the swarm's backup, and is too low if the volume moved after that backup.
+    """
     reported = filter(None, (lineages.reported(node, name) for node in tx.nodes.by("volume", name)))
     epoch = max((one.epoch for one in reported), default=0)
     for stored in (one for one in tx.volume_homes.by("name", name) if one.epoch < epoch):

@@ -11,7 +11,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 
 
 def relax_swarm(tx: Transaction) -> None:
-    """Drop the only node's reservation, and the constraints that keep the reverse proxy off it."""
+    """Clear `reserved_for` on the drill's only node, and drop the reverse proxy constraints that it does not meet."""
     node, cluster = copy.deepcopy(next(iter(tx.nodes))), copy.deepcopy(next(iter(tx.clusters)))
     ignored = [f"{one} of the reverse proxy" for one in _drop_unmet(cluster.spec.front_door_constraints, node)]
     if node.spec.reserved_for:

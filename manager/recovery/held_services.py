@@ -19,7 +19,7 @@ from flota.v1.types_pb2 import TaskState
 
 
 def release(tx: Transaction, service_id: str, missing_images: Collection[str], now: float, rng: Random) -> None:
-    """Release the held service, or record what it is still waiting for."""
+    """Let a recovered service start by clearing its `recovery_hold`, or record what it is still waiting for."""
     stored, cluster = tx.services.get(service_id), next(iter(tx.clusters))
     if stored is None or not stored.HasField("recovery_hold"):
         return
@@ -52,7 +52,7 @@ def _awaited(service: Service, recovery: Recovery, missing_images: Collection[st
 
 
 def _external_effect(service: Service, volumes: list[LostVolume], tables: ReadTables) -> str:
-    """How the service would affect the production swarm or its users."""
+    """Return how running the service in a drill would affect the production swarm or its users, or ""."""
     mounts = lasting_volumes(service.spec.task.container.mounts)
     if any(one.source == LostVolume.SOURCE_SHARE for one in volumes) or any(
         is_on_server(mount.volume_driver.options) for mount in mounts

@@ -35,7 +35,10 @@ def end_interrupted_runs(state: StoreSnapshot, now: float) -> None:
 
 
 def inherit_runs(tx: Transaction, service: Service, recovery: Recovery) -> None:
-    """Count an at-most-once global job's task on a lost node as the task of that node's replacement."""
+    """Reassign a global job's tasks from lost nodes to their replacements, so that the job does not run again there.
+
+    This applies only to unscheduled jobs with the restart condition `none`.
+    """
     is_at_most_once = service.spec.task.restart.condition == RestartPolicy.CONDITION_NONE
     if not (is_at_most_once and service.spec.HasField("global_job")) or is_scheduled(service):
         return

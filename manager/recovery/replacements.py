@@ -13,7 +13,7 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import is_terminal
 
-# The new value of a constraint, by the constraint in lower case.
+# Maps a lowercased constraint that names a lost node to the id or hostname of the replacement node.
 Renames = Mapping[Constraint, str]
 
 
@@ -41,7 +41,8 @@ def replace_nodes(tx: Transaction, op: Operation, replacements: Mapping[str, str
         replaced.append((lost, node))
     renames: dict[Constraint, str] = {}
     for lost, node in replaced:
-        # Do not rewrite `!=` constraints to exclude the only node, or one that also replaces an allowed node.
+        # Leave `!=` constraints unchanged if they would exclude the swarm's only node, or a node that replaces several
+        # lost nodes.
         roles = sum(one.replacement_id == node.id for one in cluster.recovery.nodes)
         for negated in (False, True) if roles == 1 and len(tx.nodes) > 1 else (False,):
             renames[Constraint("node.id", lost.id.lower(), negated)] = node.id

@@ -19,7 +19,7 @@ from flota.v1.types_pb2 import TaskState
 
 
 def prepare_state(data: bytes, recovery: Recovery, now: float) -> bytes:
-    """The serialized StoreSnapshot `data` without nodes and unfinished tasks, and with every service held."""
+    """Remove nodes and unfinished tasks from the serialized StoreSnapshot `data`, and put every service on hold."""
     state = StoreSnapshot.FromString(data)
     end_interrupted_runs(state, now)
     nodes = [one.node for one in state.objects if one.HasField("node")]
@@ -36,7 +36,7 @@ def prepare_state(data: bytes, recovery: Recovery, now: float) -> bytes:
             case "task" if not _is_finished(one.task, services.get(one.task.service_id)):
                 continue
             case "bind_home" if recovery.drill:
-                # A drill tests the backups, which have no bind mounts.
+                # A drill tests only the backups, which do not contain bind mounts. Drop the record of their nodes.
                 continue
             case "cluster":
                 _prepare_cluster(one.cluster, nodes, recovery, now)
@@ -59,7 +59,7 @@ def _prepare_cluster(cluster: Cluster, nodes: Sequence[Node], recovery: Recovery
     for node in nodes:
         cluster.CopyFrom(refusing(cluster, node, now))
     cluster.recovery.CopyFrom(recovery)
-    # The only manager runs this release.
+    # Raising the feature level is safe, because the recovered swarm's only manager runs this release.
     cluster.feature_level = max(cluster.feature_level, features.LEVEL)
     cluster.ClearField("floating_addresses")
     cluster.ClearField("floating_address_successors")

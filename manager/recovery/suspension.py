@@ -22,7 +22,8 @@ async def wait_while(store: Store, condition: Callable[[Cluster], bool]) -> None
 async def wait_to_raise_alarms(store: Store) -> None:
     """Return ALARM_DELAY after a recovery has started the services, or at once if none is in progress.
 
-    The problems of held services have aged during the recovery, and would be reported while the services start.
+    Services lack replicas throughout a recovery, so their alarm delay has already expired. Without this wait, they
+    would raise alarms while they start.
     """
     if store.cluster is not None and is_isolated(store.cluster):
         await wait_while(store, is_isolated)

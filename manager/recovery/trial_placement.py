@@ -93,7 +93,7 @@ class _Trial:
         return task, demand
 
     def rank(self, unit: _Unit) -> tuple[int, ...]:
-        """The unit's place in the order of placement."""
+        """Return the sort key that places the most constrained units first."""
         follows = any(one.near for one in unit.demands)
         size = -sum(one.memory for one in unit.demands), -sum(one.cpu for one in unit.demands)
         able = self._able(unit)

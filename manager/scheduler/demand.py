@@ -70,7 +70,7 @@ class Demand:
     max_replicas: int = 0
     # Whether the service is global, and so also runs on reserved nodes.
     is_global: bool = False
-    # Fill nodes one after the other instead of spreading; only for tasks that can fill a node.
+    # Fill nodes one after the other instead of spreading. Only for tasks with reservations or a per-node replica limit.
     binpack: bool = False
     # Ids of the services whose tasks must, or must not, be on the same node (affinity.py).
     near: tuple[str, ...] = ()
@@ -91,8 +91,8 @@ class Demand:
     # Ignore node pressure, because the task adds no load to the candidate node, is a job task pinned to that node, or
     # is a one-off task with a volume.
     despite_pressure: bool = False
-    # Allow the system's memory reserve, because the task reserves no more than its predecessor on the candidate node.
-    # Tasks from before an upgrade or a promotion may be using that reserve.
+    # Let the task use the memory reserved for the system, because it needs no more than its predecessor on the
+    # candidate node. The predecessor may be using that memory if it predates the node's upgrade or promotion.
     despite_reserve: bool = False
     # Ignore the default replica limit, which the node may already exceed, because the task's predecessor stops there.
     despite_default_maximum: bool = False
@@ -148,9 +148,7 @@ def fills_nodes(spec: TaskSpec) -> bool:
 
 
 def bound_volumes(task: Task) -> tuple[str, ...]:
-    """Return the volumes that restrict the task's placement. A task with a fixed node, as in a global service, has
-    none.
-    """
+    """Return the volumes that restrict the task's placement, or none if its node is fixed, as in a global service."""
     return () if task.node_id else followed_volumes(task)
 
 

@@ -51,7 +51,7 @@ _TRANSACTIONS_AT_ONCE = 4
 # The tasks placed per iteration. Placing them blocks the event loop for some hundredths of a second.
 _TASKS_AT_ONCE = 5000
 _WANTED = TaskState.TASK_STATE_RUNNING
-# Seconds between checks of old failures.
+# Seconds between purges of expired task failures from the node ranking.
 _FORGET_EVERY = 60.0
 
 
@@ -62,8 +62,9 @@ class Scheduler(WatchLoop):
     kinds = ("task", "node", "service", "cluster", "volume_home")
 
     def __init__(self, store: Store, clock: Clock, rng: Random, trial: Transaction | None = None) -> None:
-        """With `trial`, do not call `run`. Use `read_tables` and `decide` to plan as if that transaction were
-        committed.
+        """Pass `trial` for a dry run that plans as if that transaction were committed.
+
+        For a dry run, call `read_tables` and `decide` instead of `run`.
         """
         super().__init__(store, clock)
         self._tables = store if trial is None else trial
@@ -368,7 +369,7 @@ class Scheduler(WatchLoop):
             self._note_succession(task, is_new=True)
         now = self._clock.now()
         nodes: dict[str, Node] = {}
-        # Tasks with volumes must go through `_commit`, which writes the volumes' homes.
+        # Skip tasks that are tied to their volumes. They must go through `_commit`, which records each volume's node.
         plain = [task for task in tasks.values() if not homes.follows_volumes(task, self._store)]
         for placed in self.decide(plain, now).placed:
             task_id, info, *_ = placed
@@ -381,7 +382,7 @@ class Scheduler(WatchLoop):
         return nodes
 
     def settle(self, new: Iterable[Task], replaced: Iterable[Task]) -> None:
-        """Update the accounting for the tasks from `assign_new` to match the store."""
+        """After the commit, undo the accounting of `assign_new` for the tasks whose change was not stored."""
         now = self._clock.now()
         for task in new:
             stored = self._store.tasks.get(task.id)

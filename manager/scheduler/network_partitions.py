@@ -32,8 +32,9 @@ class Sides:
             ids.discard(node_id)
 
     def last_choice(self, tasks_on: Callable[[str], int], is_cut_off: Callable[[str], bool]) -> set[str]:
-        """Return the nodes outside the preferred partition: the one with most tasks, then most nodes,
-        then WireGuard.
+        """Return the nodes outside the preferred partition.
+
+        The partition with the most tasks is preferred. Ties go to the one with more nodes, then the one with WireGuard.
         """
         both, far, bare, alone = self._nodes.values()
         if not alone and not (far and bare):

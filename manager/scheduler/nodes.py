@@ -25,8 +25,8 @@ from flota.v1.platforms import platform_fits
 from flota.v1.task_states import is_one_off, is_presumed_lost
 from flota.v1.types_pb2 import GenericResource, NodeAvailability, NodeState, NodeTunnels, TaskState
 
-# How long a failure counts, in seconds, and how many failures make a node the last choice (SwarmKit's monitorFailures
-# and maxFailures).
+# A node becomes the last choice for a service version after TOO_MANY_FAILURES task failures within FAILURES_COUNT_FOR
+# seconds (SwarmKit's maxFailures and monitorFailures).
 FAILURES_COUNT_FOR = 300.0
 TOO_MANY_FAILURES = 5
 
@@ -175,7 +175,10 @@ class NodeSet:
             self.room += 1
 
     def is_cut_off(self, info: NodeInfo) -> bool:
-        """Whether the node is isolated from all others. The oldest node never is, so that a join cannot exclude it."""
+        """Whether the node lacks the required tunnels to all other nodes.
+
+        The oldest node is exempt, so that it does not become unschedulable when another node joins.
+        """
         if info.node.description.reach.HasField("key") or standing_of(info.node, self._tunnels) != ALONE:
             return False
         if self._oldest[0] != self.epoch:
@@ -420,7 +423,7 @@ def has_data(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
 
 
 def missing_devices(demand: Demand, info: NodeInfo) -> list[str]:
-    """The network devices that the demand's networks in the LAN need and a node lacks."""
+    """Return the parent devices of the task's LAN networks that the node lacks."""
     there = info.node.description.network_devices
     return [one for one in demand.devices if not has_device(there, one)]
 

@@ -46,7 +46,8 @@ _ONE_MORE = _OF_SERVICE + _ACTIVE
 _NODE_LABEL = "node.labels."
 _ENGINE_LABEL = "engine.labels."
 
-# The data behind a placement: candidate nodes, and the chosen node's prior tasks of the service and in all.
+# The figures that explain a placement: (number of candidate nodes, the service's tasks on the chosen node, all tasks on
+# that node). Tasks are counted before the placement.
 Why = tuple[int, int, int]
 Placed = tuple[str, NodeInfo, tuple[GenericResource, ...], Why]
 
@@ -87,7 +88,7 @@ class Placement:
         self._trees: dict[tuple[object, ...], tuple[_Branch, dict[str, list[_Branch]]]] = {}
 
     def place(self, groups: Iterable[Group], now: float) -> Outcome:
-        """Place all groups, one after the other. `now` is wall time in seconds (failures age)."""
+        """Place the groups in order. `now` is the Unix time, used to ignore old task failures."""
         outcome = Outcome()
         for group in groups:
             self._place_group(group, now, outcome)

@@ -1,7 +1,7 @@
 """Decides whether an unplaced task would fit if the task that it replaces stopped (`Task.room_after`).
 
-The orchestrator stops that task based on this result alone, so a node's additional free capacity is promised to only
-one task.
+The orchestrator stops the old task based on this result alone. If several replacements on one node need more resources
+than their predecessors hold, the node's free capacity is therefore promised to only one of them.
 """
 
 from collections.abc import Callable
@@ -29,7 +29,7 @@ def predecessor(task: Task, tables: ReadTables) -> Task | None:
 
 
 def waits_for_addresses(task: Task, tables: ReadTables) -> bool:
-    """Whether a standby task waits for its predecessor's addresses: stable ones, or the last of a full network."""
+    """Whether a standby task needs its predecessor's IP addresses, because they are stable or the network is full."""
     if not task.standby or task.status.state != TaskState.TASK_STATE_NEW:
         return False
     if any(map(keeps_address, task.spec.networks)):

@@ -23,7 +23,7 @@ _SlotKey = tuple[str, int | str]
 
 
 class SlotReservations:
-    """Holds slot reservations in a `NodeSet`, like tasks that count for no service."""
+    """Records slot reservations in a `NodeSet`. They use resources as tasks do, but do not count as tasks."""
 
     def __init__(self, nodes: NodeSet, tables: ReadTables) -> None:
         self._nodes = nodes

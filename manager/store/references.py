@@ -18,7 +18,7 @@ INDEX = "reference"
 SECRET, CONFIG, NETWORK, IMAGE, USER = "secret", "config", "network", "image", "user"
 # Secrets and configs that are looked up by name at each use. A name may look like another object's id.
 SECRET_NAME, CONFIG_NAME = "secret name", "config name"
-# The host of a route, which refers to the certificates that are valid for it.
+# A route's host. It counts as a reference to every certificate that is valid for that host.
 HOST = "host"
 
 # By kind name: the path of each referring field, and the type of object that it refers to.
@@ -51,7 +51,7 @@ FIELDS: Mapping[str, Mapping[str, str]] = {
 
 
 def keys_of(word: str) -> Callable[[Any], set[Hashable]]:
-    """The index function of a kind."""
+    """Return the function that computes the reference index keys for objects of the kind `word`."""
     fields = [(path.split("."), target) for path, target in FIELDS[word].items()]
 
     def keys(thing: Any) -> set[Hashable]:

@@ -112,7 +112,8 @@ def _history_name(history: ServiceHistory) -> str:
     return history.revisions[-1].spec.annotations.name if history.revisions else ""
 
 
-# Most specs have none of these references, and tables retain the keys, so avoid allocating empty sets.
+# Most specs use no networks, secrets or configs. Tables keep each object's keys in memory, so these functions return ()
+# instead of allocating an empty set.
 
 
 def _networks(spec: TaskSpec) -> Iterable[str]:

@@ -106,7 +106,8 @@ class Store:
         self._index = 0
         # When the newest applied transaction was proposed, by its leader's clock.
         self.proposed_at = 0.0
-        # Waits that must not end early count from this time at the earliest (clock_steps.py).
+        # After a clock jump, timeouts that must not expire early are measured from this Unix time at the earliest
+        # (clock_steps.py).
         self.waits_restart_at = 0.0
         self._use_tables(_new_tables())
 
@@ -250,7 +251,8 @@ class Store:
         actions: list[_Action] = []
         for action in entry.actions:
             if action.kind not in _ACTIONS:
-                # Only a newer release writes such actions, and not while the feature level is this release's.
+                # This should not happen: a newer release writes new kinds of actions only once the feature level
+                # exceeds that of this release.
                 _log.error("an action that this release does not know is left out: upgrade flota", kind=action.kind)
                 continue
             actions.append((action.kind, *_opened(action.object)))
@@ -262,7 +264,8 @@ class Store:
         proposed_at = Timestamp()
         proposed_at.CopyFrom(entry.proposed_at)
         self.proposed_at = seconds(proposed_at)
-        # Managers of earlier releases do not set the creation index, and all managers must reach the same state.
+        # Earlier releases do not set the creation index. Set it only once all managers do, or their states would
+        # differ.
         created_index = index if features.supports(self.cluster, features.CREATION_INDEX) else 0
         events: list[Event] = []
         for kind, word, thing in actions:

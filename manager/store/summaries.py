@@ -25,7 +25,7 @@ from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, TaskState,
 T = TypeVar("T")
 # An event's action and its attributes.
 Summary = tuple[str, dict[str, str]] | None
-# Configs with this label are a client's own records: revisions and locks.
+# Configs with this label hold a client's internal records (stack revisions and locks), and cause no events.
 _RECORD = "flota.stack.record"
 _REPORTED_STATES = {
     TaskState.TASK_STATE_RUNNING: "running",
@@ -134,9 +134,7 @@ def of_service(service: Service, change: Change) -> Summary:
 
 
 def _runs(service: Service, old: Service) -> dict[str, str]:
-    """Return attributes for changed runs, such as run.started=NAME and run.succeeded=NAME, and
-    run.reason for failures.
-    """
+    """Return event attributes for runs that started or ended, such as run.started=NAME, and any run.reason."""
     new, before = service.schedule_status, old.schedule_status
     news = [run for run in new.history if run not in before.history] if new.history != before.history else []
     told = {f"run.{state_word(run).replace(' ', '_')}": run_name(run) for run in news}
@@ -169,7 +167,7 @@ def of_node(node: Node, change: Change) -> Summary:
 
 
 def of_notifier(notifier: Notifier, change: Change) -> Summary:
-    """Summarize a notifier's change. The reason of a failure is omitted, because viewers see events."""
+    """Summarize a notifier's change. The error text is omitted, because users with the viewer role can read events."""
     made = {"name": notifier.name}
     if not isinstance(old := change.old, Notifier):
         return change.action, made

@@ -7,7 +7,7 @@ from flota.v1.objects_pb2 import VolumeHome, VolumeMove
 
 
 def of_move(home: VolumeHome, old: object, name_of: Callable[[str], str]) -> tuple[str, dict[str, str]] | None:
-    """The action and its attributes; None unless a move has begun, changed the home, or failed for a new reason."""
+    """Return the event for a move that has begun, reached its target or failed for a new reason; otherwise None."""
     move, before = home.move, old.move if isinstance(old, VolumeHome) else VolumeMove()
     named = {"name": home.name, "node.old": name_of(move.source_id), "node.new": name_of(move.target_id)}
     if move.phase == VolumeMove.PHASE_COPYING and move.id != before.id:
@@ -21,7 +21,10 @@ def of_move(home: VolumeHome, old: object, name_of: Callable[[str], str]) -> tup
 
 
 def of_copies(home: VolumeHome, old: object) -> tuple[str, dict[str, str]] | None:
-    """The action and its attributes; None for a successful sync cycle."""
+    """Return the event for a promoted copy, a renamed stale volume, or copies that fell behind or caught up.
+
+    Return None for other changes, such as a routine sync cycle.
+    """
     if not isinstance(old, VolumeHome):
         return None
     named = {"name": home.name, "node": home.hostname}

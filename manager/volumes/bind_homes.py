@@ -1,7 +1,8 @@
 """Keeps the only writer of a bind mount on the node that has its files. Pure.
 
-flota cannot tell a local directory from shared storage. A task that has to leave therefore goes only to a node on which
-the source exists. volumes/bind_tracker.py stores the homes and asks the nodes. See docs/reference/volumes.md.
+That node is the bind source's home. flota cannot tell a local directory from shared storage, so a task that has to
+leave its home goes only to a node on which the source exists. volumes/bind_tracker.py stores the homes and asks the
+nodes. See docs/reference/volumes.md.
 """
 
 import copy
@@ -43,7 +44,8 @@ def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
 def _home_in_stack(path: str, task: Task, service: Service, tables: ReadTables) -> BindHome | None:
     """Return the path's newest home among the stack's services, including this service under an earlier name.
 
-    An empty directory on a second node would be mistaken for shared storage, and a drain could move the writer there.
+    Sharing the home prevents an empty directory from being created on a second node. That directory would be mistaken
+    for shared storage, and a drain could move the writer there.
     """
     if not (stack := service.spec.annotations.labels.get(STACK)):
         return None
@@ -87,7 +89,8 @@ def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHo
     tasks = tables.tasks.by("slot", (service.id, task.slot)) if is_per_slot else tables.tasks.by("service", service.id)
     ran = list(filter(counts, tasks))
     last = max(ran, key=lambda one: (_runs(one), slot_order(one), one.id), default=None)
-    # After a scale-down to one replica, the others may not have been stopped yet.
+    # Keep the stored home while a task runs there: after a scale-down to one replica, newer replicas on other nodes may
+    # not have been stopped yet.
     is_current = stored is not None and any(_runs(one) and one.node_id == stored.node_id for one in ran)
     if last is None or is_current or (node := tables.nodes.get(last.node_id)) is None:
         return stored
@@ -125,7 +128,7 @@ def _suits(task: Task, node: Node) -> bool:
 
 
 def candidates(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> list[Node]:
-    """Return the nodes that could run the task, ignoring bind sources. A volume may allow a drained node."""
+    """Return the nodes that could run the task, ignoring bind sources. With `volumes`, drained nodes count too."""
     return [
         node
         for node in tables.nodes
@@ -141,7 +144,8 @@ def bindings(task: Task, volumes: Iterable[Binding], tables: ReadTables) -> Iter
     if not (left := left_homes(task, volumes, tables)):
         yield from (Binding(home.path, (home.node_id,), (home.hostname,)) for home in homes_of(task, tables))
     elif not task.node_id and tables.tasks.get(task.id) is not None:
-        # Nodes are asked only for a stored task that needs one. A forecast assumes shared storage.
+        # Other nodes are searched only for a stored task without a node. A dry run's task is not stored, so its sources
+        # are assumed to be shared storage.
         found = task.bind_search.node_ids
         obstacle = "no other available node has it" if task.HasField("bind_search") else "other nodes are being checked"
         if found:
@@ -150,7 +154,10 @@ def bindings(task: Task, volumes: Iterable[Binding], tables: ReadTables) -> Iter
 
 
 def without_creation(task: Task, tables: ReadTables) -> Task:
-    """A copy of the task for a node's check, which then requires the sources that have a home."""
+    """Return a copy of the task with `bind_create_source` off for each source that already has a home.
+
+    A node that checks this copy then reports such a source as missing if it does not exist there.
+    """
     paths, checked = {home.path for home in homes_of(task, tables)}, copy.deepcopy(task)
     for mount in checked.spec.container.mounts:
         if expand(mount.source, task, None) in paths:

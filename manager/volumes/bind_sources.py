@@ -1,4 +1,4 @@
-"""Asks nodes for the sources of new bind mounts, so that a deploy can warn before it changes anything."""
+"""Asks nodes whether the sources of new bind mounts exist, so that a deploy can warn before it changes anything."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -16,7 +16,7 @@ from flota.v1.types_pb2 import Mount, NodeState
 
 # Raises FailedPrecondition if the node lacks a path that the task needs, and another FlotaError if it cannot tell.
 CheckTask = Callable[[Node, Task], Awaitable[None]]
-# Seconds for all calls together. A source that was not checked is still reported by the task that needs it.
+# The total timeout for all checks, in seconds. If an unchecked source is missing, its task reports that later.
 _TIMEOUT = 2.0
 _MAX_NODES = 32
 

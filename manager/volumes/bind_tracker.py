@@ -18,10 +18,10 @@ from flota.specs.volumes.writers import placing_binds
 from flota.v1 import features
 from flota.v1.objects_pb2 import BindHome, BindSearch, Cluster, Node, Service, Task
 
-# In seconds: the timeout for a node's answer, and the search interval, which is scaled by the number of node batches.
+# A node has _TIMEOUT seconds to answer. A search is repeated after _INTERVAL seconds per batch of nodes.
 _TIMEOUT, _INTERVAL = 5.0, 5.0
 _NODES_AT_ONCE = 32
-# Homes of removed services that are kept, so that a stack that is deployed again finds its data.
+# The maximum number of homes kept for removed services, so that a redeployed stack finds its data.
 _MAX_UNUSED = 1000
 
 
@@ -49,7 +49,7 @@ class BindTracker(KeyedController[str]):
             return [task.id for task in self._store.tasks.by("service", thing.id)] if has_binds else []
         if isinstance(thing, Cluster):
             return self._all_keys() if isinstance(old, Cluster) and old.feature_level != thing.feature_level else []
-        # A task whose search has begun is polled, so a change of a node need not repeat the calls.
+        # A search that has begun repeats periodically, so node events need not trigger it again.
         return [id for id, asked in self._pending.items() if not asked or not isinstance(thing, Node)]
 
     async def _reconcile(self, key: str) -> float | None:

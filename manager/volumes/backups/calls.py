@@ -172,7 +172,10 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         return found[volume]
 
     async def adopt(self, name: str, node: Node, with_home: bool) -> None:
-        """Wait until the node has reported a new volume, and make it the home. Raises Unavailable, AlreadyExists."""
+        """Wait until the node has reported a new volume. Raises Unavailable, AlreadyExists.
+
+        With `with_home`, also record the node as the volume's home.
+        """
         await self._until_reported(name, node)
         if with_home:
             await self._store.update(lambda tx: _take_homes(tx, [name], node))
@@ -335,9 +338,7 @@ def _check_no_copy(tables: ReadTables, name: str) -> None:
 
 
 def _take_homes(tx: Transaction, names: Sequence[str], node: Node) -> None:
-    """Make the node the home of all the volumes in one transaction, so that a waiting task gets the
-    whole set at once.
-    """
+    """Make the node the home of all the volumes atomically, so that a waiting task gets all of them at once."""
     for name in names:
         _take_home(tx, name, node)
 

@@ -1,4 +1,4 @@
-"""Finds backups at a target through a node, and describes how each is restored."""
+"""Finds backups at a backup target by asking a node, and builds the requests that restore them."""
 
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -39,10 +39,10 @@ class Finder:
     async def holding(
         self, node: Node, target: BackupTarget, volume: str, id: str, whole_set: bool, origin: str = ""
     ) -> AsyncIterator[dict[str, BackupSnapshot]]:
-        """Yield the chosen backups by volume: the one with this id, or else the newest of `origin`.
+        """Yield a map from volume name to backup. For `volume`, choose the backup `id`, or else the newest of `origin`.
 
-        `whole_set` adds the rest of its set. Their repositories stay locked during the block, so that retention cannot
-        remove the backups.
+        `whole_set` adds the backups of other volumes that were taken together with it. The repositories stay locked
+        during the block, so that retention cannot remove the backups.
         """
         locked = {volume}
         while True:
@@ -67,7 +67,7 @@ class Finder:
 
 
 def _of_lost_volume(volume: str, listed: Sequence[BackupSnapshot], tables: ReadTables) -> list[BackupSnapshot]:
-    """The backups of the data that a volume's home node has lost, if the managers know that data's identity."""
+    """Return the backups in `listed` that were made of the lost volume, identified by its stored creation time."""
     lost = [
         home.lineage.created_at
         for home in tables.volume_homes.by("name", volume)
@@ -86,7 +86,7 @@ def not_found(volume: str, target: BackupTarget) -> Iterator[None]:
 
 
 def services_of(volume: str, tables: ReadTables) -> list[Service]:
-    """The services that mount the volume, by name."""
+    """Return the services that mount the volume, sorted by name."""
     names = services_naming({volume}, tables.services, None).get(volume, ())
     return list(filter(None, map(tables.services.by_name, sorted(names))))
 
@@ -94,7 +94,7 @@ def services_of(volume: str, tables: ReadTables) -> list[Service]:
 def restore_request(
     tables: ReadTables, target: BackupTarget, volume: str, snapshot: BackupSnapshot, name: str
 ) -> RestoreSnapshotRequest:
-    """Restore a backup of `volume` as `name`, with the labels and driver options that it should have."""
+    """Build the request that restores a backup of `volume` as `name`, with the right labels and driver options."""
     request = RestoreSnapshotRequest(repository=repository_of(tables, target, volume), snapshot=snapshot, name=name)
     wanted = request.snapshot
     if name != volume:
@@ -104,7 +104,8 @@ def restore_request(
     for mount in (one for service in services for one in lasting_volumes(service.spec.task.container.mounts)):
         if mount.source != name:
             continue
-        # Backups of 0.2.0 have no labels. The service's options have the credentials, and may name new storage.
+        # Add the mount's labels, because backups of 0.2.0 have none. Prefer the mount's driver options, because they
+        # include the credentials and may point to new storage.
         for key, value in mount.volume_labels.items():
             if "{{" not in value:
                 wanted.labels.setdefault(key, value)

@@ -1,7 +1,8 @@
 """Saves the images that services need and no registry has, as a part of the swarm's backup.
 
-The target's repository `images` has one snapshot for each image; its origin is the image's id. A backup of the swarm
-names its images' snapshots once they are complete. Any other snapshot is unused or truncated, and is removed.
+The target's restic repository `images` has one snapshot per image, with the image's id as its `origin`. A backup of the
+swarm lists an image's snapshot once the upload is complete. A snapshot that no backup lists is unused or truncated, and
+is removed.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ from flota.v1.types_pb2 import NodeState
 
 # Seconds that a new leader waits for the nodes to report their images.
 _REPORT_TIMEOUT, _POLL_INTERVAL = 30.0, 0.5
-# restic's short ids.
+# The length of restic's short snapshot ids.
 _ID_LENGTH = 8
 
 
@@ -94,7 +95,7 @@ class ImageBackups:
             await asyncio.sleep(_POLL_INTERVAL)
 
     async def _upload(self, repository: Repository, holders: ImageHolders, image_id: str, of: BackupSnapshot) -> str:
-        """The id of the new snapshot. Raises FlotaError if no node sends the image, and ResticError."""
+        """Upload an image and return its snapshot's id. Raises ResticError, or FlotaError if no node sends it."""
         failure: FlotaError = Unavailable("no node that has it can be reached")
         for holder in holders.find(image_id, "").holders:
             snapshot = BackupSnapshot(cluster_id=of.cluster_id, node=of.node, origin=image_id)
@@ -114,8 +115,9 @@ class ImageBackups:
                 yield SaveImageMessage.FromString(answer).data
 
     async def tend(self, request: SaveVolumeRequest, made: BackUpResponse) -> None:
-        """Run the due repository check, and remove the images that no backup names. Call it after the swarm's
-        retention.
+        """Check the image repository if that is due, and remove the images that no swarm backup lists.
+
+        Call this after retention has been applied to the swarm's backups.
         """
         repository = _images(request)
         try:

@@ -71,7 +71,10 @@ async def restore(jobs: BackupJobs, target: BackupTarget, request: RestoreVolume
 
 
 async def undo(jobs: BackupJobs, kept: str) -> RestoreVolumeResponse:
-    """Put back the data in `kept`, and in the other volumes of its restore. Raises FlotaError, StoreError."""
+    """Undo an in-place restore for all its volumes. Raises FlotaError, StoreError.
+
+    `kept` is one of the VOLUME.replaced-TIME volumes in which the restore kept the previous data.
+    """
     store, (volume, _, suffix) = jobs.store, kept.rpartition(_KEPT)
     if not volume:
         raise InvalidArgument.of("volume", kept, f"the name VOLUME{_KEPT}TIME that the restore has printed is needed")
@@ -252,7 +255,7 @@ def _finish(tx: Transaction, restore: VolumeRestore, error: str, now: float) -> 
 
 
 def _request_backups(tx: Transaction, home: VolumeHome) -> None:
-    """Have the volume backed up to all its targets, whose newest backups hold the data that the user has replaced."""
+    """Request a new backup at each of the volume's targets, because the newest ones hold pre-restore data."""
     if any(is_isolated(one) or not features.supports(one, features.BACKUPS_AFTER_CHANGES) for one in tx.clusters):
         return
     for stored in list(tx.backup_statuses):

@@ -39,7 +39,8 @@ from flota.v1.types_pb2 import NodeState
 NODE_SERVICE = "/flota.v1.NodeBackups/"
 _HANDOVER = (VolumeMove.PHASE_STOPPING, VolumeMove.PHASE_ARRIVED)
 _log = structlog.get_logger("backups")
-# The swarm's backups after changes have a retention of their own, so that they never displace scheduled ones.
+# Swarm backups that a state change triggers have their own plan name and retention count, so that they never displace
+# scheduled backups.
 _CHANGES_PLAN, _KEPT_CHANGES = "changes", 5
 # Seconds for which the backup after a restore waits for a task that can run the plan's commands.
 _TASK_TIMEOUT = 30.0
@@ -97,7 +98,7 @@ class BackupJobs:
             yield
 
     async def back_up(self, series: Series, cause: Cause, new_repository: bool = False) -> BackUpResponse:
-        """Back up the series together with the rest of its set.
+        """Back up the series' volume, and the other volumes that must be captured at the same point in time.
 
         A FlotaError is recorded in the status and then raised.
         """
@@ -135,10 +136,10 @@ class BackupJobs:
             self._running -= running
 
     async def _yields_target(self, series: Series) -> bool:
-        """Remove a default plan if its target holds only other swarms' state backups. Return whether it was removed.
+        """If the target has backups only of other swarms, remove its default swarm backup plan and return True.
 
-        Such a target was added as a restore source. The original swarm's backups must remain the obvious choice for a
-        recovery.
+        Such a target was added as a restore source. Adding this swarm's backups would make it unclear which backup a
+        recovery should use.
         """
         if not series.by_default or self._status(series).HasField("last") or (cluster := self.store.cluster) is None:
             return False
@@ -235,7 +236,7 @@ class BackupJobs:
             request.scheduled_by = _CHANGES_PLAN
             request.plan.CopyFrom(BackupPlan(keep_last=min(series.plan.keep_last or _KEPT_CHANGES, _KEPT_CHANGES)))
         if status.damage or self._cannot_protect(status, series.node_id):
-            # The older backups may be the only ones that can still be restored.
+            # Disable retention, because the older backups may be the only ones that can still be restored.
             for field, _ in request.plan.ListFields():
                 if field.name.startswith("keep_"):
                     request.plan.ClearField(field.name)  # type: ignore[arg-type]
@@ -247,7 +248,8 @@ class BackupJobs:
     def _cannot_protect(self, status: BackupStatus, node_id: str) -> bool:
         """Whether restore tests are failing, and retention cannot protect the last backup that passed.
 
-        Protection is unavailable if an earlier flota release ran the last successful test, or applies the retention.
+        The backup is unprotected if the last successful test ran under an earlier flota release, or if the node that
+        applies the retention runs one.
         """
         if not (status.restore_test.error and status.restore_test.HasField("passed_at")):
             return False

@@ -1,6 +1,6 @@
 """The leader's part of restore tests: chooses the data, the task and the node, and stores the outcome.
 
-The node does the rest (worker/restore_tests). A test ends with its call, so a new leader finds nothing to clean up.
+The node does the rest (worker/restore_tests). A test is cancelled with its RPC, so a new leader has no cleanup to do.
 """
 
 import copy

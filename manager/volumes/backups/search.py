@@ -27,10 +27,11 @@ from flota.v1.backups_pb2 import BackupSnapshot, BackupTarget, ListBackupsRespon
 from flota.v1.objects_pb2 import BackupSearch, Node, Task
 from flota.v1.types_pb2 import NodeAvailability, RemovedVolume, TaskState
 
-# Seconds until a search is repeated after it failed, and after it found a backup.
+# A search is repeated after _RETRY_INTERVAL seconds if it failed, and otherwise after _RECHECK_INTERVAL.
 _RETRY_INTERVAL, _RECHECK_INTERVAL = 5.0, 60.0
 _TIMEOUT = 120.0
-# The number of nodes to ask. A directory target may differ per node, while all nodes see the same server.
+# The maximum number of nodes to ask. A directory target may have different contents on each node, so more nodes are
+# asked than for a remote server.
 _MAX_NODES_FOR_DIRECTORY, _MAX_NODES_FOR_SERVER = 16, 2
 _MAX_ERROR = 300
 
@@ -185,7 +186,7 @@ def _was_given_up(name: str, backup: BackupSnapshot, tables: ReadTables) -> bool
 def _record(tx: Transaction, task_id: str, searches: Sequence[BackupSearch]) -> None:
     if (task := tx.tasks.get(task_id)) is None or not _is_pending(task):
         return
-    # Keep the earlier results that were not repeated. They found nothing.
+    # Keep the results of earlier searches. A search that found no backup is not repeated, so it is not in `searches`.
     kept = {(one.volume, one.target): one for one in (*task.backup_searches, *searches)}
     if list(kept.values()) != list(task.backup_searches):
         changed = copy.deepcopy(task)

@@ -34,7 +34,8 @@ class Series:
     service: Service | None = None
     # The value of {{.Task.Slot}} in the volume's name, if it has one.
     slot: str = ""
-    # For a manual backup to a target without a plan: the planned series whose commands and set it inherits.
+    # For a manual backup to a target without a plan: the volume's planned series for another target. It supplies the
+    # before and after commands, and the volumes that are backed up together.
     model: "Series | None" = None
     # Whether the plan is a target's default for the swarm.
     by_default: bool = False
@@ -115,7 +116,7 @@ def _any_ready(nodes: list[Node]) -> str:
 
 
 def on_request(tables: ReadTables, target: str, volume: str, node_id: str) -> Series:
-    """Return the series for a manual backup. It inherits commands and set from a plan for another target, if any.
+    """Return the series for a manual backup. Without a plan for `target`, a plan for another target is its `model`.
 
     Raises NotFound, FailedPrecondition (the node is ambiguous).
     """
@@ -152,7 +153,10 @@ def _redirected(model: Series, target: str) -> Series:
 
 
 def same_set(series: Series, tables: ReadTables) -> list[Series]:
-    """The other series that are backed up under the same freeze: those of one task, target and schedule."""
+    """Return the other series with the same task, target and schedule, which are captured at the same point in time.
+
+    The task is frozen once for all of them.
+    """
     if series.model is not None and not series.plan.live:
         return [_redirected(other, series.plan.to) for other in same_set(series.model, tables)]
     node = tables.nodes.get(series.node_id)
@@ -179,7 +183,7 @@ def running_task(series: Series, tables: ReadTables) -> Task | None:
     """The task in which the plan's commands run."""
     tasks = tables.tasks.by("service", series.service.id) if series.service is not None else []
     there = (task for task in tasks if task.node_id == series.node_id and _runs(task))
-    # A canary may be removed between the plan's two commands.
+    # Prefer a replica, because a canary may be removed between the plan's before and after commands.
     return min(mounting(series.volume, there), key=lambda task: not is_replica(task), default=None)
 
 

@@ -1,4 +1,4 @@
-"""A digest of the state that a recovery depends on. The swarm is backed up when it differs from its last backup's.
+"""Hashes the state that a recovery needs. The swarm is backed up when the hash differs from that of its last backup.
 
 It leaves out what changes by itself, such as tasks, heartbeats and sync cycles, so an idle swarm writes nothing.
 """
@@ -17,7 +17,7 @@ from flota.v1.objects_pb2 import Cluster, Node, Service, VolumeHome
 from flota.v1.task_states import is_terminal
 from flota.v1.volume_labels import ANONYMOUS
 
-# The parts of an object that matter. An object without any is left out.
+# The fields of an object that the digest covers. An object with an empty tuple is left out.
 _Parts = tuple[object, ...]
 
 

@@ -14,14 +14,15 @@ from flota.specs.volumes.backup_status import has_shrunk
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import RestoreTest
 
-# Seconds. A backup is late after one period of its schedule, within these bounds.
+# A backup is overdue one schedule period after its due time. That period is clamped to these bounds, in seconds.
 _MIN_GRACE, _MAX_GRACE = 60.0, 3600.0
 _FIRST_RETRY, _MAX_RETRY = 60.0, 3600.0
 _CHECK_INTERVAL = 7 * 86400.0
 # A full check downloads the whole repository, so schedules repeat it only this often.
 _FULL_CHECK_INTERVAL = 86400.0
 _MAX_EXPECTED_REPOSITORIES = 3
-# In seconds: the minimum interval before a change triggers another swarm backup, and that backup's maximum retry delay.
+# A state change triggers a swarm backup no sooner than _CHANGE_INTERVAL seconds after the last backup. If that backup
+# fails, the retry delay grows up to _MAX_CHANGE_RETRY seconds.
 _CHANGE_INTERVAL, _MAX_CHANGE_RETRY = 30.0, 300.0
 
 
@@ -139,7 +140,7 @@ def next_attempt(status: BackupStatus) -> float | None:
 
 
 def next_attempt_after_change(status: BackupStatus, state_digest: str, now: float) -> float | None:
-    """Return when a restored volume or a changed state is backed up, or None if the target needs no such backup."""
+    """Return when the backup after an in-place restore or a swarm state change is due, or None if none is needed."""
     if not (status.unsaved_restore if status.volume else _lacks_state(status, state_digest)):
         return None
     if status.failures and status.error != status.damage:
@@ -220,7 +221,7 @@ def note_backup(
     status.last.CopyFrom(made.snapshot)
     status.node_id, status.warning = node_id, made.warning
     status.repository_id, status.repository_url = made.repository_id, url
-    # A backup after a change has another retention, so it does not replace a scheduled one.
+    # A change-triggered backup has a separate retention, so a scheduled backup that is due must still run.
     if _is_owed(status, now) and not after_change:
         _plan_next(status, now)
     if made.error:

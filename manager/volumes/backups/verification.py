@@ -19,7 +19,7 @@ def result_of(backup_id: str, commands: Iterable[str], is_custom: bool, error: s
 
 
 def record(status: BackupStatus, result: RestoreTestResult, outcome: RestoreTest, now: float) -> None:
-    """Add a result to `status`. The backups count as failed for as long as any failure is open."""
+    """Add a restore test's result to `status`. Backups count as failed until later tests clear every failure."""
     results, test = status.test_results, status.restore_test
     if test.error and not open_failure(status):
         # Release 0.3.0 did not record the commands. Assume that they were the plan's.

@@ -56,7 +56,7 @@ class Copies(KeyedController[_Key]):
         self._groups: dict[Hashable, plan.Group] = {}
         self._copied: set[str] = set()
         self._rounds: dict[Hashable, Rounds] = {}
-        # By group: since when this leader has seen its home as lost, and why its copy is not promoted.
+        # By group: when this leader first saw the group's home as lost, and why automatic promotion was refused.
         self._lost_since: dict[Hashable, float] = {}
         self._refusals: dict[Hashable, str] = {}
         self._promoting = asyncio.Lock()

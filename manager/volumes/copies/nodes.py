@@ -41,8 +41,9 @@ class CopyNodes(Protocol):
     """The node operations for volume copies. All methods raise FlotaError."""
 
     async def link(self, homes: Sequence[VolumeHome], node_ids: Sequence[str], stack: AsyncExitStack) -> Link:
-        """Open a link that lasts until `stack` is closed. A node that refuses is reported as a fault in each sync
-        cycle.
+        """Connect the home to the given nodes until `stack` is closed.
+
+        A node that refuses the connection is reported as a fault in each sync cycle.
         """
         ...
 

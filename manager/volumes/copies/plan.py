@@ -69,7 +69,7 @@ def common_copies(homes: Iterable[VolumeHome]) -> list[VolumeCopy]:
 
 
 def move_target(home: VolumeHome) -> str:
-    """Return the id of the node to which the volume is moving, or an empty string. It gets no sync cycles meanwhile."""
+    """Return the id of the node to which the volume is moving, or "". That node gets no sync cycles meanwhile."""
     return home.move.target_id if home.move.phase in (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING) else ""
 
 
@@ -225,7 +225,7 @@ def is_copied_no_longer(home: VolumeHome, tables: ReadTables) -> bool:
 
 
 def tidy(tx: Transaction, home_id: str) -> None:
-    """Clean up a home that is in no group: clear its lag problem, and forget unwanted copies."""
+    """Clean up a volume that is no longer replicated: clear its lag problem, and forget unwanted copies."""
     if (home := tx.volume_homes.get(home_id)) is not None:
         written = changed(home)
         written.copy_trouble = ""

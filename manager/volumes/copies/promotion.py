@@ -22,7 +22,8 @@ from flota.v1.objects_pb2 import Node, Task, VolumeCopy, VolumeHome
 from flota.v1.task_states import is_terminal, task_name
 from flota.v1.types_pb2 import NodeState, OnLoss, TaskState
 
-# Only a user can promote a copy that was, at the loss, older than both _PERIODS periods and _LEAST_AGE seconds.
+# A copy is not promoted automatically if, when its home was lost, it was older than both _PERIODS sync periods and
+# _LEAST_AGE seconds.
 _PERIODS, _LEAST_AGE = 10, 600.0
 # Seconds for which a home that has shut down cleanly may take to return.
 _REBOOT_TIMEOUT = 900.0
@@ -56,7 +57,7 @@ def _writers(homes: Sequence[VolumeHome], tables: ReadTables) -> tuple[Task, ...
 
 
 def choose(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str = "") -> Promotion:
-    """The promotion of the copy on that node, or of the newest. Raises FailedPrecondition."""
+    """Plan the promotion of the copy on `node_id`, or by default of the newest copy. Raises FailedPrecondition."""
     name, former = homes[0].name, homes[0].hostname
     if any(home.node_id != homes[0].node_id for home in homes) or not is_lost(homes, tables):
         raise FailedPrecondition(
@@ -143,8 +144,9 @@ def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current
 
 
 def promote(tx: Transaction, promotion: Promotion, unattended: bool, now: float) -> None:
-    """Store a promotion after the node has turned its copy into the volume. Raises FailedPrecondition if it is
-    outdated.
+    """Store a promotion after the node has turned its copy into the volume.
+
+    Raises FailedPrecondition if the home has changed or returned since the promotion was planned.
     """
     copy, former_id = promotion.copy, promotion.homes[0].node_id
     homes = [home for one in promotion.homes if (home := tx.volume_homes.get(one.id)) is not None]

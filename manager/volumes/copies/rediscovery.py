@@ -38,7 +38,7 @@ async def lost_homes(name: str, node_id: str, tables: ReadTables, nodes: CopyNod
 
 
 def _awaited(name: str, tables: ReadTables) -> tuple[str, list[str], list[Node]]:
-    """The service whose task waits for the copy, the volumes that were copied with it, and the nodes that have it."""
+    """Return (the service that waits for a copy of `name`, the volumes copied together, the nodes with a copy)."""
     for task in (task for task in tables.tasks if not task.node_id and is_wanted(task)):
         awaited = {one: (mount, holders) for one, mount, holders in homes.awaited_copies(task, tables)}
         service = tables.services.get(task.service_id)

@@ -19,7 +19,8 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.volume_moves import MOVE_SERIALS
 
 _log = structlog.get_logger("copies")
-# In seconds: the first retry delay, which doubles up to the period, and the minimum pause between sync cycles.
+# The delay after a failed sync cycle starts at _RETRY seconds, and doubles up to the sync period. Successful cycles are
+# at least _MIN_PAUSE seconds apart.
 _RETRY, _MIN_PAUSE = 1.0, 0.5
 # After _FAILURES consecutive failures, other nodes are preferred for _AVOIDED seconds.
 _FAILURES, _AVOIDED = 3, 300.0
@@ -93,8 +94,10 @@ class Rounds:
         return plan.Group(group.service, group.slot, group.mount, tuple(homes))
 
     def _until_due(self) -> float:
-        """Return the seconds until the next sync cycle. The period survives a leader change, and a new holder is due at
-        once.
+        """Return the seconds until the next sync cycle.
+
+        The time is computed from the stored copies, so a leader change does not reset it. A node without a copy is due
+        at once.
         """
         taken = {copy.node_id: seconds(copy.taken_at) for copy in plan.common_copies(self._stored().homes)}
         period, failed = every(self.group.mount), +self._failures
@@ -113,7 +116,8 @@ class Rounds:
         recorded = max(
             (one.serial for home in group.homes for one in home.copies if one.serial < MOVE_SERIALS), default=0
         )
-        # The store's index increases across leaders, even if no sync cycle could be recorded.
+        # Include the store's index, so that serials keep increasing after a leader change even if no sync cycle was
+        # recorded.
         self._serial = serial = max(self._serial, recorded, self._store.index) + 1
         began, at = time(), self._clock.now()
         outcome = await link.round(group.homes, serial, pause(group.mount), self._rate)
