@@ -1,4 +1,4 @@
-"""Placement rules for the only writer of a volume with driver options. Such a volume has no home. Pure.
+"""Placement rules for the sole writer of a volume with driver options. Such a volume has no home node. Pure.
 
 See docs/reference/volumes.md.
 """

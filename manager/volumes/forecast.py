@@ -1,4 +1,4 @@
-"""Finds the changes of services after which a task would not see a volume's data."""
+"""Warns about service changes after which a task would not see a volume's data."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -19,7 +19,7 @@ from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 # The specs that replace stored ones, by service name. None stands for a service that is removed.
 Changes = Mapping[str, ServiceSpec | None]
-# Asks a node, by id, about its volumes. Raises FlotaError.
+# Asks the node with the given id to measure the named volumes. Raises FlotaError.
 Measure = Callable[[str, list[str]], Awaitable[MeasureVolumesResponse]]
 _MEASURE_TIMEOUT = 2.0
 _MAX_NAMED = 3
@@ -42,7 +42,7 @@ def _follows_home(mount: Mount, changes: Changes, tables: ReadTables) -> bool:
 
 
 def per_node_volumes(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> list[Mount]:
-    """Return the service's mounts that follow no home. Each task uses its own node's directory for these mounts."""
+    """Return the service's mounts that are not tied to a home node. Each task uses a directory on its own node."""
     alone = {one.source for one in spec.task.container.mounts if is_only_writer(spec, one)}
     return [one for one in _local(spec, tables) if one.source not in alone and not _follows_home(one, changes, tables)]
 
@@ -132,7 +132,10 @@ def separate_folders(spec: ServiceSpec, changes: Changes, tables: ReadTables) ->
 
 
 def missing_external(spec: ServiceSpec, tables: ReadTables) -> Iterator[str]:
-    """Describe the external volumes of a stack's service that no node has. A stack labels all its other volumes."""
+    """Yield a warning for each external volume of a stack's service that no node has.
+
+    External volumes are recognized by their missing stack label.
+    """
     mounts = lasting_volumes(spec.task.container.mounts)
     for name in sorted({one.source for one in mounts if STACK not in one.volume_labels and "{{" not in one.source}):
         if not tables.nodes.by("volume", name) and not tables.volume_homes.by("name", name):

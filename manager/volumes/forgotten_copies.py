@@ -10,7 +10,7 @@ from flota.v1.types_pb2 import Mount
 
 
 def holders(name: str, mount: Mount, tables: ReadTables) -> list[Node]:
-    """The nodes with a copy of the mounted volume, provided that the volume has no home and no other data."""
+    """Return the nodes with a copy of the volume, or nothing if the volume has a home or any node has the original."""
     if tables.volume_homes.by("name", name) or lineages.data_holders(name, tables):
         return []
     return [
@@ -24,7 +24,7 @@ def holders(name: str, mount: Mount, tables: ReadTables) -> list[Node]:
 
 
 def mark_obsolete(tx: Transaction, name: str) -> None:
-    """Record that a user removed the volume, so that a new volume with this name starts empty."""
+    """Mark the copies of a volume that a user removed as obsolete, so that a new volume with its name starts empty."""
     for node in tx.nodes.by("volume", f"{name}.copy"):
         changed = copy.deepcopy(node)
         changed.ClearField("obsolete_copies")

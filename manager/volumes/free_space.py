@@ -5,7 +5,10 @@ from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 
 def transfer_shortage(what: str, source: MeasureVolumesResponse, target: MeasureVolumesResponse, taken: int = 0) -> str:
-    """Return why the source's volumes do not fit on the target, or an empty string. Other work needs `taken` bytes."""
+    """Return why the source's volumes do not fit on the target, or an empty string.
+
+    `taken` bytes of the target's free space are already reserved.
+    """
     sent, present = source.volumes.values(), target.copies.values()
     needed = Size(
         max(0, sum(use.bytes for use in sent) - sum(use.bytes for use in present)),

@@ -70,7 +70,7 @@ def tend(tx: Transaction, home_id: str) -> None:
         else:
             lineages.follow(changed, node)
         is_removed = lineages.was_removed(changed, node) and lineages.reported(node, home.name) is None
-        # A volume that was missing while a service named it is lost, not removed.
+        # If the volume went missing while a service referenced it, it counts as lost and keeps its home.
         if is_removed or (changed == home and homes.is_void(home, tx)):
             forgotten_copies.mark_obsolete(tx, home.name)
             tx.remove(home)
@@ -87,7 +87,7 @@ def tend(tx: Transaction, home_id: str) -> None:
 def _used_in_epoch(home: VolumeHome, tables: ReadTables) -> int:
     """Return the epoch in which the volume is known to have been used.
 
-    That needs a task that has run, because a node's report alone may predate a `volume rm`.
+    Only a task that has run proves use, because a node's report may predate a `volume rm`.
     """
     writers = [service for name in home.writers if (service := tables.services.by_name(name)) is not None]
     if not services_naming({home.name}, writers, None):

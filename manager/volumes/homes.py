@@ -73,7 +73,8 @@ def is_void(home: VolumeHome, tables: ReadTables) -> bool:
 def _has_data(home: VolumeHome) -> bool:
     """Whether the volume has had data, and `volume rm` cannot explain its absence.
 
-    A node that reports lineages also reports removals. An older node refuses to remove a volume that a service names.
+    A node that reports lineages also reports removals. An older node refuses to remove a volume that a service
+    references.
     """
     return home.HasField("lineage") or home.used_in_epoch == home.epoch > 0
 
@@ -98,7 +99,7 @@ def is_missing(home: VolumeHome, tables: ReadTables) -> bool:
 
 
 def own_home(name: str, service_name: str, tables: ReadTables) -> VolumeHome | None:
-    """The home to which the service has written."""
+    """Return the volume's home that lists the service as a writer, or None."""
     return next((home for home in tables.volume_homes.by("name", name) if service_name in home.writers), None)
 
 
@@ -125,7 +126,10 @@ def _names_written_alone(service: Service) -> set[str]:
 
 
 def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mount, list[str]]]:
-    """The volumes whose home the task follows, with their writers. The tasks of a global service follow none."""
+    """Yield (service, volume name, mount, writers) for each volume whose home node determines the task's placement.
+
+    Yields nothing for a task of a global service.
+    """
     service = tables.services.get(task.service_id) if task.spec.container.mounts else None
     if service is None or is_global(service.spec):
         return
@@ -138,7 +142,7 @@ def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mo
 
 
 def follows_volumes(task: Task, tables: ReadTables) -> bool:
-    """Whether the task mounts storage that has or will get a home, or that restricts its placement without one."""
+    """Whether the task's mounts affect its placement, through a current or future home node or through a binding."""
     return bool(task.spec.container.mounts) and (
         any(_followed(task, tables))
         or any(external_bindings(task, tables))
@@ -149,8 +153,9 @@ def follows_volumes(task: Task, tables: ReadTables) -> bool:
 
 
 def _kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
-    """Yield the volumes that a global service's task must not create. Their writer would mistake them for its lost
-    data.
+    """Yield the volumes that a global service's task must not create if they are missing.
+
+    The service that writes to such a volume would mistake the new, empty directory for its lost data.
     """
     service = tables.services.get(task.service_id) if task.spec.container.mounts else None
     if service is None or not is_global(service.spec):
@@ -177,12 +182,12 @@ def external_bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
 
 
 def homes_of(task: Task, tables: ReadTables) -> list[VolumeHome]:
-    """The stored homes that the task follows."""
+    """Return the stored homes of the volumes that determine the task's placement."""
     return [home for service, name, _, _ in _followed(task, tables) if (home := _home_for(name, service, tables))]
 
 
 def binding_homes(task: Task, tables: ReadTables) -> list[VolumeHome]:
-    """Return the homes that bind the task: all that it follows, except caches that may start empty elsewhere."""
+    """Like `homes_of`, but without cache volumes, which may start empty on another node."""
     return [
         home
         for service, name, mount, writers in _followed(task, tables)
@@ -192,9 +197,10 @@ def binding_homes(task: Task, tables: ReadTables) -> list[VolumeHome]:
 
 
 def read_elsewhere(task: Task, tables: ReadTables) -> VolumeHome | None:
-    """Return a home to which a reader must move, because it was placed before the home existed and sees no writes.
+    """Return the home that a read-only task must move to, or None.
 
-    The home's node must be able to take the task, and the task must leave no data of its own behind.
+    A task that was placed before the home existed may be on another node, where it sees no writes. The task moves only
+    if the home node can run it and it leaves no data of its own behind.
     """
     for service, name, mount, writers in _followed(task, tables):
         home = _home_for(name, service, tables)
@@ -301,9 +307,9 @@ def backup_searches(task: Task, tables: ReadTables) -> Iterator[tuple[str, str, 
 
 
 def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
-    """Yield a `Wait` for each volume whose data is lost, or exists only as a copy or backup.
+    """Yield a `Wait` for each volume that blocks the task: its data is lost, or exists only as a copy or backup.
 
-    The task cannot run then.
+    Pending and failed backup searches also block the task.
     """
     copied = {name: nodes for name, _, nodes in awaited_copies(task, tables)}
     yield from (lost_volumes.of_copies(name, nodes) for name, nodes in copied.items())
@@ -318,10 +324,11 @@ def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
     for name, (home, service) in lost.items():
         targets = {one: backup_targets(one, task, service, tables) for one in local_volumes(task, tables)}
         sets = {target: {one for one in targets if target in targets[one]} for target in targets[name]}
-        # `--set` is refused while a volume of the set exists.
+        # `backup restore --set` is refused while any volume of the backup set exists, so suggest it only if all are
+        # lost.
         is_set_lost = {target: len(names) > 1 and names <= lost.keys() for target, names in sets.items()}
         yield lost_volumes.of_home(home, is_set_lost, tables)
-    # A copy is probably newer than a backup.
+    # Do not suggest a backup for a volume that has a copy, because the copy is probably newer.
     searches = (one for one in backup_searches(task, tables) if one[0] not in copied)
     yield from (lost_volumes.of_search(*one, tables) for one in searches)
 
@@ -375,7 +382,7 @@ def _with_move(binding: Binding, home: VolumeHome | None, tables: ReadTables) ->
 
 
 def _rule(name: str, mount: Mount, service: Service, writers: list[str], tables: ReadTables) -> "OnLoss.ValueType":
-    """Return the on-loss rule. A task that only follows other writers inherits theirs, unless its mount sets one."""
+    """Return the on-loss rule. A service that is not in `writers` inherits their rule, unless its mount sets one."""
     cluster = next(iter(tables.clusters), None)
     mounts = [mount]
     if service.spec.annotations.name not in writers and not (mount.volume_on_loss or mount.volume_node_affinity):
@@ -386,7 +393,7 @@ def _rule(name: str, mount: Mount, service: Service, writers: list[str], tables:
 
 
 def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
-    """The demand with the task's bindings, which take the place of `affinity=node` for their volumes."""
+    """Return `demand` with the task's bindings added. A volume's home overrides its `affinity=node` option."""
     if not task.spec.container.mounts:
         return demand
     followed = {name for _, name, _, _ in _followed(task, tables)}
@@ -419,7 +426,7 @@ def claim(tx: Transaction, task: Task, node: Node) -> bool:
 
 
 def expect_volumes(task: Task, node: Node, tables: ReadTables) -> None:
-    """Set the volumes that the node must have for the task: it may lose a disk between assignment and start."""
+    """Record in the task which volumes must already exist, because the node may lose a disk before the task starts."""
     names = list(_kept_from_global(task, tables))
     for service, name, mount, writers in _followed(task, tables):
         home, rule = _home_for(name, service, tables), _rule(name, mount, service, writers, tables)
@@ -475,7 +482,7 @@ def first_home(name: str, node: Node, tables: ReadTables) -> VolumeHome:
 
 
 def lost_home(name: str, writer: str, state: VolumeCopy, tables: ReadTables) -> VolumeHome:
-    """Build an unstored home without a node, from which a forgotten copy can be promoted."""
+    """Return an unstored home with a placeholder node, so that the untracked copy `state` can be promoted."""
     home = _new_home(name, tables, "")
     home.node_id, home.hostname, home.epoch = "lost", "a lost node", state.epoch
     home.writers.append(writer)
@@ -484,7 +491,7 @@ def lost_home(name: str, writer: str, state: VolumeCopy, tables: ReadTables) -> 
 
 
 def write(tx: Transaction, home: VolumeHome, node: Node, writers: Iterable[str] = ()) -> None:
-    """Store `home` with this node and these additional writers. The node's volume of that name becomes the data."""
+    """Store `home` on `node`, and add `writers`. The node's volume of that name becomes the authoritative data."""
     changed = copy.deepcopy(home)
     if home.HasField("lineage") and (home.node_id != node.id or is_missing(home, tx)):
         lineages.start_anew(changed)

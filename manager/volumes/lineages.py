@@ -32,12 +32,12 @@ def fault(home: VolumeHome, node: Node) -> str:
 
 
 def has_volume(home: VolumeHome, node: Node) -> bool:
-    """Whether the node reports the home's volume, and no other data under its name."""
+    """Whether the node reports the home's volume, with the expected lineage and no storage fault."""
     return reported(node, home.name) is not None and not fault(home, node)
 
 
 def check_storage(name: str, node_id: str, tables: ReadTables) -> None:
-    """Raises FailedPrecondition if the node is the volume's home, and has other data under its name."""
+    """Raise FailedPrecondition if the node is the volume's home, but its storage does not hold the expected data."""
     for home in tables.volume_homes.by("name", name):
         if home.node_id == node_id and (node := tables.nodes.get(node_id)) is not None and (why := fault(home, node)):
             raise FailedPrecondition(f"the storage of volume {name} on {home.hostname} {why}")
@@ -65,7 +65,7 @@ def _is_replacement(home: VolumeHome, node: Node, volume: Volume) -> bool:
 
 
 def follow(home: VolumeHome, node: Node) -> None:
-    """Update the home's lineage, in place, from its node's report, unless the report is about other data."""
+    """Update the home's lineage in place from the node's report. Ignore a volume with a conflicting lineage."""
     if (volume := reported(node, home.name)) is None:
         return
     if not home.HasField("lineage"):
@@ -101,7 +101,7 @@ def start_anew(home: VolumeHome) -> None:
     home.lineage_node_id = ""
     if home.copies:
         del home.copies[:]
-        # A sync cycle that is under way must not be recorded.
+        # Bump the epoch, so that the result of a sync cycle in progress is discarded.
         home.epoch += 1
 
 
@@ -136,6 +136,7 @@ def data_holders(name: str, tables: ReadTables) -> list[Node]:
 
 
 def _supersedes(other: Volume, volume: Volume) -> bool:
-    # The epoch is 0 until a volume is first copied, so the copy of a failed move may have a higher one.
+    # A volume's epoch is 0 until it is first copied. A copy left by a failed move may then have a higher epoch without
+    # being newer.
     is_later = other.epoch > volume.epoch and (volume.epoch > 0 or not other.is_copy)
     return is_later and other.created_at == volume.created_at

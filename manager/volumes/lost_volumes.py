@@ -14,7 +14,7 @@ class Cause(Enum):
 
     # The home's node was removed, or is ready but lacks the volume.
     LOST = auto()
-    # The home has other data under the volume's name.
+    # The home node has a volume of that name, but not with the expected data.
     SWAPPED = auto()
     ONLY_COPY = auto()
     ONLY_BACKUP = auto()
@@ -51,7 +51,7 @@ class Wait:
 def of_home(home: VolumeHome, targets: dict[str, bool], tables: ReadTables) -> Wait:
     """Return the wait for a home whose node was removed or lacks the data.
 
-    `targets` maps the targets of the volume's backup plans to whether the whole set must be restored.
+    `targets` maps each of the volume's backup targets to whether the whole backup set must be restored.
     """
     name, node = home.name, tables.nodes.get(home.node_id)
     fault = lineages.fault(home, node) if node is not None else ""

@@ -77,7 +77,7 @@ class VolumeCalls(volumes_pb2_grpc.NodeVolumesServicer):
         )
 
     async def PruneVolumes(self, request: PruneNodeVolumesRequest, context: Any) -> PruneVolumesResponse:
-        """Remove the node's unused volumes; for a stack's operator only those with the stack's label."""
+        """Remove the node's unused volumes. A stack-scoped caller prunes only the volumes of its own stacks."""
         node, asked, method = _node(request.node_id), request.request, f"{_SERVICE}PruneVolumes"
         if not (stacks := current_caller().stacks):
             return await self._nodes.ask(node, method, asked, PruneVolumesResponse)

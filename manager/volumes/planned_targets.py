@@ -11,7 +11,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 
 
 def backup_targets(name: str, task: Task, service: Service, tables: ReadTables) -> list[str]:
-    """The targets of the volume's plans in the task's service, and in the other services that mount the volume.
+    """Return the volume's backup targets, from the task's service and all other services that mount the volume.
 
     Services that a deploy has yet to create count too, because an init job runs before the service that depends on it.
     """

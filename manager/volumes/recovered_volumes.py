@@ -16,7 +16,7 @@ from flota.v1.recovery_pb2 import LostVolume
 
 
 def bindings(task: Task, service: Service, tables: ReadTables) -> Iterator[Binding]:
-    """The task's bindings until the recovery has finished."""
+    """While a recovery is under way, yield bindings to the nodes where the task's shared volumes are restored."""
     for recovery in (one.recovery for one in tables.clusters if task.slot and is_under_way(one.recovery)):
         for mount in (
             one for one in lasting_volumes(task.spec.container.mounts) if not is_only_writer(service.spec, one)

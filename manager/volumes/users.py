@@ -1,4 +1,4 @@
-"""Finds the services that name a node's volumes. Such a volume is in use even while the service has no task. Pure."""
+"""Finds the services that reference a node's volumes. Such a volume is in use even without a task. Pure."""
 
 import re
 from collections.abc import Collection, Iterable, Iterator

@@ -25,8 +25,9 @@ _POLL_INTERVAL = 0.5
 
 
 class WriterLeases(WriterLeasesServicer):
-    """The leader's lease loop, and the service that nodes call. `led_term` returns the term in which this manager
-    leads.
+    """The leader's lease expiry loop, and the gRPC service that renews leases.
+
+    `led_term` returns the Raft term in which this manager leads, or None.
     """
 
     name = "leases"

@@ -1,13 +1,14 @@
 """Leases of writers: which task may run, and when one has certainly stopped. Pure; times are monotonic seconds.
 
-Two nodes never run writers of one volume that have leases, even in a partition:
+Tasks that write to the same leased volume never run on two nodes at once, even in a partition:
 
 * A node starts such a task only with a lease, and kills it `lease` seconds after it sent the last request that was
   granted (worker/volumes/leases.py).
 * No task is granted a lease while a task on another node holds one for the same volume, or the volume's home is
   another node. A task holds its lease until it has ended.
-* The leader marks a task as ended `lease` plus a margin after its last grant, and grants it nothing from the moment of
-  that decision. A new leader counts from its own start: an earlier one granted nothing after it.
+* The leader marks a task as ended `lease` plus a margin after its last grant, and never renews its lease after that
+  decision. A new leader counts from the start of its leadership, because no earlier leader can have granted a lease
+  since.
 
 Clocks are never compared; they only have to run at about the same speed.
 """
@@ -90,9 +91,10 @@ class Grants:
 
 
 def _is_timed(task: Task, tables: ReadTables) -> bool:
-    """Whether the task's lease can expire. A task without one yet has no deadline while its node is up.
+    """Whether the task's lease timer is running.
 
-    It may be pulling its image, or waiting for the previous holder.
+    A task that has no lease yet is not timed while its node is up: it may be pulling its image, or waiting for the
+    previous holder.
     """
     if task.holds_lease:
         return True

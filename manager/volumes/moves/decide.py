@@ -23,7 +23,8 @@ from flota.v1.volume_moves import is_unfinished
 
 # Seconds for the new home to report the volumes.
 _REPORT_TIMEOUT = 60.0
-# The first and maximum retry delays in seconds for automatic moves. A failed start costs downtime, so it waits longer.
+# (first, maximum) retry delays for automatic moves, in seconds. The longer pair applies after a task failed to start on
+# the target, because each such attempt causes downtime.
 _RETRY_DELAYS, _RETRY_DELAYS_AFTER_START = (2.0, 60.0), (30.0, 3600.0)
 # The limit on concurrent automatic moves from one node.
 AT_ONCE = 2
@@ -48,7 +49,7 @@ class Action(Enum):
 
 @dataclass(frozen=True)
 class Step:
-    """The next step. `why` is shown to users. `until` is the wall time at which to decide again without a change."""
+    """The next step. `why` is shown to users. At wall time `until`, decide again even if nothing has changed."""
 
     action: Action
     why: str = ""
@@ -64,7 +65,7 @@ def homes_in(move: VolumeMove, tables: ReadTables) -> list[VolumeHome]:
 
 
 def decide(move: VolumeMove, tables: ReadTables, now: float, caught_up: bool) -> Step:
-    """Return the next step. `caught_up` means that further passes would not shorten the last one."""
+    """Return the next step. `caught_up` means that more copy passes would not shorten the final, offline pass."""
     stored = homes_in(move, tables)
     if not stored or not is_unfinished(move := stored[0].move):
         return Step(Action.NOTHING)
@@ -201,7 +202,7 @@ def _retry_delays(move: VolumeMove) -> tuple[float, float]:
 def has_turn(group: Group, tables: ReadTables) -> bool:
     """Whether an automatic move may start now.
 
-    Few moves leave a node at once, and a service moves one slot at a time.
+    At most AT_ONCE moves leave a node at the same time, and a service moves one slot at a time.
     """
     node, running = tables.nodes.get(group.node_id), tables.volume_homes.by("moving", True)
     if node is None or node.status.state != NodeState.NODE_STATE_READY:

@@ -14,7 +14,7 @@ from flota.v1.types_pb2 import TaskState
 
 @dataclass
 class Group:
-    """Homes on one node, and the tasks that follow them."""
+    """Volume homes on one node that must move together, and the tasks that use those volumes."""
 
     homes: list[VolumeHome]
     # The next task of each slot: its newest wanted task, or a hypothetical one from the spec, which has no id.

@@ -27,9 +27,10 @@ from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
-# The most nodes to ask for free space, and to name in an error.
+# Planning asks up to _MAX_ASKED nodes for their free space. An error names up to _MAX_NAMED nodes.
 _MAX_ASKED, _MAX_NAMED = 5, 3
-# Seconds between checks of a node whose volumes are waiting to move, and the timeout for measuring volumes.
+# A node with volumes waiting to move is checked every _RECHECK_INTERVAL seconds. Measuring volumes times out after
+# _MEASURE_LIMIT seconds.
 _RECHECK_INTERVAL, _MEASURE_LIMIT = 5.0, 600.0
 _CHECK_TIMEOUT = 30.0
 

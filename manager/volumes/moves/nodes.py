@@ -36,7 +36,7 @@ _SERVICE = "/flota.v1.VolumeTransfers/"
 # Seconds to wait for the receiver's error after the sender has failed.
 _RECEIVER_ERROR_TIMEOUT = 0.3
 
-# Runs one copy pass with a serial, which is 0 while tasks still run. It ends when the target has confirmed it.
+# Runs one copy pass, until the target confirms it. The argument is the pass's serial, which is 0 while tasks still run.
 Pass = Callable[[int], AsyncIterator[PassProgress]]
 
 
@@ -139,7 +139,7 @@ class CalledTransferNodes:
 
 
 def images_of(task: Task) -> tuple[str, ...]:
-    """The task's own image, and those of its mounts and steps."""
+    """Return the task's own image, and the images of its mounts and steps."""
     return tuple(task_images.images_of(task.spec))
 
 

@@ -1,7 +1,7 @@
 """Handles tasks of global services that only read a volume. Pure.
 
-Such tasks follow no home: each node has its own directory for them, and they delay neither a move nor a promotion. On a
-node that the volume has entered or left, they still have the former directory mounted, and are therefore replaced.
+Such tasks are not tied to the volume's home. They use a directory on their own node, and delay neither a move nor a
+promotion. When the volume moves to or from their node, they still have the old directory mounted, so they are replaced.
 """
 
 from collections.abc import Collection

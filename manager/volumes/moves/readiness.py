@@ -20,7 +20,8 @@ from flota.v1.types_pb2 import TaskState
 PLACEMENT_TIMEOUT = 60.0
 # The longest time for which a task without a health check must run before it counts as ready.
 _MAX_MONITOR = 30.0
-# One failure proves little: the task may depend on another one that is still starting.
+# A slot counts as failed after this many failed starts. A single failure may only mean that a dependency is still
+# starting.
 _START_ATTEMPTS = 3
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 
@@ -32,10 +33,10 @@ class Readiness:
     task: Task
     # For users: why the slot counts as failed.
     failure: str = ""
-    # When to decide again, and since when the ready task has run (wall seconds).
+    # Both are wall times: when to check an unready slot again, and when a ready slot's task started running.
     wait_until: float | None = None
     running_since: float = 0.0
-    # Whether only the confirmation of the task's node is missing.
+    # Whether the slot only waits for the node to confirm that the task is still running.
     is_unconfirmed: bool = False
 
 

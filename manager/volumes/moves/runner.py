@@ -33,14 +33,14 @@ from flota.v1.volume_transfers_pb2 import (
 )
 
 _log = structlog.get_logger("moves")
-# The target has caught up after a pass of at most _SHORT_PASS seconds, a pass that took more than _SHRINKING times the
-# previous one, or _MAX_PASSES passes.
+# The target has caught up once a pass takes at most _SHORT_PASS seconds, or no longer gets faster (it takes at least
+# _SHRINKING times as long as the previous pass). Catching up also ends after _MAX_PASSES passes.
 _SHORT_PASS, _SHRINKING, _MAX_PASSES = 0.3, 0.7, 8
 # Seconds between passes while the tasks may not be stopped.
 _IDLE_GAP = 5.0
 # Seconds without progress after which the last pass fails, since the tasks are stopped during it.
 _STALL_LIMIT = 60.0
-# The timeout in seconds for a node to rename a volume, and the number of attempts at the former home.
+# A node has _RENAME_LIMIT seconds to rename a volume. On the source node, the rename is tried _RETIRE_ATTEMPTS times.
 _RENAME_LIMIT, _RETIRE_ATTEMPTS = 20.0, 3
 # The minimum time in seconds between decisions, since a busy service causes many events.
 _MIN_DECISION_INTERVAL = 0.01
@@ -57,9 +57,10 @@ class Runner:
         self._store, self._clock, self._nodes, self._rng = store, clock, nodes, rng
         self._waiters: set[asyncio.Event] = set()
         self._adopted: list[VolumeHome] = []
-        # The serial of the last pass. Only that pass may be adopted, and only that adoption undone.
+        # The serial of the final pass. The target adopts a copy, or undoes the adoption, only if the serial matches.
         self._serial = 0
-        # The volumes' users after the last pass, and any user that the move cannot stop.
+        # `_users` are the containers and backups that used the volumes after the latest pass. `_stranger` describes one
+        # that the move cannot stop.
         self._users: list[str] = []
         self._stranger = ""
 

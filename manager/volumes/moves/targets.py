@@ -32,9 +32,7 @@ def slot_name(task: Task) -> str:
 
 
 def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables) -> str:
-    """Return why the node cannot take the group's tasks in addition to those of other incoming moves, or
-    "" if it can.
-    """
+    """Return why the node cannot run the group's tasks, or "". Tasks of other moves to the node count as load."""
     for home in group.homes:
         if any(other.node_id == node.id for other in tables.volume_homes.by("name", home.name)):
             return f"it is the home of another volume {home.name}"
@@ -76,7 +74,10 @@ def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables)
 
 
 def _left_behind(task: Task, group: Group, target: Node, tables: ReadTables) -> str:
-    """A volume without a home that the task needs from the source, and that would be created empty on the target."""
+    """Return a volume that the task needs but that would not move with it, or "".
+
+    Such a volume exists on the source without a home, and would be created empty on the target.
+    """
     for mount in lasting_volumes(task.spec.container.mounts):
         name = expand(mount.source, task, None)
         if name in group.names or mount.volume_driver.options or mount.volume_on_loss == OnLoss.ON_LOSS_EMPTY:

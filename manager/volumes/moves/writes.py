@@ -1,4 +1,4 @@
-"""The transactions of a move. Each repeats its decision, so a late or repeated one changes nothing. Pure."""
+"""The store transactions of a move. Each rechecks its preconditions, so a late or repeated one is a no-op. Pure."""
 
 from collections.abc import Iterable, Sequence
 from random import Random
@@ -147,7 +147,8 @@ def ask_nodes(tx: Transaction, task_ids: Iterable[str], now: float) -> None:
 def conclude(tx: Transaction, move: VolumeMove, left: str, now: float, rng: Random) -> None:
     """Finish a move that has changed the home, or reverse it if a task has failed on the target.
 
-    `left` says why the source still has its directories. They are renamed when it is reachable again.
+    `left` is the error from turning the source's volumes into copies, or empty. After an error, they are renamed once
+    the source is reachable again.
     """
     step = decide(move, tx, now, caught_up=True)
     if step.action not in (Action.FINISH, Action.GO_BACK):
