@@ -39,7 +39,10 @@ def interface(field: str, value: str) -> Interface:
 
 @lru_cache(maxsize=8192)
 def node_mac(vtep: str, suffix: int = 0) -> str:
-    """Return a node's MAC on every network: 02:66, then the managers' `suffix` or four bytes of the VTEP address."""
+    """Return a node's MAC address, which is the same on every network.
+
+    It is 02:66 followed by the `suffix` that the managers assigned, or else by four bytes of the VTEP address.
+    """
     return mac_text(NODE_MAC_PREFIX + (suffix.to_bytes(4, "big") if suffix else four_bytes(vtep)))
 
 

@@ -119,7 +119,7 @@ def reached_from_outside(plans: Sequence[InterfacePlan]) -> frozenset[int]:
 
 
 def has_uplink(plans: Sequence[InterfacePlan]) -> bool:
-    """Whether the task has an uplink."""
+    """Whether any of the task's interfaces has a default route."""
     return any(one.gateways for one in plans)
 
 

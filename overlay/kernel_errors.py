@@ -24,7 +24,8 @@ class Attempt:
 def applying(subject: str) -> Iterator[Attempt]:
     """Run one attempt of a change that the caller retries. An OverlayError or OSError is recorded instead of raised.
 
-    A change that keeps failing is a node condition until an attempt succeeds. `subject` completes "cannot apply …".
+    A change that keeps failing is reported as a node condition until an attempt succeeds. `subject` is inserted into
+    the message "cannot apply …".
     """
     attempt = Attempt()
     try:

@@ -24,20 +24,20 @@ from flota.v1.objects_pb2 import Network
 
 _log = structlog.get_logger("overlay")
 
-# PERIOD is the seconds between checks without a notification. After any check, pause for at least _PAUSE seconds and at
-# least _REST times the check's duration.
+# Without notifications, a check runs every PERIOD seconds. The pause after a check is _REST times the check's duration,
+# but at least _PAUSE seconds.
 PERIOD = 10.0
 _PAUSE = 0.5
 _REST = 10
 # Every this many checks, read the nftables rules even without a notification.
 _RULES = 12
-# The minimum seconds between checks of one network's namespace, and the maximum CPU share that they may use.
+# Each network's namespace is checked every _INSIDE seconds, or less often if that would use more than SHARE of a CPU.
 _INSIDE = 60.0
 SHARE = 0.0005
 
 
 class KernelRepair:
-    """Owned and run by one Network.
+    """The loop that checks and repairs kernel state. Owned and run by one Network.
 
     `networks` returns this node's networks. `lost` is called when ports have to be published again.
     """

@@ -188,7 +188,7 @@ class Network:
             self._reconciler.touch(touched)
 
     def _note_own_mac(self, changes: Iterable[AssignmentChange]) -> bool:
-        """Take this node's MAC from its own peers. Returns whether it has changed."""
+        """Read this node's MAC suffix from the peer records of its own tasks. Returns whether the suffix changed."""
         before = self._underlay.mac_suffix
         for change in changes:
             if change.action != AssignmentChange.ACTION_REMOVE and change.peer.node_id == self._node_id != "":
@@ -217,7 +217,10 @@ class Network:
         await self._reconciler.settled()
 
     async def withdrawn(self) -> None:
-        """Wait until the kernel avoids withdrawn tasks and policies include new tasks, or the change has failed."""
+        """Wait until withdrawn tasks get no new connections, and network policies include new client tasks.
+
+        Also returns if the kernel refuses the change.
+        """
         await self._reconciler.withdrawn()
 
     async def discard(self, network_ids: Collection[str]) -> None:
@@ -291,7 +294,7 @@ class Network:
 
     @property
     def enforces_policy(self) -> bool:
-        """Whether this node can tell which of its tasks has sent a packet."""
+        """Whether this node can enforce network policies, which requires verifying the source of its tasks' packets."""
         return self._underlay.checks_sources
 
     @property

@@ -40,7 +40,10 @@ class NetworkState:
         services: Mapping[str, NetworkService],
         former: Mapping[str, str] | None = None,
     ) -> None:
-        """Update to the network's current peers and services, by ID. `former` is RetiredSubnets.virtual_ips."""
+        """Update the state from the network's current peers and services, both keyed by ID.
+
+        `former` maps virtual addresses in retired subnets to their service IDs (RetiredSubnets.virtual_ips).
+        """
         stale = _changed(self._services, services)
         if self._former != (now := dict(former or {})):
             stale |= {*self._former.values(), *now.values()}

@@ -31,7 +31,7 @@ _RETRY = 1.0
 
 
 class Reconciler:
-    """Owned and run by one Network. Call all methods on the event loop."""
+    """Applies the desired state to the kernel. Owned and run by one Network. Call all methods on the event loop."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class Reconciler:
         self._round_over = asyncio.Condition()
         # Held while the rules are updated to the current desired state.
         self._rules = asyncio.Lock()
-        # Called when the kernel has refused a change: another program may have removed something.
+        # Called when the kernel refuses a change, which may mean that another program removed flota's links or rules.
         self.on_refusal: Callable[[], None] = lambda: None
 
     def touch(self, networks: Iterable[str]) -> None:
@@ -80,7 +80,7 @@ class Reconciler:
         await self._idle.wait()
 
     async def in_force(self) -> None:
-        """Wait until the kernel has accepted or refused all changes touched so far, except deferred ones."""
+        """Wait until the kernel has accepted or refused all changes scheduled by `touch`, except deferred ones."""
         # Wait for the running iteration, and for the next one if it is already requested.
         wanted = self._rounds + self._in_round + self._wake.is_set()
         async with self._round_over:

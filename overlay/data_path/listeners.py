@@ -23,14 +23,15 @@ from flota.v1.types_pb2 import PortConfig
 
 _log = structlog.get_logger("overlay")
 
-# Seconds between check cycles, and the number of consecutive failed checks after which a task is reported.
+# A check cycle runs every INTERVAL seconds. A task is reported after _MAX_FAILURES consecutive failed checks.
 INTERVAL, _MAX_FAILURES = 5.0, 3
-# The maximum number of tasks per check cycle: new or failing tasks, and all other tasks.
+# A cycle checks up to _MAX_URGENT new or failing tasks, and up to _MAX_ROUTINE other tasks.
 _MAX_URGENT, _MAX_ROUTINE = 16, 8
-# This many consecutive ports count as a range. Programs such as passive FTP servers open such ports on demand.
+# This many consecutive ports form a range, which is not checked: programs such as passive FTP servers open these ports
+# only on demand.
 _MIN_RANGE = 3
-# Seconds for which a full accept queue stays reported. The report must outlast the probe loss that the queue causes in
-# all nodes' load balancers.
+# Seconds for which a full accept queue stays reported. A full queue also makes every node's load balancer probes fail,
+# and this report must outlast those failures.
 _FULL_QUEUE_TTL = 30.0
 
 
@@ -43,7 +44,10 @@ class _Expected(NamedTuple):
 
 
 class ListenerCheck:
-    """Owned by one Network. `closed_routed` and `closed_published` map a task ID to its first port with no listener."""
+    """Checks periodically that local tasks listen on their target ports. Owned by one Network.
+
+    `closed_routed` and `closed_published` map a task ID to its first port with no listener.
+    """
 
     def __init__(self, run_directory: Path, wanted: DesiredState, threads: NamespaceThreads) -> None:
         self._run_directory = run_directory
@@ -148,6 +152,6 @@ def _first_closed(ports: Iterable[int], listeners: Iterable[Listener], addresses
 
 
 def without_ranges(ports: Collection[int]) -> set[int]:
-    """The ports that are not part of a range."""
+    """Return the ports that are not part of a run of _MIN_RANGE or more consecutive ports."""
     starts = (port for port in ports if all(port + step in ports for step in range(_MIN_RANGE)))
     return set(ports) - {start + step for start in starts for step in range(_MIN_RANGE)}

@@ -2,7 +2,8 @@
 
 One lost probe only makes a path suspect. The path counts as lossy if nearly all of the following bursts lose a packet
 too. Short outages during a restart or an update, and occasional loss on a WAN link, are therefore not reported.
-A loss of a few percent rarely shows in such bursts, and is measured with trains of many small probes.
+Short bursts rarely reveal a loss of a few percent. Such loss is measured with packet trains: long series of small
+probes.
 """
 
 from collections import deque
@@ -13,12 +14,16 @@ from typing import NamedTuple
 _WINDOW, _BAD_BURSTS = 6, 5
 # A path has recovered after this many consecutive bursts without loss.
 _CLEAN_BURSTS = 3
-# The loss is steady once _BAD_TRAINS of the last _TRAINS trains have each lost at least _MIN_LOST probes.
+# A train has TRAIN_SIZE probes, and is bad if it loses at least _MIN_LOST. The loss is steady once _BAD_TRAINS of the
+# last _TRAINS trains are bad.
 TRAIN_SIZE, _MIN_LOST, _TRAINS, _BAD_TRAINS = 120, 2, 8, 7
 
 
 class Burst(NamedTuple):
-    """The result of probes that were sent together. `small_passes` is None if the burst had no extra small probe."""
+    """The result of probes that were sent together.
+
+    `small_passes` says whether an accompanying small probe was answered, and is None if none was sent.
+    """
 
     sent: int
     lost: int
@@ -84,7 +89,7 @@ class SteadyLoss:
 
 
 class PathResult(NamedTuple):
-    """What one round of probes to a task has found, by kind of probe."""
+    """The results of one round of probes to a task, by probe type."""
 
     large: Burst
     small: Burst
@@ -122,7 +127,7 @@ class PathHistory:
 
     @property
     def affects_balancers(self) -> bool:
-        """Whether the path loses enough to explain a balancer's lost probes."""
+        """Whether the loss on this path is high enough to explain lost load balancer probes."""
         return bool(self.large or self.tcp) or self.steady.is_lossy
 
     @property

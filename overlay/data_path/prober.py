@@ -48,21 +48,22 @@ _log = structlog.get_logger("overlay")
 # The tasks that the managers regard as ready, by network and task.
 Ready = Mapping[str, Mapping[str, NetworkPeer]]
 
-# Seconds between samples, and between bursts to suspects.
+# A new sample is probed every INTERVAL seconds. Suspects get a burst of probes every _BURST_INTERVAL seconds.
 INTERVAL, _BURST_INTERVAL = 10.0, 4.0
 _BURST_SIZE = 5
-# The maximum number of suspects, and the maximum number of suspects that also get trains of small echoes.
+# Up to _MAX_SUSPECTS paths, and as many balancers, can be suspect at once. The first _MAX_TRAINS suspect paths also get
+# trains of small echoes.
 _MAX_SUSPECTS, _MAX_TRAINS = 8, 2
 # A sample has at least this many echoes, so that it is likely to notice a loss of a few percent.
 _MIN_ECHOES = 28
 # The maximum number of TCP probes per network in one sample.
 _MAX_CONNECTIONS = 16
-# Limits of one sample: the number of service load balancers, and the number of probes per load balancer.
+# A sample covers up to _MAX_BALANCERS service load balancers, with up to _MAX_BACKENDS probes each.
 _MAX_BALANCERS, _MAX_BACKENDS = 6, 16
 
 
 class _Balancer(NamedTuple):
-    """A TCP port on the ingress network, or a virtual address (`port` is 0) on another one.
+    """A load balancer to probe: a TCP port on the ingress network, or a VIP (`port` is 0) on any other network.
 
     `service_id` is empty for a port of the reverse proxy.
     """
@@ -126,7 +127,7 @@ class DataPathProber:
                 is_due = began >= next_sample
                 if is_due:
                     next_sample = began + INTERVAL
-                # Without a session the node does not learn which tasks have stopped.
+                # Probe only while connected to a manager. Otherwise the node does not learn which tasks have stopped.
                 if has_session():
                     await self._probe(with_sample=is_due)
                     self._report()

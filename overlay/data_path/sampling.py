@@ -47,7 +47,10 @@ class Sampler:
         return {task.node_id: task for task in ordered[start:] + ordered[:start] if task.service_id in services}
 
     def tasks(self, paths: Callable[[], Paths], networks: Sequence[str]) -> list[NetworkPeer]:
-        """Tasks of the next nodes, preferably on `networks`, in random order. `paths` is called once for each pass."""
+        """Return tasks to probe on the next batch of nodes, preferably on `networks`, in random order.
+
+        `paths` is called once per pass over all nodes.
+        """
         if not self._waiting:
             self._paths = paths()
             # A stable order guarantees that at most one pass lies between two probes of a node.

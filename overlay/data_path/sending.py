@@ -21,7 +21,7 @@ _log = structlog.get_logger("overlay")
 
 # Seconds to wait for an answer.
 TIMEOUT = 2.0
-# Echoes are sent in slices, with a pause in seconds, so that a sample does not fill the queue of a slow link.
+# Pause for _SLICE_PAUSE seconds after every _SLICE echoes, so that a sample does not fill the queue of a slow link.
 _SLICE, _SLICE_PAUSE = 32, 0.1
 # Differs from the marker of liveness probes, which tasks drop while they are not ready.
 _MARKER = b"path"
@@ -96,7 +96,7 @@ class Round:
 
 
 def _send_syns(batches: Mapping[int, SynBatch]) -> dict[int, SynBatch]:
-    """Return the batches that were sent."""
+    """Send the SYN batches, and return those that were sent without an error."""
     sent = {}
     for version, batch in batches.items():
         try:

@@ -1,6 +1,6 @@
 """Sends a batch of ICMP echo requests (RFC 792, RFC 4443) from a network namespace, and finds out which were answered.
 
-The receiver's kernel answers, so no program sees the requests, and the receiver's release makes no difference.
+The receiver's kernel answers, so no program sees the requests, and they work with any flota version on the receiver.
 """
 
 import os
@@ -19,7 +19,7 @@ IP_HEADER_SIZE = {4: 20, 6: 40}
 _ECHO_REQUEST, _ECHO_REPLY = {4: 8, 6: 128}, {4: 0, 6: 129}
 _ICMP_HEADER = struct.Struct("!BBHHH")
 ICMP_HEADER_SIZE = _ICMP_HEADER.size
-# The socket also receives the replies to all other pings of the namespace.
+# The buffer is large, because a raw socket also receives the replies to all other pings in the namespace.
 _BUFFER_SIZE = 4 << 20
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _MAX_REPLIES = 2000

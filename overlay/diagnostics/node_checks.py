@@ -83,7 +83,7 @@ class NetworkChecks(NetworkChecksServicer):
         describe: Callable[[], Awaitable[None]],
         refusals: Callable[[str], Awaitable[ListRefusalsResponse]],
     ) -> None:
-        """`describe` reports the node's current addresses and routes to the managers, which a fix may need."""
+        """`describe` sends the node's current addresses and routes to the managers. Fixing a problem may need them."""
         self._describe = describe
         self._refusals = refusals
         self._overlay = overlay
@@ -250,7 +250,7 @@ def is_shaking_hands(dump: str, now: float) -> bool:
 
 
 def tunnels_of(dump: str, now: float) -> list[CheckedTunnel]:
-    """Parse the peers from `wg show all dump`. A node with two keys is one peer. `now` is in epoch seconds."""
+    """Parse the tunnels from `wg show all dump`, merging peers with the same address. `now` is in epoch seconds."""
     newest: dict[str, int] = {}
     ports: dict[str, set[int]] = {}
     for words in _peers_in(dump):

@@ -23,8 +23,8 @@ from flota.v1.checks_pb2 import CheckedTrial, HeldTrial, HoldTrialRequest
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
 from flota.v1.objects_pb2 import Task
 
-# The number of probes, 1.2 s each. WireGuard retries a handshake after 5.3 s, and its first attempt may arrive before
-# the peer listens.
+# Probe attempts of 1.2 s each. An encrypted network needs more: the first WireGuard handshake may arrive before the
+# peer listens, and is retried only after 5.3 s.
 _ROUNDS, _ENCRYPTED_ROUNDS = 3, 6
 _SMALL = 64
 
@@ -56,7 +56,7 @@ async def on_trial_networks(
         for peer in own:
             stack.push_async_callback(_detach, overlay, peer.network_id)
         held = [await _attach(overlay, peer, run_directory) for peer in own]
-        # A busy node may never settle. Continuing is safe, because probes are retried.
+        # A busy node may always have network changes pending. Continuing is safe, because probes are retried.
         with suppress(TimeoutError):
             await asyncio.wait_for(overlay.settled(), 1.0)
         yield held

@@ -87,9 +87,9 @@ def largest(address: str, limit: int) -> int:
 
 
 def rejected(address: str, ports: Iterable[int]) -> list[int]:
-    """The ports to which a firewall on the path rejects UDP. (A closed port does not count.)
+    """Return the UDP ports that a firewall on the path rejects. A closed port does not count as rejected.
 
-    An open port does not answer, so all ports share one wait.
+    An open port sends no reply, so all ports are probed at once and share one timeout.
     """
     errors: dict[int, int] = {}
     with ExitStack() as stack:

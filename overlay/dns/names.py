@@ -27,7 +27,7 @@ from flota.v1.ids import container_id
 from flota.v1.types_pb2 import EndpointSpec, PortConfig
 
 T = TypeVar("T")
-# Pending peer changes are applied at this count even without a query. Applying them takes a few milliseconds.
+# Peer changes are applied on the next query, or once this many are pending. Applying them takes a few milliseconds.
 _MAX_CHANGED = 256
 # The claim time of a task whose service no longer has the name. It sorts after all real claims.
 _GIVEN_UP = 1 << 64

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from flota.base import conditions
 from flota.base.conditions import Code
 
-# A server is reported once it has missed this many queries in a row, over at least this many seconds.
+# A server is reported after _MIN_MISSED consecutive failed queries that span at least _MIN_DURATION seconds.
 _MIN_MISSED, _MIN_DURATION = 5, 20.0
 # A server that answers with errors must have failed for this many domains. With fewer, the domains may be at fault.
 _MIN_DOMAINS = 3

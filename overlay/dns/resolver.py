@@ -22,7 +22,7 @@ T = TypeVar("T")
 # A container's link aliases: alias → (network ID, target name on that network).
 Links = Mapping[str, Sequence[tuple[str, str]]]
 
-# Seconds. Clients that cache must follow a change soon.
+# The TTL of answers, in seconds. It is short, so that caching clients soon see changes.
 TTL = 2
 # Size of the record cache, in names; when it is full, it is cleared.
 _MAX_CACHED_NAMES = 4096
@@ -166,7 +166,10 @@ class Resolver:
         return ""
 
     def _holders(self, name: str, networks: Sequence[str], own: str) -> set[str]:
-        """Return the stacks whose records answer a query from stack `own`. Only tied claims give several."""
+        """Return the stacks whose records answer a query from stack `own`.
+
+        That is `own` if it uses the name, or else the stack that claimed the name first. A tie returns several stacks.
+        """
         places = list(self._places(name, networks))
         services = [claim for table, there in places for claim in table.claims(there)]
         hosts = [claim for table, there in places for claim in table.claims(there, as_hostname=True)]

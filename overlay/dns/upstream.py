@@ -21,8 +21,8 @@ from flota.base.background import cancel
 from flota.overlay.dns import wire
 from flota.overlay.dns.outages import Outages
 
-# In seconds: the total timeout, the delay before the next server is queried, and the retransmission interval. Clients
-# retry after five seconds (resolv.conf(5), timeout), so the answer must arrive sooner.
+# All in seconds. TIMEOUT limits a whole query, and must be below the five seconds after which clients retry
+# (resolv.conf(5), timeout). STAGGER is the delay before the next server is queried.
 TIMEOUT = 4.5
 STAGGER = 1.5
 _RETRANSMIT_INTERVAL = 1.0
@@ -101,7 +101,7 @@ def _is_error(answer: bytes) -> bool:
 class Upstream:
     """Queries upstream servers on `port`. `open_socket` determines the source namespace; `clock` returns seconds.
 
-    `service_id` is set if the servers are a service's own.
+    `service_id` is set if the servers are a service's custom name servers.
     """
 
     def __init__(
@@ -137,10 +137,11 @@ class Upstream:
         async with self._slots:
             answer = await self._first_good(data, self._in_order(servers), stream, unanswered)
         self._outages.retain(servers)
-        # A name without a dot is usually that of a service which does not exist yet.
+        # Failures of names without a dot do not count as outages: such a name is usually a service that does not exist
+        # yet.
         if "." in question.name:
             is_resolved = answer is not None and not _is_error(answer)
-            # An error does no harm if another server knows the answer.
+            # Count error replies only if no server resolved the name.
             for server in unanswered if answer is None or is_resolved else servers:
                 self._outages.missed(server, servers, "" if server in unanswered else question.name, is_resolved)
         if answer is None:
@@ -156,7 +157,7 @@ class Upstream:
     async def _first_good(self, data: bytes, servers: list[str], stream: bool, unanswered: set[str]) -> bytes | None:
         """Return the first answer that is not SERVFAIL or REFUSED, or else the first such error, or else None.
 
-        Adds the servers that were asked in vain to `unanswered`.
+        Adds the servers that did not reply to `unanswered`.
         """
         loop = asyncio.get_running_loop()
         end = loop.time() + TIMEOUT

@@ -18,7 +18,10 @@ _MAY_ACCEPT = {"accept", "vmap", "queue", "xt"}
 
 
 def dropping_chains(table: Sequence[Json], outside: str) -> Iterator[str]:
-    """Yield `FAMILY TABLE CHAIN` for a table's listing. `outside` is the clients' interface; empty if unknown."""
+    """Yield `FAMILY TABLE CHAIN` for each forward chain in `table` that drops all new connections to tasks.
+
+    `outside` is the interface on which clients' packets arrive, or empty if unknown.
+    """
     rules: dict[str, list[Sequence[Json]]] = defaultdict(list)
     for item in table:
         if "dormant" in item.get("table", {}).get("flags", ()):

@@ -35,7 +35,8 @@ from flota.overlay.kernel import libnftables
 from flota.overlay.wireguard.keys import PORTS
 
 _log = structlog.get_logger("overlay")
-# Seconds; longer than the time between two checks of the rules (kernel_repair.py).
+# Seconds for which a failed firewall command stays reported. Longer than the interval between rule checks
+# (kernel_repair.py).
 _REFUSAL_TTL = 150.0
 
 CHAIN = "FLOTA-FORWARD"
@@ -133,7 +134,7 @@ def _restored(lines: list[str]) -> str:
 
 
 class FirewallExceptions:
-    """Owned by the node's NodeNamespace. May be called from several threads."""
+    """Adds and removes flota's exceptions in other firewalls. Owned by NodeNamespace. Thread-safe."""
 
     def __init__(self, vxlan_port: Callable[[], int]) -> None:
         self._vxlan_port = vxlan_port

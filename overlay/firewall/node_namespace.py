@@ -28,7 +28,7 @@ _log = structlog.get_logger("overlay")
 
 
 class NodeNamespace:
-    """Owned by the node's Segments."""
+    """Sets up, repairs and removes flota's configuration in the node's namespace. Owned by Segments."""
 
     def __init__(self, run_directory: Path, underlay: Underlay) -> None:
         self.is_ready = False
@@ -61,7 +61,7 @@ class NodeNamespace:
     def remove(self) -> None:
         """Undo `make`, unless the node has tunnels to other nodes. Idempotent. Raises KernelRefused."""
         if has_tunnels():
-            # Tunnels need the rules, which close the node's ports to them. A relay node also needs forwarding.
+            # Keep the rules, which shield the node's ports from tunnel traffic. A relay node also needs forwarding.
             return
         self.is_ready = False
         libnftables.load(firewall.remove_table() + firewall.remove_table(firewall.ALLOW_LISTS))

@@ -26,7 +26,7 @@ _OWN_KINDS = re.compile(r"^DEVTYPE=(vlan|bond|wlan)$", re.MULTILINE)
 
 
 class Router:
-    """Owned by the node's NodeNamespace."""
+    """Enables IP forwarding, and blocks it between the machine's own interfaces. Owned by NodeNamespace."""
 
     def __init__(self, run_directory: Path) -> None:
         self._file = run_directory / "forwarding"
@@ -59,7 +59,10 @@ class Router:
         namespaces.set_sysctl(_SETTINGS[version], "1")
 
     def repair(self, links: Mapping[str, Interface]) -> None:
-        """Restore settings that other programs removed, and gate the machine's new interfaces. Raises KernelRefused."""
+        """Re-enable forwarding if another program disabled it. Raises KernelRefused.
+
+        Also adds new physical, VLAN and bond interfaces to those between which packets are dropped.
+        """
         for version in self._wanted:
             self.forward(version)
         new = links.keys() - self._checked

@@ -45,8 +45,8 @@ def node_rules(port: int = 4789, listening: str = "") -> str:
     the address on which the node serves images and volumes, or "" for all addresses. Traffic for the tunnels never
     leaves through another interface, and VXLAN from tunnel addresses never enters through another interface.
 
-    VXLAN is masqueraded into the tunnels. Some clouds assign machine addresses within the tunnels' range. Other nodes'
-    addresses in that range are in the set `lookalikes`, and this node's own is masqueraded like any other.
+    VXLAN is masqueraded into the tunnels. Some clouds assign machine addresses within the tunnels' range. The set
+    `lookalikes` holds such addresses of other nodes. If this node has such an address, it is masqueraded too.
 
     Every packet passes the filter chains, so their rules are ordered to let the usual packets leave early.
     """

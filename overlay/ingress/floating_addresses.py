@@ -1,8 +1,8 @@
 """Adds and removes floating addresses on this node's own interfaces. The caller decides which addresses to hold.
 
 An address is added to the interface in its subnet as a /32 or /128, so that the node does not use it as a source
-address. Its lifetime is a few seconds, so the kernel removes it if this process hangs or dies. The kernel also records
-which addresses are floating. Blocks for a few milliseconds: call it from a thread.
+address. It expires within seconds, so the kernel removes it if this process hangs or dies. Floating addresses are
+marked with IFA_PROTO in the kernel. Blocks for a few milliseconds: call it from a thread.
 """
 
 from collections.abc import Iterable

@@ -91,7 +91,7 @@ class Publisher:
         self._held: dict[NodePort, list[_Held]] = {}
         # Ports that tasks have released but that may still be in the rules.
         self._released: set[NodePort] = set()
-        # For each port that is published on a single address, its number in the network's namespace.
+        # Maps each port that is published on a single node address to its inner port number in the network's namespace.
         self._inner: dict[NodePort, int] = {}
         # The addresses of the interfaces to which routing mesh ports are bound.
         self._interfaces: dict[str, tuple[str, ...]] = {}
@@ -106,7 +106,7 @@ class Publisher:
         return loaded.ports[port].addresses if loaded is not None and port in loaded.ports else ()
 
     def is_inner(self, network_id: str, port: Port) -> bool:
-        """Whether a port of the node leads to the network's own namespace, and not to a task."""
+        """Whether a node port is forwarded to a listener in the network's namespace, rather than to a task."""
         loaded = self._networks.get(network_id)
         return loaded is not None and loaded.ports.get(port) == Target((), 0) and port not in self._held
 

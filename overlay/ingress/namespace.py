@@ -34,7 +34,7 @@ class IngressNamespace(NamedTuple):
 
 
 class Ingress:
-    """Owned by one Network. Call all methods on the event loop."""
+    """Gives access to the ingress network's namespace. Owned by one Network. Call all methods on the event loop."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class Ingress:
         return found
 
     async def forward_ports(self, ports: Iterable[int]) -> IngressNamespace | None:
-        """Forward exactly these TCP ports of the node to the namespace. Result and errors are those of `namespace`."""
+        """Forward exactly these TCP ports of the node to the namespace. Returns and raises like `namespace()`."""
         if self._wanted.inner_ports != (wanted := set(ports)):
             self._wanted.inner_ports = wanted
             self._reconciler.touch(self._wanted.ingress())

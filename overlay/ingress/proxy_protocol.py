@@ -1,7 +1,7 @@
 """The PROXY protocol header, version 1 or 2 (HAProxy's doc/proxy-protocol.txt), and its listener ports. Pure.
 
-A published port with the PROXY protocol does not lead to the program's port. It leads to a separate port in the task's
-namespace, on which the worker listens (proxies.py).
+A published port with the PROXY protocol is not forwarded straight to the program. It is forwarded to a separate port in
+the task's namespace, on which the worker listens (proxies.py).
 """
 
 import ipaddress
@@ -35,7 +35,7 @@ def listener(target_port: int) -> int:
 
 
 def leads_to(config: PortConfig) -> int:
-    """The port of the task that a published port leads to."""
+    """Return the port in the task's namespace to which a published port is forwarded."""
     return listener(config.target_port) if config.proxy_protocol else config.target_port
 
 

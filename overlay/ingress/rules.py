@@ -34,7 +34,7 @@ P = TypeVar("P", Port, NodePort)
 _PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", PortConfig.PROTOCOL_SCTP: "sctp"}
 
 
-# The hash seed is fixed, so that all nodes choose the same slot for a client.
+# The hash seed is fixed, so that all nodes hash a client to the same bucket.
 _SEED = 1
 
 
@@ -121,7 +121,7 @@ def network_change(old: Mapping[Port, Target], new: Mapping[Port, Target], rando
 
 
 def without(old: Mapping[Port, Target], wanted: Mapping[Port, Target]) -> Ports | None:
-    """Return `old` without the tasks that are no longer wanted. Such a change needs no preparation.
+    """Return `old` without the backends that are not in `wanted`. The result can be loaded without a full update.
 
     Returns None if a full update is needed: a port was removed or changed, or it would be left without backends
     although new ones are wanted.
@@ -209,7 +209,7 @@ def _is_open(leads_to: Target | tuple[str, ...]) -> bool:
 
 
 def network_loaded(listing: str) -> Ports:
-    """Parse the ports from a network's table listing. Their placeholder target never matches, which forces a reload."""
+    """Parse the ports from a network's table listing. Each gets a dummy target, so the next update reloads it."""
     found = re.findall(r"chain pub_(tcp|udp|sctp)_(\d+) ", listing)
     return {(protocol, int(port)): Target(("?",), 0) for protocol, port in found}
 

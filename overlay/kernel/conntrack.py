@@ -80,7 +80,7 @@ def end_untranslated(ports: Set[tuple[int, int]], addresses: Set[str] = frozense
 
 
 def _is_local(address: bytes) -> bool:
-    """Whether the address is this namespace's. A connection to the same port of another machine must stay."""
+    """Whether the address belongs to this namespace. Entries for the same port on other machines must be kept."""
     family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
     with socket.socket(family, socket.SOCK_DGRAM) as trial:
         try:

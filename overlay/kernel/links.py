@@ -203,9 +203,9 @@ def way_back(index: int, prefix: str, gateway: str) -> Message:
 
 
 def loopback_rule() -> Message:
-    """Add a rule that routes packets for ::1 with flota's table, because `local` refuses them unless they came from lo.
+    """Add a rule that routes packets for ::1 with flota's routing table.
 
-    The kernel has a switch for 127.0.0.1 (route_localnet), but none for ::1.
+    The kernel's `local` table accepts them only from lo. IPv4 has route_localnet for this, but IPv6 has no equivalent.
     """
     return netlink.message(netlink.RTM_NEWRULE, netlink.CREATE, "routing rule for ::1", ignore=(errno.EEXIST,), **_RULE)
 

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from ipaddress import ip_interface
 from pathlib import Path
 
-# Below RUN: the user namespace of this node's containers, if they have one (worker/runtime/user_namespace.py).
+# The path of the containers' user namespace, if any, relative to the run directory (worker/runtime/user_namespace.py).
 USERS = Path("users/namespace")
 _CLONE_NEWNET = 0x40000000
 _MS_BIND = 4096

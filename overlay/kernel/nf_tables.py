@@ -21,7 +21,8 @@ _NETLINK_NETFILTER = 12
 _SO_SNDBUFFORCE = 32
 # The header of an answer, and the error in it (0: none).
 _ANSWER = struct.Struct(f"{HEADER.format}i")
-# The maximum numbers of sockets being closed and queued for closing. With a full queue, `commit` closes inline.
+# MAX_CLOSING threads close sockets in the background. Once MAX_WAITING sockets are pending, `commit` closes its socket
+# itself.
 MAX_CLOSING, MAX_WAITING = 8, 256
 _places = threading.BoundedSemaphore(MAX_WAITING)
 

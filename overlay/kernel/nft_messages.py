@@ -43,8 +43,8 @@ NETDEV, _NETDEV_FAMILY = 0, 5
 class _Version(NamedTuple):
     """The constants that differ between IPv4 and IPv6.
 
-    They are the family, the address length, the destination's offset in the header, the type for listings, the ICMP
-    code for an unreachable host, and the user data with which `nft` lists a backend map.
+    `destination` is the offset of the destination address in the IP header. `unreachable` is the ICMP code for an
+    unreachable host. `nft` needs `type` and the user data in `shown` to list a backend map.
     """
 
     family: int
@@ -140,7 +140,10 @@ def new_address_set(version: int, name: str, to_verdicts: bool = False) -> bytes
 
 
 def new_row(version: int, name: str, number: int = 1, length: int = 0) -> bytes:
-    """Create a map from positions to addresses. With `length`, it is anonymous and a rule refers to it by `number`."""
+    """Create a backend map from positions to addresses.
+
+    If `length` is given, the map is anonymous, and a rule refers to it by `number`.
+    """
     about = _VERSIONS[version]
     flags = _MAP | (_ANONYMOUS | _CONSTANT if length else 0)
     data = (_number(6, about.type), _number(7, about.length))

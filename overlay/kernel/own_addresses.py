@@ -1,4 +1,4 @@
-"""Finds which address and interface this machine uses toward another. Sends no packet."""
+"""Finds the source address and interface that this machine uses to reach a host. Sends no packet."""
 
 import socket
 

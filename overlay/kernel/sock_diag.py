@@ -15,7 +15,8 @@ _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
 _DUMP_REQUEST = 0x301  # NLM_F_REQUEST | NLM_F_DUMP
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
 _TCP_LISTEN, _INET_DIAG_SKV6ONLY = 10, 11
-# struct nlmsghdr, struct inet_diag_req_v2 and struct nlattr; and the local port and address in struct inet_diag_msg.
+# struct nlmsghdr, struct inet_diag_req_v2 and struct nlattr. _SOCKET reads the local port and address from struct
+# inet_diag_msg.
 _HEADER, _REQUEST, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=BB2xI48x"), struct.Struct("=HH")
 _SOCKET = struct.Struct("!4xH2x16s48x")
 # For a listener: the connections that wait for accept(2), and its backlog.
@@ -33,7 +34,7 @@ class Listener(NamedTuple):
 
 
 def ipv4_listeners() -> dict[Listener, bool]:
-    """The sockets that listen for IPv4, including dual-stack ones, and whether their queue is full. Raises OSError."""
+    """Map each IPv4 or dual-stack listener to whether its accept queue is full. Raises OSError."""
     found: dict[Listener, bool] = {}
 
     def add(address: bytes, port: int, message: bytes) -> None:
@@ -55,7 +56,7 @@ def ipv4_listeners() -> dict[Listener, bool]:
 
 
 def listening_sockets() -> dict[int, int]:
-    """The port of each socket, by inode, that accepts connections at an address other than loopback. Raises OSError."""
+    """Return inode → port for the sockets that listen on a non-loopback address. Raises OSError."""
     found = {}
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink:
         netlink.settimeout(_TIMEOUT)

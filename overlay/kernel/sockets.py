@@ -13,7 +13,8 @@ from pathlib import Path
 from flota.base import small_files
 
 _NET = Path("/proc/thread-self/net")
-# Reading a table takes a millisecond, because the kernel scans the sockets of all namespaces. The counts are cheap.
+# Reading one of _TABLES takes a millisecond, because the kernel scans the sockets of all namespaces. The _COUNTS files
+# are cheap to read.
 _TABLES = ("tcp", "tcp6")
 _COUNTS = ("sockstat", "sockstat6")
 # States with an unacknowledged FIN: FIN_WAIT1, LAST_ACK, CLOSING (include/net/tcp_states.h).

@@ -24,7 +24,7 @@ _THREADS = 8
 
 
 class KernelThread:
-    """Owned by one Network; `stop` after the last call."""
+    """Runs kernel calls in order on a single thread. Owned by one Network. Call `stop` after the last call."""
 
     def __init__(self) -> None:
         self._thread = Threads("overlay-kernel")
@@ -42,7 +42,7 @@ class KernelThread:
 
 
 class NamespaceThreads:
-    """Owned by one Network. `home` is the namespace to which the threads return after each call."""
+    """Runs calls inside network namespaces. Owned by one Network. After each call, the thread returns to `home`."""
 
     def __init__(self, home: int) -> None:
         self._home = home

@@ -39,7 +39,10 @@ table inet {_TABLE} {{
 
 
 class Probes:
-    """Owned by one Network. `unready` holds the tasks to mute; call `mute` after changing it."""
+    """Sends liveness probes, and makes unready local tasks drop them. Owned by one Network.
+
+    Call `mute` after changing `unready`.
+    """
 
     def __init__(self, run_directory: Path, wanted: DesiredState, ingress: Ingress, threads: NamespaceThreads) -> None:
         self.unready: set[str] = set()

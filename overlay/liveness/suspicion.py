@@ -16,12 +16,13 @@ Peers = Mapping[str, Mapping[str, NetworkPeer]]
 
 # The number of consecutive unanswered probes after which a task is suspected.
 MISSES = 3
-# The most probes per cycle: while the managers are reachable and all tasks answer, and in all other cases.
+# The maximum probes per cycle. _CALM_ROUND is the default. _FULL_ROUND applies while no manager is reachable, or while
+# out-of-turn probes are pending.
 _CALM_ROUND, _FULL_ROUND = 20, 100
 
 
 class Suspicion:
-    """Call `choose` and `record` alternately.
+    """A failure detector for tasks. Call `choose` and `record` alternately.
 
     `peers` are the ready tasks by network. `alone` means that no manager is reachable.
     """

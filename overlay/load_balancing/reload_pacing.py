@@ -7,8 +7,8 @@ affected tasks belong to that service and are stopping.
 
 from flota.overlay.load_balancing.rules import Balance, only_grows
 
-# In seconds: the quiet period before a reload after the first change, the quiet period after further changes, and the
-# maximum delay. Managers batch task updates for up to 0.25 s (dispatcher/status.py).
+# A reload waits QUIET seconds after the first change, and QUIET_AGAIN seconds after each further change. The total
+# delay is at most LONGEST seconds. Managers batch task updates for up to 0.25 s (dispatcher/status.py).
 QUIET = 0.2
 QUIET_AGAIN = 0.4
 LONGEST = 2.0
@@ -27,7 +27,8 @@ class Growth:
         # The start and the end of the current delay.
         self._since: float | None = None
         self._until = 0.0
-        # Whether the change in the last `note` can be deferred for all tasks that were already checked.
+        # Whether the latest change can be deferred for every task whose rules were already checked
+        # (Balancer.is_checked).
         self.is_all = False
 
     @property

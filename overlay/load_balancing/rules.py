@@ -6,7 +6,7 @@ between, so the server sees the client task's own address. Connections to an add
 once. Established connections bypass the rules, so a stopping task is first removed from the rules and then finishes its
 open connections.
 
-A service with many tasks has a named nftables map, called a row here, of which only the changed elements are sent.
+A service with many tasks has a named nftables map, called a row here. Updates send only the row's changed elements.
 Otherwise every task's namespace on the network would reload the whole list whenever one backend changes. A small
 backend list is part of the rule itself.
 """
@@ -184,7 +184,7 @@ def only_grows(old: Mapping[str, tuple[str, ...]], new: Mapping[str, tuple[str, 
 
 
 def without(old: Balance, wanted: Balance) -> Balance | None:
-    """Return `old` without the backends that are no longer wanted. Such a change needs no preparation.
+    """Return `old` without the backends that are not in `wanted`. The result can be loaded without a full update.
 
     Returns None if an address would be left without backends although new ones are wanted. Both changes must then be
     made together.
@@ -195,7 +195,7 @@ def without(old: Balance, wanted: Balance) -> Balance | None:
 
 
 def loaded(listing: str) -> tuple[Balance, Rows]:
-    """Parse the virtual addresses from a table listing. Their placeholder backends never match, forcing a reload."""
+    """Parse the virtual addresses from a table listing. Each gets dummy backends, so the next update reloads it."""
     found: dict[str, list[str]] = {CHAIN: [], ROW: []}
     for kind, name in re.findall(rf"(?:chain|map) ({CHAIN}|{ROW})([0-9a-f.-]+) ", listing):
         found[kind].append(name.replace("-", ":"))

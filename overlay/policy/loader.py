@@ -37,7 +37,7 @@ class _Loaded:
 
 
 class Policies:
-    """Owned by one Network. Call all methods on the event loop. `tasks` are the attached tasks."""
+    """Enforces network policies for the attached `tasks`. Owned by one Network. Call it on the event loop."""
 
     def __init__(self, run_directory: Path, threads: NamespaceThreads, model: Model, tasks: Mapping[str, Task]) -> None:
         self._run_directory = run_directory

@@ -1,8 +1,8 @@
 """The nftables rules that enforce a service's `allow_from` in the namespace of one of its tasks. Pure.
 
 Senders are identified by MAC, because a task that acts as a router may use other IP addresses. firewall/source_guard.py
-prevents forged MACs. Refused packets are dropped instead of rejected, so that a client that this node learns about late
-succeeds with its next attempt.
+prevents forged MACs. Refused packets are dropped instead of rejected. An allowed client that this node does not know
+yet therefore succeeds with a retransmission.
 """
 
 import re

@@ -20,7 +20,7 @@ _SELF, _MASTER = 0x02, 0x04  # NTF_SELF: VXLAN's own table; NTF_MASTER: the brid
 
 
 class Entries:
-    """Owned by one Segment, which sets the device indexes and the network's IP versions."""
+    """One network's kernel entries. Owned by a Segment, which sets the device indexes and the IP versions."""
 
     def __init__(self, path: Path, home: int, routes: RouteSocket) -> None:
         self.bridge = 0
@@ -106,7 +106,7 @@ class Entries:
         for mac, vtep in change.drop_endpoints:
             messages += [self._forget_endpoint(mac, vtep, _MASTER), self._forget_endpoint(mac, vtep, _SELF)]
             if mac == self.own_mac:
-                # Another node had the same MAC. Without its own entry the bridge receives nothing.
+                # The dropped node had this node's MAC. Restore the bridge's own entry, or the bridge receives nothing.
                 what = f"forwarding entry {mac} of the bridge"
                 messages.append(netlink.put_neighbour(what, socket.AF_BRIDGE, self.bridge, _PERMANENT, mac, "", _SELF))
         messages += [self._forget_neighbour(address) for address in change.drop_neighbours]

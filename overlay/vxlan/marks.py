@@ -1,4 +1,4 @@
-"""The marks of the nodes through which connections enter an ingress network. Pure.
+"""Assigns a packet mark to each entry node, through which connections enter an ingress network. Pure.
 
 A mark has three more uses: it is the number of the routing table for replies, its lower half is a conntrack zone, and
 read as an IPv4 address it is the replies' next hop. Marks never leave the node, so each node chooses its own.

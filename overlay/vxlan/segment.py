@@ -66,8 +66,9 @@ from flota.v1.network_options import is_local
 from flota.v1.objects_pb2 import Network
 
 _log = structlog.get_logger("overlay")
-# The kernel hashes each inner flow to one of these ports, and both nodes track each port as a connection. With few
-# ports, new flows find existing conntrack entries, and still spread over receive queues and links (RFC 7348, 5).
+# VXLAN's UDP source ports. The kernel hashes each inner flow to one port, and each port needs a conntrack entry on both
+# nodes. A small range lets new flows reuse entries, and still spreads traffic over receive queues and links (RFC 7348,
+# 5).
 _SOURCE_PORTS = (49152, 49152 + 256)
 
 
@@ -174,7 +175,7 @@ class Segment:
     def plug(self, task_id: str, name: str, mac: str, mtu: int, namespace: int, *, apart: bool = False) -> None:
         """Create the interface `name` on this network, still down, in the namespace with descriptor `namespace`.
 
-        Interfaces that are `apart` cannot reach each other.
+        With `apart`, the bridge port is isolated, and cannot reach other isolated ports.
         """
         inner = [
             ("IFLA_IFNAME", name),

@@ -42,7 +42,10 @@ _PEERS_AT_ONCE = 200
 
 
 class WanDevice:
-    """`implementation` is the machine's WireGuard. Methods raise OverlayError, OSError."""
+    """Manages the WireGuard device. `implementation` selects the kernel's WireGuard or wireguard-go.
+
+    Methods raise OverlayError, OSError.
+    """
 
     def __init__(self, run_directory: Path, implementation: str) -> None:
         self._directory = run_directory / "wan"
@@ -108,7 +111,7 @@ class WanDevice:
         node.send(prefix_route(index, _single(to), own) for to, own in sources.items() if source_toward(to) != own)
 
     def _set_up(self, version: int) -> None:
-        # A relay forwards packets through the same device that received them.
+        # Disable ICMP redirects, because a relay forwards packets through the same device that received them.
         namespaces.set_sysctl(f"ipv4.conf.{self.name}.accept_redirects", "0")
         namespaces.set_sysctl(f"ipv4.conf.{self.name}.send_redirects", "0")
         namespaces.set_sysctl(f"ipv6.conf.{self.name}.disable_ipv6", "0" if version == 6 else "1")
@@ -137,7 +140,10 @@ class WanDevice:
             run(["wg", "set", self.name, *(word for peer in peers[start : start + _PEERS_AT_ONCE] for word in peer)])
 
     def probe(self, node_ids: Iterable[str]) -> None:
-        """Send each node a datagram through its tunnel. WireGuard counts it before the node's firewall drops it."""
+        """Send each node a datagram through its tunnel.
+
+        The receiver's firewall drops the datagram, but only after WireGuard has added it to the received byte count.
+        """
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as way:
             for node_id in node_ids:
                 # The kernel refuses while a peer has no endpoint.

@@ -15,16 +15,19 @@ from flota.overlay.wireguard.keys import SESSION_LIFE, tunnel_mtu
 from flota.v1.dispatcher_pb2 import WanNode
 from flota.v1.node_reach import MAX_UNREACHED, TUNNEL_RANGES, is_private, probe_address_of, tunnel_address_of
 
-# In seconds: the probe interval, and the time without a packet after which a peer is unreachable. WireGuard answers a
-# probe within ten seconds (KEEPALIVE_TIMEOUT in its paper, section 6.5), even if the peer's worker is down.
+# Peers are probed every PROBE_EVERY seconds, and are unreachable after UNREACHABLE_TIMEOUT seconds without a packet.
+# WireGuard answers a probe within ten seconds (KEEPALIVE_TIMEOUT in its paper, section 6.5), even if the peer's worker
+# is down.
 PROBE_EVERY, UNREACHABLE_TIMEOUT = 2.0, 16.0
-# Seconds to try a new peer's private address, and to try each address afterwards (two handshake attempts).
+# A new peer's private address is tried for _FIRST_TRY seconds. After that, each address is tried for _TRY seconds,
+# which allows two handshake attempts.
 _FIRST_TRY, _TRY = 1.0, 11.0
-# Retries of the private address of a new peer that may be a neighbour. A retry is lost if a packet from the peer
-# arrives over the public path at the same time.
+# How often to retry the private address of a new peer that may be in the same private network. A retry has no effect if
+# a packet from the peer arrives over the public path at the same time.
 _PRIVATE_RETRIES = 3
 _INTERNET_MTU = 1500
-# The sizes in bytes of one to three handshake initiations (section 5.4.2). Short data messages are multiples of 16.
+# Received byte counts that indicate only one to three handshake initiations (WireGuard's paper, section 5.4.2). Short
+# data messages cannot match, because their sizes are multiples of 16.
 _ONLY_ATTEMPTS = (148, 296, 444)
 
 

@@ -27,7 +27,7 @@ _SOON = 0.25
 
 
 class Wan:
-    """Owned and run by one Network.
+    """Keeps this node's tunnels to other nodes up to date. Owned and run by one Network.
 
     `ways_changed` is called when the networks must adapt to a changed `underlay`. `device_changed` is called when the
     device was created or removed.

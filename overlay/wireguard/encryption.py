@@ -22,7 +22,10 @@ from flota.v1.types_pb2 import TunnelKey
 
 
 class Encryption:
-    """Owned by one Network. `key_life` and `key_settle` are in seconds (LIFE and SETTLE in keys.py)."""
+    """Manages the tunnels and keys of encrypted networks. Owned by one Network.
+
+    `key_life` and `key_settle` are in seconds (LIFE and SETTLE in keys.py).
+    """
 
     def __init__(self, model: Model, key_life: float = LIFE, key_settle: float = SETTLE) -> None:
         self._model = model

@@ -302,8 +302,9 @@ class Tunnels:
 
 
 def _device_mtu(address: str, underlay: int) -> int:
-    """Return an MTU that fits a 1280-byte packet plus VXLAN, even if WireGuard's packets must then be fragmented.
+    """Return the MTU of the WireGuard devices.
 
-    Other networks have an MTU that avoids fragmentation.
+    It always fits a 1280-byte IPv6 packet plus VXLAN, even if WireGuard's packets must then be fragmented. Only
+    `keeps_ipv6` networks rely on that; all others have an MTU that avoids fragmentation.
     """
     return max(tunnel_mtu(underlay, version_of(address)), SMALLEST_MTU_IPV6 + VXLAN_OVERHEAD[6])
