@@ -49,7 +49,7 @@ def builds_used_by(spec: ServiceSpec, stack: Stack) -> list[Build]:
 
 
 def targets(stack: Stack, swarm: Swarm, images: Mapping[str, Iterable[str]]) -> dict[str, dict[str, bool]]:
-    """Map each `Build.service` to its architectures, each with whether a failed build fails the deploy.
+    """Return `Build.service` → architecture → whether that build must succeed for the deploy to succeed.
 
     `images` are the images that each build's Dockerfile uses. Raises ComposeError if builds need each other.
     """
@@ -73,7 +73,7 @@ def targets(stack: Stack, swarm: Swarm, images: Mapping[str, Iterable[str]]) -> 
 
 
 def bases(builds: Sequence[Build], images: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
-    """Like `prerequisites`, but only the builds whose images each build uses."""
+    """Like `prerequisites`, but ignore `depends_on`: map each build to the builds whose images it uses."""
     return prerequisites([replace(one, depends_on=()) for one in builds], images)
 
 

@@ -1,4 +1,4 @@
-"""Turns a plan into the changes that execute it, in their order, with the lines that the user sees. Pure.
+"""Turns a plan into an ordered list of changes, each with its progress message. Pure.
 
 The leader executes them (manager/controllers/stacks/); below feature level 4 the client does (client/compat/deploy.py).
 """
@@ -85,7 +85,7 @@ def removal_changes(there: StackState, detach: bool) -> list[StackChange]:
 
 
 def add_fingerprints(changes: Iterable[StackChange]) -> None:
-    """Label new secrets with a fingerprint, by which clients that cannot read them detect a new content. Slow."""
+    """Label new secrets with a fingerprint, so that clients detect changed content without reading it. Slow."""
     for change in changes:
         if change.action == CREATE and change.kind == "secret" and not change.secret.generate_length:
             change.secret.annotations.labels[LABEL] = fingerprint(change.secret.data)
@@ -137,7 +137,7 @@ def _service_changes(steps: Sequence[Step], detach: bool) -> Iterator[StackChang
 
 
 def dependency_wait(name: str, dependencies: Sequence[Dependency]) -> StackChange:
-    """The wait that precedes a change of the service `name`."""
+    """Return the change that waits for `dependencies` before the service `name` is written."""
     conditions = ", ".join(f"{each.service} {_GOAL_WORDS[goal_of(each)]}" for each in dependencies)
     return StackChange(
         action=StackChange.ACTION_WAIT_FOR_DEPENDENCIES,

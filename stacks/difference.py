@@ -1,4 +1,4 @@
-"""The three-way difference of a commit: previous revision, new revision and live service. Pure.
+"""Three-way merge of a git commit into a service, from the previous revision, the new one and the live spec. Pure.
 
 A field is named by its path in the spec, such as `task/container/env/PORT`. Items of lists are identified by a key, so
 a commit and a user can change different variables, mounts or routes of one service without overwriting each other.
@@ -79,7 +79,7 @@ class Update(NamedTuple):
 
 @dataclass(frozen=True)
 class Baseline:
-    """The state that a followed stack's files are compared with. All mappings are keyed by service name."""
+    """The state that the files of a stack deployed from git are compared with. Mappings are keyed by service name."""
 
     # The specs of the last commit that completed.
     services: Mapping[str, ServiceSpec]
@@ -122,7 +122,8 @@ class Baseline:
             is_restored = self.undoes_drift and name not in self.rolled_back
             return Update(new, fields) if is_changed or is_restored else None
         if any(_overlaps(path, rolled_back) for path in fields):
-            # The commit replaces the rolled-back version entirely. A partial rollback would be a version nobody wrote.
+            # The commit changes a rolled-back field, so apply all rolled-back fields from the commit. Keeping some
+            # would produce a spec that nobody wrote.
             fields, rolled_back = fields | rolled_back, frozenset()
         if self.undoes_drift and name not in self.paused:
             fields |= {path for path in differing_fields(live, new) if not _overlaps(path, rolled_back)}

@@ -1,4 +1,4 @@
-"""Reads an edited source without the variables and files of the machine that deployed it. Pure.
+"""Loads a stack's edited Compose source, without the variables and files of the machine that deployed it. Pure.
 
 A service's image and variables, and the content of a secret or config, keep their deployed values if their text is
 unchanged. Any other use of those variables or files is refused, and never replaced by a default.
@@ -45,7 +45,7 @@ class Deployed:
 
 
 def read_edited(name: str, text: str, deployed: Deployed) -> Stack:
-    """The stack that a text describes. Slow. Raises ComposeError, BadValue."""
+    """Translate the edited Compose `text` into a Stack. Slow. Raises ComposeError, BadValue."""
     check_stack_name(name)
     former, files = deployed.source, [Source(FILE, text, _Completer(name, text, deployed).complete)]
     with without_files(_NO_FILES):
@@ -64,7 +64,7 @@ def read_edited(name: str, text: str, deployed: Deployed) -> Stack:
 
 
 def written_image(spec: ServiceSpec) -> str:
-    """A service's image without the digest that flota has added to its tag, which would override a changed tag."""
+    """Return the service's image without the digest that flota pinned. The digest would override an edited tag."""
     image = spec.task.container.image
     tagged = image.partition("@")[0]
     return tagged if _tag(tagged) and "@" not in spec.annotations.labels.get(IMAGE, "") else image
@@ -167,7 +167,7 @@ class _Completer:
         self._name, self._deployed = name, deployed
         self._old, self._new = _written(deployed.source.text), _written(text)
         self._specs = {spec.annotations.name: spec for spec in deployed.revision.services}
-        # Disabled services do not need their variables.
+        # Services to omit, because they stay disabled and use values that are not available in an edit.
         self._left_out = {
             path[1]
             for path, values in self._new.items()

@@ -30,7 +30,10 @@ def warning_of_mark(data: bytes) -> str:
 
 
 def decoded(data: bytes, errors: str = "strict") -> str:
-    """The text without its byte-order mark, with \\n as line ends. Raises UnicodeDecodeError if `errors` is strict."""
+    """Decode the text without its byte-order mark. If it has no \\n, convert each \\r to \\n.
+
+    Raises UnicodeDecodeError if `errors` is strict.
+    """
     text = _text(data, errors)
     # A lone \r comes from old Macs or failed conversions. Unconverted, the file would be one line, perhaps a comment.
     return text if "\n" in text else text.replace("\r", "\n")

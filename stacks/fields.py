@@ -100,7 +100,8 @@ def fill(settings: Iterable[Setting], spec: Any, tree: Mapping[str, Any]) -> Non
     """Set the fields of `spec` from the keys of a canonical tree."""
     for setting in settings:
         given = _lookup(tree, setting.key) if setting.key else None
-        # Leave a default zero duration unset, as earlier releases did. Otherwise tasks would be replaced.
+        # If a duration is given as 0s and that is its default, leave the field unset, as earlier releases did. Setting
+        # it would change the spec and replace the tasks.
         if given in (None, [], {}) or given == setting.default == "0s":
             continue
         if (value := (_form(setting).to_value or syntax_of(setting).parse)(given)) is not None:

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from flota.stacks.project_files import Shipment
     from flota.stacks.translation.builds import Build
 
-# Limits of a stack that the leader deploys: the log of its run must fit in a Raft entry, and the stack in one request.
+# Limits for a stack that the leader deploys. The deploy's log must fit in one Raft entry (MAX_OBJECTS), and the stack
+# in one request (MAX_BYTES).
 MAX_OBJECTS = 2000
 MAX_BYTES = 15 << 20
 # A Compose source above this size is not stored.

@@ -1,7 +1,7 @@
 """Turns one-shot services into jobs. Pure.
 
-A one-shot service is one whose completion another service of its stack awaits. It is converted during planning, not
-translation, because the result depends on the existing service and on the managers' release.
+A service is one-shot if another service of its stack waits for it to complete. It is converted during planning, not
+translation, because the result depends on the existing service and on the managers' version.
 """
 
 import copy
@@ -28,7 +28,7 @@ def run_once(specs: Collection[ServiceSpec]) -> set[str]:
 
 
 def as_job(spec: ServiceSpec) -> ServiceSpec:
-    """Return the service as a job. Returns `spec` itself if it is one, or has settings that a job cannot have."""
+    """Convert the service to a job. Return `spec` unchanged if it already is a job or cannot become one."""
     if mode_of(spec) not in JOB_MODES or not _may_end(spec) or not max_replicas(spec):
         return spec
     job = copy.deepcopy(spec)
@@ -40,7 +40,7 @@ def as_job(spec: ServiceSpec) -> ServiceSpec:
     job.ClearField("rollback")
     if max_replicas(spec) == 1 and job.task.placement.max_replicas:
         job.task.placement.max_replicas = 0
-    # A migration often has the image of a server, whose health check it would fail.
+    # Disable the health check. A migration often uses a server's image, and would fail the server's check.
     job.task.container.healthcheck.CopyFrom(_NO_CHECK)
     try:
         check_service(job)
@@ -50,7 +50,7 @@ def as_job(spec: ServiceSpec) -> ServiceSpec:
 
 
 def may_be_converted(job: ServiceSpec) -> bool:
-    """Whether a job looks like a result of `as_job`. It then stays a job when nothing awaits it any longer."""
+    """Whether a job looks like a result of `as_job`. Such a job stays a job when no service awaits it any more."""
     return job.task.container.healthcheck == _NO_CHECK
 
 

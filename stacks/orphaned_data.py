@@ -29,7 +29,7 @@ def orphaned_data(
     volumes: Collection[str],
     never_ran: Collection[str] = (),
 ) -> Iterator[OrphanedData]:
-    """Compare the specs after a deploy with the `live` ones. `volumes` are the names of the volumes that nodes have."""
+    """Yield the mount changes from `live` to `wanted` that may orphan data. `volumes` names existing volumes."""
     after = {spec.annotations.name: spec.task.container.mounts for spec in wanted}
     gone = [
         (name, old)
@@ -67,7 +67,7 @@ def _is_shipped(stack: str, mount: Mount) -> bool:
 
 
 def _folder(mount: Mount) -> str:
-    """The data folder as the project names it; empty for any other mount."""
+    """Return the data folder's path as written in the project, or "" if the mount is not a data folder."""
     top = mount.volume_labels.get(DATA_FOLDER, "")
     return f"{top}/{mount.volume_subpath}" if top and mount.volume_subpath else top
 
@@ -103,7 +103,7 @@ def _judge(stack: str, service: str, old: Mount, new: Mount, volumes: Collection
         if new.source in volumes:
             return OrphanedData(f"{change} the existing volume {new.source}")
         if new.volume_driver.options or "{{" in new.source:
-            # The user cannot prepare such a volume by its name.
+            # The user cannot create such a volume by name in advance, so allow the change.
             return OrphanedData(f"{change} the volume {new.source}")
         return OrphanedData(f"{change} the empty volume {new.source}", f"{how_to_fill(new.source)}; {keep}")
     if _is_shipped(stack, new) and new.image_writable and not old.read_only:

@@ -61,7 +61,7 @@ RUNS_AGAIN = "a rollback would run the job again"
 
 @dataclass(frozen=True)
 class Change:
-    """A changed key; None on a side without it."""
+    """A changed key. `old` is None if the key was added, and `new` is None if it was removed."""
 
     key: str
     old: str | None
@@ -90,12 +90,12 @@ class Step:
     object_id: str = field(default="", compare=False)
     # For a service: the spec that the revision records. Unlike `spec`, it excludes manual changes.
     declared: ServiceSpec | None = field(default=None, compare=False, repr=False)
-    # For a service in a followed stack: the fields to write. None means the whole spec.
+    # For a service in a stack deployed from git: the fields to write. None means the whole spec.
     fields: frozenset[str] | None = field(default=None, compare=False, repr=False)
 
     @property
     def untouched(self) -> bool:
-        """Whether this is a service of the files that the deploy neither writes nor waits for."""
+        """Whether the Compose files declare this service, but the deploy neither writes it nor waits for it."""
         return self.declared is not None and self.spec is None
 
 
@@ -115,7 +115,7 @@ class Plan:
 
     @property
     def digest(self) -> str:
-        """Identifies the changes as they are shown, apart from the numbers of tasks."""
+        """A hash of the displayed changes, excluding task counts."""
         shown = [
             (step.kind, step.name, step.action, step.note, [(each.key, each.old, each.new) for each in step.changes])
             for step in self.changes
@@ -123,7 +123,7 @@ class Plan:
         return hashlib.sha256(json.dumps(shown).encode()).hexdigest()
 
     def with_refusal(self, kind: str, name: str, reason: str) -> Plan:
-        """The plan with the managers' refusal of one object."""
+        """Return the plan with one object marked as refused by the managers."""
         if any((step.kind, step.name, step.action) == (kind, name, "refuse") for step in self.steps):
             return self
         others = tuple(step for step in self.steps if (step.kind, step.name) != (kind, name))
@@ -179,7 +179,8 @@ def plan(
 
     Pruning removes the objects that, according to labels and `revisions`, a deploy has created. With `undoes_additions`
     it also removes manually added services, and with `keep_objects` it removes only services. With `since`, only the
-    difference from that baseline is applied. A plan that `leaves_jobs` writes no service that would then run once.
+    difference from that baseline is applied. With `leaves_jobs`, unscheduled jobs and one-shot services are not
+    written, because a write would run them again.
     """
     steps: list[Step] = []
     secrets: dict[str, str] = {}
@@ -259,7 +260,7 @@ def plan(
 
 
 def plan_update(service: Service, spec: ServiceSpec, networks: Mapping[str, str], tasks: int) -> Step:
-    """The step that gives `spec` to one service, which has `tasks` tasks. `networks` maps ids to names."""
+    """Plan the update of one service to `spec`. `tasks` is its task count, and `networks` maps ids to names."""
     name = service.spec.annotations.name
     return _service(by_names(spec, networks), StackState(services={name: service}, tasks={name: tasks}), "", networks)
 

@@ -16,7 +16,7 @@ from typing import Protocol
 
 from flota.specs.image_ownership import files_repository
 
-# The limits of a commit, and of one shipped path.
+# The size limits for a git commit's files, and for each shipped file or folder.
 MAX_BYTES, MAX_FILES = 1 << 30, 200_000
 # The name of the shipped file or folder in its image.
 CONTENT = "content"
@@ -28,13 +28,13 @@ class Origin(Protocol):
     """Where a project's files come from. Methods raise ValueError with a reason for the user."""
 
     def inside(self, path: str | Path) -> Path:
-        """Resolve the links in a path that the project may use."""
+        """Resolve the symlinks in `path`, and refuse a path that the project may not use."""
 
     def check_complete(self, path: Path) -> None:
         """Refuse a path whose content is not available."""
 
     def holds_data(self, folder: Path) -> bool:
-        """Whether a program has written the folder's files, so that they are not the project's."""
+        """Whether the folder holds data that a program has written, rather than project files."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Shipment:
     # The path as the project names it.
     shown: str
     path: Path
-    # The data folders, which are not part of it.
+    # Data folders to leave out of the image.
     excluded: frozenset[Path]
 
     @classmethod

@@ -10,7 +10,8 @@ from flota.stacks.versions import GENERATED, OBJECT
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.stack_pb2 import StackRevision, StoredRevision
 
-# Labels that only a deploy sets. `docker stack deploy` also sets the service label, but leaves no revision.
+# Labels that only a deploy sets, by object kind. The service label also identifies services from `docker stack deploy`,
+# which records no revision.
 _MARKS = {"service": (IMAGE,), "network": (), "secret": (LABEL, OBJECT, GENERATED), "config": (OBJECT,)}
 
 

@@ -165,7 +165,7 @@ class Trimmed(NamedTuple):
 
     # The (kind, ID) of each version that no kept revision needs.
     unneeded: list[tuple[str, str]]
-    # A line about the secrets that only revisions need; empty if there are none.
+    # A message that lists the secrets kept only for rollbacks; empty if there are none.
     notice: str
 
 

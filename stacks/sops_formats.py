@@ -1,7 +1,7 @@
 """Reads and writes the file formats of SOPS as the `sops` program does: YAML, JSON, dotenv and binary.
 
-Numbers, booleans and times stay the text that SOPS wrote. Python's types would change them: 5432 is a float to SOPS,
-and a time has nanoseconds.
+Numbers, booleans and times are kept as the text that SOPS wrote, because converting them to Python types would change
+them. For example, SOPS treats 5432 as a float, and its times have nanoseconds.
 """
 
 import io
@@ -55,7 +55,7 @@ def read(text: str, ending: str) -> list[Value]:
         lines = (line.partition("=") for line in text.split("\n") if line and not line.startswith("#"))
         return [Mapping([(key, value.replace(r"\n", "\n")) for key, _, value in lines])]
     if ending in ("yaml", "yml"):
-        # SOPS writes no aliases, and a few nested ones can stand for more values than memory holds.
+        # Reject aliases. SOPS never writes them, and a few nested ones can expand until memory runs out.
         if any(isinstance(event, AliasEvent) for event in YAML(typ="safe", pure=True).parse(text)):
             raise TypeError
         return [_from_yaml(node) for node in YAML(typ="safe", pure=True).compose_all(text)]

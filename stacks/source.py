@@ -21,7 +21,7 @@ from flota.v1.stack_pb2 import StackSource
 HIDDEN = "(hidden by flota)"
 _ONLY_A_VARIABLE = re.compile(r"\$\{\w+\}")
 _ANCHOR_AND_TAG = re.compile(r"(?:[&!]\S*\s+)*")
-# Shorter values occur in any text by chance.
+# The text is searched only for secret values of at least this many bytes. Shorter values would match by chance.
 _MIN_SEARCHED = 6
 
 

@@ -15,7 +15,7 @@ from flota.stacks.errors import ComposeError
 MAX_BYTES = 16 << 20
 # The reason why reading files is forbidden; empty if it is allowed.
 _refused: ContextVar[str] = ContextVar("no files", default="")
-# Hooks for untrusted files: one resolves a path, and the other decodes the content. Both may raise ValueError.
+# Hooks for untrusted files: (resolve a path, decode the content). Both may raise ValueError.
 _guards: ContextVar[tuple[Callable[[str], str], Callable[[str, bytes], bytes]]] = ContextVar(
     "guards", default=(str, lambda path, data: data)
 )
@@ -23,7 +23,10 @@ _guards: ContextVar[tuple[Callable[[str], str], Callable[[str, bytes], bytes]]] 
 
 @contextmanager
 def reading_through(located: Callable[[str], str], opened: Callable[[str, bytes], bytes]) -> Iterator[None]:
-    """In this block a path is read at `located(path)`, and its content is `opened(path, data)`."""
+    """Install hooks for file reads in this block.
+
+    `located(path)` returns the path to open, and `opened(path, data)` decodes the bytes that were read.
+    """
     token = _guards.set((located, opened))
     try:
         yield
@@ -55,7 +58,7 @@ def is_to_be_read(path: str, test: Callable[[str], bool] = os.path.exists) -> bo
 
 
 def read_bytes(path: str, asked_at: Spot | None = None) -> bytes:
-    """A file's content; `asked_at` is the key that refers to it."""
+    """Read a file. Errors are reported at `asked_at`, the Compose key that refers to the file."""
     return _read(path, asked_at)[0]
 
 

@@ -37,7 +37,7 @@ def finish(
 ) -> list[str]:
     """Finish a merged tree, in place. Undefined variables in env files are added to `unset`.
 
-    Returns a line for each ignored item. Raises ComposeError.
+    Returns a warning for each ignored item. Raises ComposeError.
     """
     top = Spot(tree.place, ())
     services = tree.get("services")
@@ -75,7 +75,7 @@ def _select(services: Map, profiles: Sequence[str]) -> set[str]:
     would: set[str] = set()
     for name in list(services):
         own = services[name].get("profiles", [])
-        # As in Compose, the profile with the empty name is active unless another one is.
+        # As in Compose, the profile with the empty name is active if no profile is selected.
         if own and "*" not in profiles and set(own).isdisjoint(profiles or [""]):
             services.drop(name)
             would |= set(own)

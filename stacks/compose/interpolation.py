@@ -167,7 +167,10 @@ def _filled(value: object, variables: Variables, spot: Spot) -> object:
 
 
 def _stays_hidden(path: tuple[str | int, ...]) -> bool:
-    """Whether the value at `path` stays hidden: it is in no spec, or becomes a secret (encrypted_variables.py)."""
+    """Whether viewers cannot read the value at `path`.
+
+    That holds if the value is not stored in a service spec, or is turned into a secret (encrypted_variables.py).
+    """
     if path[0] != "services":
         return path[0] == "secrets"
     return path[2:3] in (("environment",), ("build",)) or (path[4:5] == ("environment",) and path[2] in HOOKS)

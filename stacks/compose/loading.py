@@ -1,7 +1,8 @@
 """Loads a Compose project: merges the given files, the files they include, and the services they extend, into one tree.
 
 Variables come from the environment, then from `.env` in the project's folder (or the env files given). Relative paths
-in the given files start at the project's folder, those in included and extended files at their own.
+in the given files resolve against the project's folder. In an included or extended file, they resolve against that
+file's folder.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Project:
     environment: dict[str, str]
     # Undefined variables that were used, and where.
     unset: dict[str, Place] = field(default_factory=dict)
-    # A line for each ignored item.
+    # A warning for each ignored item.
     passed_over: list[str] = field(default_factory=list)
     # The services that no profile enables, not finalized. Other services may be built from their images.
     disabled: dict[str, Map] = field(default_factory=dict)
@@ -63,7 +64,7 @@ class Project:
 
     @property
     def warnings(self) -> list[str]:
-        """A line for each undefined variable, and for each ignored item."""
+        """A warning for each undefined variable, and for each ignored item."""
         unset = [
             f"{place.file}:{place.line}: the variable {name} is not set, so an empty string is used "
             f"(a default: ${{{name}:-…}})"
@@ -259,7 +260,7 @@ class _Loader:
             self._including.pop()
 
     def _take_over(self, tree: Map, included: Map, written: Mapping[str, Collection[str]]) -> None:
-        """Add the definitions of an included file. Those `written` in the including file override them."""
+        """Add the definitions of an included file. `written` names the including file's own, which take precedence."""
         for section in _SECTIONS:
             for name, value in included.get(section, {}).items():
                 own = tree.get(section)
@@ -339,7 +340,8 @@ def _shown_path(beside: str, path: str) -> str:
     )
 
 
-# _FREE: mappings in which a key without a value is meaningful. _NAMES: mappings whose keys are names.
+# In the _FREE mappings, a key without a value is meaningful and is kept. The _NAMES mappings are keyed by network or
+# service names, which are kept too.
 _FREE = frozenset({"environment", "labels", "annotations", "sysctls", "options", "driver_opts", "build", "develop"})
 _NAMES = frozenset({"networks", "depends_on"})
 # In a later file, these keys without a value reset the setting to the image's default.

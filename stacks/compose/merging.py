@@ -1,8 +1,9 @@
 """Merges canonical trees by the specification's rules: a later file extends or overrides an earlier one.
 
-Mappings are merged key by key. Lists are appended to, each item once, except: commands and health tests are replaced,
-and items with a key of their own (ports, mounts, secrets, configs, …) replace the item with the same key. A port
-that is repeated without `x-allow` keeps the earlier one. `!reset` removes a key, `!override` replaces a whole value.
+Mappings are merged key by key. Lists are concatenated without duplicates, but commands and health tests are replaced. A
+list item with an identity (a port, mount, secret, config, …) replaces the earlier item with the same identity. A port
+that is repeated without `x-allow` keeps the earlier allow list. `!reset` removes a key, and `!override` replaces a
+whole value.
 """
 
 from __future__ import annotations

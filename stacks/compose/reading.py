@@ -1,7 +1,7 @@
 """Parses YAML to a tree (tree.py): anchors and merge keys resolved, `!reset` and `!override` marked, all within limits.
 
-ruamel.yaml parses; this module interprets scalars as Docker's tools do (YAML 1.2, but 0440 is octal), and expands
-aliases: each use is a copy, and a file that grows too large by them is refused.
+ruamel.yaml does the parsing. This module interprets scalars as Docker's tools do (YAML 1.2, but 0440 is octal). It
+expands each alias into a copy, and rejects a file whose expansion is too large.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ class Place:
 
 
 class Map(dict[str, Any]):
-    """A mapping whose keys know their places."""
+    """A mapping that records the file and line of each key."""
 
     __slots__ = ("overrides", "place", "places", "resets")
 
@@ -53,14 +53,14 @@ class Map(dict[str, Any]):
 
 
 def map_of(place: Place, /, **entries: object) -> Map:
-    """A mapping whose keys all have one place."""
+    """Return a Map of `entries`, all located at `place`."""
     made = Map(place)
     made.update(entries)
     return made
 
 
 class Items(list[Any]):
-    """A sequence whose items know their places."""
+    """A list that records the file and line of each item."""
 
     __slots__ = ("place", "places")
 
