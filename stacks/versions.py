@@ -38,7 +38,7 @@ class Chosen(NamedTuple):
 
 
 def name_of(thing: Secret | Config) -> str:
-    """An object's name in files."""
+    """Return the object's unversioned name, which Compose files use."""
     annotations = thing.spec.annotations
     return annotations.labels.get(OBJECT) or annotations.name
 
@@ -108,7 +108,7 @@ def choose_config(spec: ConfigSpec, things: Mapping[str, Config]) -> Chosen:
 
 
 def labels_wanted(spec: SecretSpec | ConfigSpec, thing: Secret | Config) -> dict[str, str]:
-    """The labels for the object of a spec: those of the file, and flota's own."""
+    """Return the labels that `thing` should have: those in `spec`, plus its existing `flota.stack.*` labels."""
     marks = {key: value for key, value in thing.spec.annotations.labels.items() if key.startswith(_MARK)}
     return marks | dict(spec.annotations.labels)
 

@@ -22,7 +22,7 @@ _KNOWN = frozenset(
     | {"additional_contexts", "extra_hosts", "network", "no_cache_filter", "shm_size", "ssh", "tags", "target"}
     | {"ulimits"}
 )
-# Key → the only values that are allowed.
+# Keys that the builder ignores. Each is accepted only with one of the listed values.
 _HARMLESS: Mapping[str, tuple[Any, ...]] = {
     "entitlements": ([], ["network.host"]),
     "isolation": ("", "default"),
@@ -31,7 +31,7 @@ _HARMLESS: Mapping[str, tuple[Any, ...]] = {
     "sbom": (False, "false", ""),
 }
 _NETWORKS = ("default", "host", "none")
-# Every node has its own build cache, which is used automatically.
+# These keys are ignored, because every node uses its own build cache automatically.
 _CACHES = ("cache_from", "cache_to")
 
 
@@ -44,7 +44,7 @@ class Build:
     # The service's image first, then `tags`.
     names: tuple[str, ...]
     context: str
-    # Path relative to the context, or absolute; or the Dockerfile's text.
+    # `dockerfile` is a path, absolute or relative to the context. `inline` is the text of an inline Dockerfile.
     dockerfile: str
     inline: str
     target: str
@@ -55,7 +55,7 @@ class Build:
     labels: Mapping[str, str] = field(default_factory=dict)
     secrets: Mapping[str, bytes] = field(default_factory=dict)
     network: str = ""
-    # Name → an absolute path or an address.
+    # Additional build contexts: name → an absolute path or a URL.
     contexts: Mapping[str, str] = field(default_factory=dict)
     # Name → the socket of an SSH agent. An empty value selects the agent of the calling command.
     ssh_agents: Mapping[str, str] = field(default_factory=dict)
@@ -69,7 +69,7 @@ class Build:
     services: tuple[str, ...] = ()
     # Maps a context name to the service whose newly built image serves as that context.
     service_contexts: Mapping[str, str] = field(default_factory=dict)
-    # The services with built images that `depends_on` leads to, directly or through other services.
+    # The direct and transitive `depends_on` dependencies whose images are also built.
     depends_on: tuple[str, ...] = ()
     # The architectures from `platforms`; empty means any.
     architectures: tuple[str, ...] = ()
@@ -106,7 +106,7 @@ def take_builds(project: Project, stack: str, *, building: bool, preview: bool) 
 
 
 def _add_disabled_bases(services: Map, used: list[str], disabled: Mapping[str, Map]) -> list[str]:
-    """Add the disabled services that `service:` contexts lead to, and return them. They are built, but not deployed."""
+    """Add and return the disabled services that are used as `service:` build contexts. They are built, not deployed."""
     added, waiting = [], list(used)
     while waiting:
         for value in services[waiting.pop()]["build"].get("additional_contexts", {}).values():

@@ -142,7 +142,7 @@ def _set_ulimits(container: ContainerSpec, ulimits: Mapping[str, Any]) -> None:
 
 
 def set_health_test(container: ContainerSpec, check: Mapping[str, Any]) -> None:
-    """Add the test to a health check whose other keys the settings table has set. `disable` resets those keys."""
+    """Set the health check's test. With `disable`, also clear the options that SERVICE_SETTINGS has filled in."""
     health = container.healthcheck
     if check.get("disable"):
         health.CopyFrom(HealthConfig(test=["NONE"], action=health.action, http=health.http, tcp=health.tcp))

@@ -17,7 +17,8 @@ def adapted(asked: ServiceSpec, stored: ServiceSpec, resolve_image: str) -> Serv
     # Files cannot force an update: keep the counter of `service update --force`.
     spec.task.force_update = stored.task.force_update
     if asked.annotations.labels[IMAGE] == stored.task.container.image and IMAGE in stored.annotations.labels:
-        # `stack export` writes the running image with its digest. Keep the earlier name, so that this is no change.
+        # `stack export` writes the running image with its digest. Keep the stored image label, so that deploying an
+        # exported file changes nothing.
         spec.annotations.labels[IMAGE] = stored.annotations.labels[IMAGE]
     same_image = stored.annotations.labels.get(IMAGE) == asked.annotations.labels[IMAGE]
     if resolve_image != "always" and same_image and "@" not in asked.task.container.image:
@@ -27,7 +28,8 @@ def adapted(asked: ServiceSpec, stored: ServiceSpec, resolve_image: str) -> Serv
         # Keep the platforms that were resolved from the image.
         spec.task.placement.platforms.extend(stored.task.placement.platforms)
     if not spec.task.container.image_variants:
-        # Files cannot declare variants. Keep the stored ones that belong to this image and its remaining platforms.
+        # Compose files cannot declare per-architecture images. Keep the stored variants of this image, except for
+        # architectures that the placement no longer allows.
         spec.task.container.image_variants.extend(stored.task.container.image_variants)
         allowed = {one.architecture for one in spec.task.placement.platforms}
         kept = [one for one in variants_of(spec.task) if not allowed or one.architecture in allowed]

@@ -64,7 +64,7 @@ def export(
 
 
 def _key_of(stack: str, name: str) -> str:
-    """A unique key for an object of this name."""
+    """Return an object's key in the Compose file: its name without the stack prefix and invalid characters."""
     key = short_name(stack, name)
     return key if _KEY.fullmatch(key) else re.sub(r"[^a-zA-Z0-9._-]+", "-", key).strip("-") or "unnamed"
 
@@ -96,11 +96,11 @@ class _Files:
         self._stack = stack
         self._configs = configs
         self._exported = exported
-        # If only one version of a config is in use, the file has its plain name.
+        # Maps each unversioned name to the version that is exported under that name.
         self._plain: dict[str, str] = {}
 
     def _name(self, section: str, name: str) -> str:
-        """A version's name in the exported file: the unversioned name, unless another version is also in use."""
+        """A version's name in the exported file: the unversioned name, unless another version has taken it."""
         config = self._configs.get(name) if section == "configs" else None
         plain = name_of(config) if config is not None else name
         return plain if self._plain.setdefault(plain, name) == name else name

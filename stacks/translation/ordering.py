@@ -26,8 +26,8 @@ def in_order(services: Iterable[str], dependencies: Mapping[str, Sequence[str]])
     ordered: list[str] = []
     done: set[str] = set()
     for service in services:
-        # Depth-first search without recursion, as chains may be long. For each service on the path: the dependencies
-        # still to visit.
+        # Depth-first search without recursion, as chains may be long. `path` maps each service on the current path to
+        # its unvisited dependencies.
         path: dict[str, list[str]] = {}
         _enter(service, dependencies, path, done)
         while path:

@@ -73,7 +73,7 @@ def translate_with_files(
     for bind in binds:
         if bind.path in data:
             top = next(path for path in keys if bind.path.is_relative_to(path))
-            # The image's files would be copied to the top of the volume, not to the subpath.
+            # A subpath mount needs `nocopy`. Otherwise the image's files would be copied to the volume's root.
             part: dict[str, object] = {"subpath": str(bind.path.relative_to(top)), "nocopy": True}
             bind.become("volume", keys[top], part if top != bind.path else {})
             continue
@@ -96,11 +96,11 @@ def translate_with_files(
 
 
 def _unseen_writes(binds: list[_Bind], data: dict[Path, _Bind]) -> Iterator[str]:
-    """Warn of each service whose shipped copy lacks another service's writes, which a bind mount would share."""
+    """Warn if a service mounts a copy of a folder that another service writes to. The copy lacks those writes."""
     shared = {(one.service, one.path) for one in binds if one.path in data}
     writers = [one for one in binds if one.writes and not one.path.is_file()]
     for bind in (one for one in binds if one.path not in data):
-        # A writable copy has a warning already, which covers the other copies.
+        # A writable copy already has a warning that writes are not shared, so only check it against data folders.
         others = (one for one in writers if one.service != bind.service and (one.path in data or not bind.writes))
         for other in others:
             if other.path.is_relative_to(bind.path) and (bind.service, other.path) not in shared:

@@ -198,9 +198,9 @@ def _covers_nested(words: str) -> bool:
 
 
 def _descend(tree: Map | Items, spot: Spot, path: list[str | int]) -> tuple[object, Spot]:
-    """Follow `path` as deep as the file has it.
+    """Return the value and location of the longest prefix of `path` that exists in the file.
 
-    Where a list of the message is a mapping in the file, the index selects its item.
+    A list in the spec may be a mapping in the file. An index then selects the mapping's entry by position.
     """
     value: object = tree
     for part in path:

@@ -217,7 +217,10 @@ def _dependency_spot(services: Map, service: str, other: str, spot: Spot) -> Spo
 
 
 def _let_awaited_services_end(name: str, services: Map, specs: dict[str, ServiceSpec], spot: Spot) -> None:
-    """Give a service whose completion is awaited Compose's default of no restarts. Refuse one that never completes."""
+    """Let the targets of `service_completed_successfully` dependencies exit without a restart, as in Compose.
+
+    Raises ComposeError if a target is a scheduled job, or is explicitly set to always restart.
+    """
     for key, service in services.items():
         for other, entry in service.get("depends_on", {}).items():
             if entry["condition"] != "service_completed_successfully":

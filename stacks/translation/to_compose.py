@@ -50,7 +50,7 @@ def short_name(stack: str, name: str) -> str:
 
 
 def service_tree(spec: ServiceSpec, stack: str, networks: Mapping[str, str], volumes: Mapping[str, str]) -> Tree:
-    """A service. `networks` maps the targets of attachments to keys of the file, `volumes` the names of volumes."""
+    """Convert a service to Compose. `networks` and `volumes` map network targets and volume names to Compose keys."""
     container = spec.task.container
     key = short_name(stack, spec.annotations.name)
     others = _container(container) | some(
