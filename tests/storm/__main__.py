@@ -39,7 +39,7 @@ def main():
     options = parser.parse_args()
     machines.isolate_mounts()
     os.environ["PATH"] += f":{TOOLS['haproxy'].parent}"
-    # Take the lab down in any case.
+    # Turn SIGTERM into KeyboardInterrupt, so that the lab is still torn down.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if options.bugs:
         return 0 if _run_seeded(options.bugs) else 1
@@ -63,7 +63,7 @@ def _run(part, chosen, seed, minutes):
 
 
 def _run_seeded(name):
-    """Whether every seeded bug of this storm is caught by its row."""
+    """Whether every seeded bug of this storm is caught by the expected check."""
     seeded, evidence = bugs.STORMS[name], Path(f"build/storm/bugs-{name}")
     record = _storm(seeded.part, seeded.faults, 1, 0, evidence, seeded)
     text, all_caught = bugs.table(seeded, record, _KINDS[seeded.part][1])

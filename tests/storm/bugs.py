@@ -1,4 +1,4 @@
-"""Seeded bugs, which prove that the rows of the storm's table can count. `make storm-bugs` runs them.
+"""Seeded bugs, which prove that the storm's checks can fail. `make storm-bugs` runs them.
 
 A bug replaces a piece of a module's source when a node imports it (injection/sitecustomize.py). Independent bugs share
 a storm, so each bug also names the words of the finding that it must cause.

@@ -1,4 +1,4 @@
-"""The rows of the storm's table. Each check is a pure function of the record, and yields (time, what happened).
+"""The checks, one per row of the report. Each is a pure function of the record, and yields (time, what happened).
 
 To add a row, add a function and its line in ROWS, and a seeded bug that it catches (bugs.py).
 """
@@ -18,7 +18,8 @@ from tests.storm.workloads import LOST_AFTER, WEB, WORKLOADS
 FAULT_SECONDS = 6.0
 # The maximum delay between a decision and its effect on a container, in seconds.
 _LAG = 5.0
-# Seconds from the start of a container to the end of its monitor time: 3 s, after its first health check.
+# Seconds from a container's start to the end of its 3 s update monitor period, which begins after the first health
+# check.
 _WATCHED = 5.0
 
 
@@ -37,7 +38,7 @@ def _had_to_stop(record, run, moment):
     others = [other for other in record.runs_of(run.service) if other is not run]
     if workload is not None and workload.replicas is None:
         others = [other for other in others if other.node == run.node]
-    # A successor that the storm killed a moment ago counts: flota could not know yet.
+    # A container that the storm has just killed still counts as serving, because flota cannot have noticed yet.
     serving = [
         other
         for other in others
@@ -80,10 +81,13 @@ def _drained(record, run, moment):
 
 
 def _outdated(record, run, moment):
-    """Whether an update asked for another version. A working version that was deployed stays wanted."""
+    """Whether an update or rollback had superseded the run's version at `moment`.
+
+    An update to a broken version counts only until that update ends.
+    """
     deploys = [one for one in record.deploys if one.service == run.service and one.began <= moment]
     if deploys and deploys[-1].verdict.startswith("rollback") and deploys[-1].version == run.version:
-        # The check of update verdicts decides whether the rollback was right.
+        # `updates_without_verdict` decides whether the rollback was right.
         return True
     return (
         bool(deploys) and deploys[-1].version != run.version and (not deploys[-1].broken or moment <= deploys[-1].ended)

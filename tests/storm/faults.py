@@ -162,7 +162,7 @@ def update(storm, name, version):
 
 
 def job(storm):
-    """Begin a job, on the node that the next fault hits."""
+    """Start a job, and make its node the target of the next fault."""
     name = f"job{len(storm.record.jobs) + 1}"
     with storm.event(f"{name} is created"):
         storm.record.jobs.append(name)
@@ -172,7 +172,7 @@ def job(storm):
 
 
 def faulty_neighbour(storm):
-    """Create services with broken routes. These may be refused or closed, but must not affect `web`'s responses."""
+    """Create services with broken routes. The routes may be refused or fail, but must not affect `web`'s responses."""
     name = f"{workloads.FAULTY}{len(storm.record.events)}"
     with storm.event("services with faulty routes are created"):
         storm.attempt("config", "create", "--label", "flota.front-door=page", name, "-", input="<p>sorry</p>" * 1700)
@@ -215,7 +215,7 @@ def suspended(storm, node):
             os.close(handle)
 
 
-# Each round begins one piece of work, and then has one fault.
+# Each iteration starts one operation from WORK, and then injects one fault.
 WORK = (deploy, job)
 FAULTS = (
     *(cut, cut, cut_one_way, cut_leader, cut_managers, flap, stall, slow_start),

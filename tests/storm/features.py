@@ -84,7 +84,7 @@ class Features:
             self.require(use)
 
     def require(self, use):
-        """Repeat a use until it works. If it never does, that is a finding."""
+        """Retry a feature until it works. Record a failure if it does not work within the storm's timeout."""
         deadline = now() + self._storm.timeout
         while (error := self._try(use)) and now() < deadline:
             self._storm.record.remarks.append((now(), f"{use.__name__} fails: {error}"))
@@ -113,7 +113,7 @@ class Features:
         return self._storm.lab.nodes[name or self._storm.manager()]
 
     def _present(self, number):
-        """The nodes that no fault hits, in an order that changes from use to use."""
+        """Return the nodes that no fault currently affects, rotated by `number`."""
         nodes = self._storm.others(self._storm.away())
         return nodes[number % len(nodes) :] + nodes[: number % len(nodes)]
 

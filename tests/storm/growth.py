@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.storm import inventory
 
 QUARTERS = 4
-# A count has to grow by more than this from the second quarter to the third, and again to the fourth.
+# A count is a leak if it grows by more than this from the second quarter to the third, and again to the fourth.
 _TOLERANCE = {"MiB of memory": 3, "descriptors": 2, "threads": 4, "processes": 2, "files": 10}
 _MODULE = re.compile(rb"\0-m\0flota\.([\w.]+)\0")
 
@@ -28,7 +28,7 @@ def sample(node):
                 counts[kind, program] = max(counts[kind, program], count)
             counts["processes", program] += 1
     for name, top in (("state", node.disk / "flota"), ("run", node.run_directory / "flota")):
-        # The archive of logs grows until it reaches its own limits, which take longer than a storm.
+        # Skip the log archive: it is bounded, but does not reach its limits within a storm.
         for entry in set(top.iterdir()) - {top / "log-archive"}:
             is_folder = entry.is_dir() and not entry.is_symlink()
             counts["files", f"{name}/{entry.name}" if is_folder else name] += _count_files(entry) if is_folder else 1

@@ -1,6 +1,6 @@
-"""Images of real programs, built from Debian's packages and cached in .cache: the storm's, and those of a guide.
+"""Builds the images for the storm and the development guide from Debian packages, and caches them in .cache.
 
-Each has busybox, a few programs and the libraries that they link to: every node of the lab has to unpack them.
+Every lab node has to unpack the images, so each contains only busybox, a few programs and their libraries.
 """
 
 import hashlib

@@ -22,7 +22,7 @@ def leader_clock_step(storm):
 
 
 def _step_clock(storm, node):
-    """The clock steps twice: away, and back. Neither step excuses a failed request or a stopped container."""
+    """Step the node's clock, and later step it back. No request may fail and no container may stop as a result."""
     step, seconds = storm.random.choice(_CLOCK_STEPS), storm.random.choice(_SECONDS)
     with storm.event(f"the clock of {node} is off by {step:+} s for {seconds} s", clock_ahead=step):
         with storm.machines.wrong_clock(node, step):

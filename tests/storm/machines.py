@@ -49,7 +49,7 @@ class Disk:
         self._path.chmod(0o700)
 
     def unmount(self):
-        """Removing the mount point also detaches the copies of the mount that other nodes have."""
+        """Unmount the disk and remove the mount point, which also detaches it in other nodes' mount namespaces."""
         # After a power loss, every call on the file system fails, including the check for a mount point.
         with suppress(OSError):
             kernel.detach(self._path)
@@ -122,7 +122,7 @@ class Machines:
             self._lab.kill(node)
 
     def power_on(self, node, without=""):
-        """`without` is a folder of the state directory that is lost."""
+        """Start the node. If `without` is set, first delete that folder from the node's state directory."""
         self.disks[node].unmount()
         self.disks[node].mount()
         if without:

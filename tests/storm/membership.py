@@ -21,7 +21,7 @@ def rejoin(storm, while_outside=lambda node: None):
 
 
 def promote_and_demote(storm):
-    """A worker is a manager for a moment. Tasks that are constrained to workers leave it."""
+    """Promote a worker and demote it again. Tasks that are constrained to workers move off the node."""
     node = storm.random.choice(storm.others(storm.managers))
     with storm.event(f"{node} is promoted and demoted", drained=(node,)):
         _set_role(storm, node, "promote")

@@ -32,7 +32,7 @@ class Run:
     told: float | None = None
     # When it reported its exit or, if it was killed, when it was last seen alive.
     ended: float = math.inf
-    # None: it was killed, or still runs.
+    # The exit status, or None if the container was killed or is still running.
     status: int | None = None
     # The storm itself killed it.
     crashed: bool = False
@@ -46,7 +46,7 @@ class Run:
 
 @dataclass
 class Event:
-    """Something that the storm did, from `began` until it was undone and the nodes were back."""
+    """A fault or operation of the storm. It lasts from `began` until it is undone and the nodes have recovered."""
 
     what: str
     began: float
@@ -55,7 +55,7 @@ class Event:
     silent: tuple[str, ...] = ()
     # Nodes that get no requests meanwhile, and whose containers may be unreachable.
     away: tuple[str, ...] = ()
-    # Nodes whose containers died at its beginning.
+    # Nodes that lose power when the event begins.
     powerless: tuple[str, ...] = ()
     # Nodes whose containers flota was asked to move.
     drained: tuple[str, ...] = ()
@@ -125,9 +125,9 @@ class Record:
     # What `flota status` said, and when all services and nodes had recovered from the last fault.
     readings: list[Reading] = field(default_factory=list)
     well_at: float = math.inf
-    # Findings of the last steps, as (time, text).
+    # Waits for recovery that timed out, as (time, text).
     unrecovered: list[tuple[float, str]] = field(default_factory=list)
-    # Evidence that no check reads: files by their path, and further lines of the timeline.
+    # No check reads `files` (evidence files by path) or `remarks` (extra timeline lines).
     files: dict[str, str] = field(default_factory=dict)
     remarks: list[tuple[float, str]] = field(default_factory=list)
     leftovers: list[tuple[float, str]] = field(default_factory=list)

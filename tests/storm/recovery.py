@@ -18,7 +18,7 @@ from tests.storm import image
 _OLD, _NEW, _STORAGE = ("m1", "w1", "w2"), ("m2", "w3"), "w4"
 _MIN_ROWS = 100
 _PSQL = "psql -h db -U postgres -v ON_ERROR_STOP=1 -Atq"
-# The image's own files: without the backup of the image, nothing could start.
+# The scripts are built into the image, so the services can start again only if the image is restored too.
 _FILES = {
     "Dockerfile": """
 FROM storm/postgres:latest

@@ -1,7 +1,8 @@
 """Release commands, canaries and autoscaling in the storm, and their checks.
 
-`gated` gets one version after the other: some work, some answer 500, and the release command of some fails. Its
-containers note their starts in a file. `elastic` gets requests until it has grown, and then none until it has shrunk.
+The service `gated` is updated repeatedly. Each version either works, responds with 500, or fails its release command.
+The containers log their starts to a file. The service `elastic` gets requests until it has scaled up, and then none
+until it has scaled down.
 """
 
 import http.client
@@ -224,7 +225,10 @@ def canaries_misjudged(record):
 
 
 def load_not_followed(record):
-    """Nothing scales down while a node is unreachable, so the time counts from the end of the preceding fault."""
+    """Check that autoscaling follows each load step in time.
+
+    The timeout starts when the preceding fault ends, because no service scales down while a node is unreachable.
+    """
     if record.released.max_replicas > MAX_REPLICAS:
         yield record.began, f"elastic had {record.released.max_replicas} replicas"
     for step in record.released.steps:

@@ -13,7 +13,7 @@ from tests.storm.record import Request, now
 from tests.storm.workloads import DOOR_PORT, WEB_HOST, WEB_PORT
 
 _REQUEST_TIMEOUT = 5.0
-# A capture takes processor time, and the failures that follow one another usually have one cause.
+# Captures are rate-limited, because they cost CPU time and consecutive failures usually share a cause.
 _CAPTURE_INTERVAL, _MAX_CAPTURES = 20.0, 20
 # Connection tracking comes first, because its entries expire.
 _CAPTURE = """
@@ -28,7 +28,7 @@ each sh -c 'ip -s neighbour; bridge fdb show; ip route; ip -s link; cat /proc/ne
 
 
 def request(node, port):
-    """A failure names the step and the client's port, which identifies the connection in the nodes' tables."""
+    """Send one request. An error includes the failed step and the source port, for lookup in the conntrack tables."""
     began, step = now(), "connecting"
     with socket.socket() as client, closing(http.client.HTTPConnection(node.address, port)) as connection:
         client.settimeout(_REQUEST_TIMEOUT)

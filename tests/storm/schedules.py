@@ -16,7 +16,7 @@ import grpc
 from flota.specs.schedules import all_runs, state_word
 
 PERIOD = 10
-# Seconds from a run's last action until the leader knows of its end, and from a fault's end until runs start again.
+# The leader learns that a run has ended within _REPORT_LAG seconds. Runs resume within _RECOVERY seconds after a fault.
 _REPORT_LAG, _RECOVERY = 7.0, 15.0
 _TICK = 'read -r time _ </proc/uptime; echo "$time $FLOTA_RUN" >>/storm/ticks'
 _PORT = 8099
@@ -98,7 +98,10 @@ def _lines(file):
 
 
 def scheduled_times_lost_or_doubled(record):
-    """Each scheduled time has one run. Only the storm's own record can excuse a missing one, not the job's history."""
+    """Check that the job ran exactly once for each scheduled time.
+
+    Only the storm's own observations can excuse a missing run. A reason in the job's history cannot.
+    """
     observed = record.scheduled
     counts, before = Counter(observed.ran), ""
     for scheduled_time in range(min(observed.states, default=0), max(observed.states, default=-1) + 1, PERIOD):
@@ -144,7 +147,7 @@ def _could_not_run(record, scheduled_time):
 
 
 _COUNTED = re.compile(r"and (\d+) more; ")
-# This prefix is followed by a consequence's text, or by the number of further consequences.
+# The prefix of a notification line that names a problem caused by the reported one, or counts further such problems.
 _CONSEQUENCE = "  Consequence: "
 
 

@@ -40,7 +40,7 @@ class Reading:
 
 
 def read(node, now):
-    """If the command fails, its error counts as a problem of the swarm: it does not claim that all is well."""
+    """Run `flota status` and return the listed problems. A failure of the command counts as a swarm-wide problem."""
     try:
         done = node.exec(["flota", "status", "--format", "json"], check=False, timeout=30)
     except LabError:
@@ -71,7 +71,7 @@ def outages_without_alarm(record):
 
 
 def alarms_without_harm(record):
-    """Alarms that began although nothing was broken on purpose, and no client of their object had failed."""
+    """Yield false alarms: those with no recent injected fault, broken deploy or related client failure."""
     failures, before = _all_failures(record), {}
     for reading in record.readings:
         alarms = {(one.code, one.name): one for one in reading.problems if one.is_alarm}

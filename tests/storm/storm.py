@@ -26,7 +26,7 @@ _UNFINISHED = (UpdateStatus.STATE_UNSPECIFIED, UpdateStatus.STATE_UPDATING, Upda
 
 class Storm:
     record_kind, features_kind = Record, features.Features
-    # The timeout of waits, in seconds. A leader that suspects that it is cut off waits for a minute.
+    # The timeout of waits, in seconds. It must exceed the minute for which a leader waits if it suspects a partition.
     timeout = 120.0
     # If set, these faults happen once each and in this order, however long that takes.
     script = None
@@ -37,7 +37,7 @@ class Storm:
         self.record = self.record_kind()
         self.witness = Witness(folder, self.record)
         self.managers = [name for name in self.lab.nodes if name.startswith("m")]
-        # The node that the next fault shall hit, if it hits one.
+        # If set, `pick_node` returns this node instead of a random one.
         self.next_node = None
         self._entries = itertools.cycle(itertools.product((WEB_PORT, DOOR_PORT), self.lab.nodes.values()))
         self._features, self._captures = self.features_kind(self), requests.Captures(self.lab, self.record)
@@ -194,7 +194,7 @@ class Storm:
             self._wait_until_whole()
 
     def _update_paused_services(self):
-        """A node that cannot start tasks may fail a rollback too. A person would then deploy again."""
+        """Redeploy services with a paused rollback, as an operator would. A faulty node can make a rollback fail."""
         for name, last in {one.service: one for one in self.record.deploys}.items():
             if last.verdict == "rollback_paused":
                 update(self, name, f"v{len(self.record.deploys) + 1}")

@@ -34,7 +34,7 @@ class UpgradeStorm(Storm):
                     before[thing] = count
 
     def _series(self, chosen, end):
-        """One node is upgraded before each of the first faults, however long that takes."""
+        """Upgrade one node before each fault until all nodes are upgraded, even if that runs past `end`."""
         for node, fault in zip(self.lab.nodes, self._shuffled(chosen), strict=False):
             with self.event(f"{node} is upgraded", away=(node,)):
                 self.lab.upgrade(node, Path(sys.prefix))

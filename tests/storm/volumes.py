@@ -1,4 +1,4 @@
-"""The storm over a volume: a PostgreSQL under load is moved, copied, and promoted after the loss of its node."""
+"""The storm's part `volumes`: the volume of a busy PostgreSQL server is moved, replicated and failed over."""
 
 import itertools
 import shutil
@@ -166,7 +166,7 @@ def _since_boot(stamp):
     return stamp.ToNanoseconds() / 1e9 - (time.time() - now())
 
 
-# Faults. Each begins with a database that runs and has a copy; `next_node` is its home.
+# Faults. Each starts with the database running and its volume replicated. `next_node` is the volume's home node.
 
 
 def move(storm):

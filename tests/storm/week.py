@@ -1,4 +1,6 @@
-"""The storm's part `releases`: a team's week on a followed stack, with PostgreSQL, nginx, git and a registry.
+"""The storm's part `releases`: a week of a team's commits and image pushes.
+
+The stack runs PostgreSQL and nginx, and is deployed automatically from a git repository and a registry.
 
 The invariants are those of tests/simulation/releases. Every container writes its start and a heartbeat to a named
 pipe, so the checks know what runs without asking flota. The pipe is in a read-only mount, because flota does not roll
@@ -189,7 +191,8 @@ class WeekStorm(Storm):
             return f"the state is {state} ({note}), not {expected}"
         commit, running = self.commits[id], {one for one in self.running() if one[0] != "cache"}
         wanted = {("web", commit.code), ("worker", commit.code), ("db", commit.database)}
-        # A failure also names the services that it has rolled back.
+        # A failure note also names rolled-back services. Only those named after "a mix of versions" may run another
+        # version.
         excuse = note.partition("a mix of versions")[2] if state == "failed" else note
         unnamed = sorted(one for one in running ^ wanted if f"shop_{one[0]}" not in excuse)
         return f"{state} at {commit} ({note}), but {sorted(running)} run" if unnamed else ""
@@ -255,7 +258,10 @@ EPISODES = [
 
 
 def code_without_migration(record):
-    """The first deploy is exempt: there is no earlier schema, and the scheduled job names no dependency."""
+    """Check that no code version starts before its migration has finished.
+
+    The first deploy is exempt: there is no earlier schema, and the scheduled job names no dependency.
+    """
     migrated = {1}
     for note in sorted(record.notes):
         if note.what == "done":

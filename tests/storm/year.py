@@ -21,9 +21,10 @@ MINUTES = 7.0
 _STEPS_A_QUARTER = 6
 _STEPS = growth.QUARTERS * _STEPS_A_QUARTER
 _STEP = 366 * 86400 // _STEPS
-# Enough that leaking one descriptor each time counts as growth.
+# Enough root CA rotations that a leak of one descriptor per rotation is detected.
 _ROTATIONS_A_QUARTER = 3
-# The managers' event history must be full after a quarter. Its size has no setting, so patch it like a seeded bug.
+# The managers' event history must be full after a quarter, or its growth would look like a leak. Its size has no
+# setting, so patch it like a seeded bug.
 SHORT_HISTORY = {"flota.manager.store.watch": [("retained: int = 10_000", "retained: int = 400")]}
 
 
@@ -86,7 +87,7 @@ class YearStorm(Storm):
             self.flota("image", "prune", "--all-nodes", "--all", "--force", "--build-cache")
 
     def _use_features(self, end):
-        """A stack is deployed and removed alongside each use."""
+        """Exercise features until about `end`. In parallel with each feature, deploy and remove a stack."""
         with ThreadPoolExecutor(1) as thread:
             while True:
                 began, stack = now(), thread.submit(self._features.require, YearFeatures.stack)
@@ -118,7 +119,7 @@ class YearStorm(Storm):
             self.record.restarts += [(now(), f"{name}: its {role} ended") for role, _ in before - self._daemons[name]]
 
     def _break_connections(self):
-        """A channel that was opened with an old certificate works until it has to reconnect."""
+        """Force all nodes to reconnect, because an open connection hides an outdated certificate."""
         with self.fault("every manager is cut off from all other nodes for 7 s", self.managers) as event:
             event.silent = tuple(self.lab.nodes)
             for manager in self.managers:

@@ -57,7 +57,7 @@ class YearFeatures(Features):
             raise Failed(f"{len(snapshots)} of {len(self._backups_seen)} backups are kept")
 
     def user_certificate(self, number):
-        """The viewer's certificate dates from the first day, and only the viewer's own commands renew it."""
+        """Check that the viewer can still authenticate. Only the viewer's own commands renew its certificate."""
         expect(self._as_viewer("whoami", "--format", "{{.User}}"), "viewer", "the user")
 
     def invitation(self, number):
@@ -94,7 +94,7 @@ class YearFeatures(Features):
                 expect(answer.read().decode(), name * 2, "the page")
 
     def refuse_first_token(self, node):
-        """`node` is in no swarm. Each rotation of the root has replaced the tokens."""
+        """Check that `node`, which has left the swarm, cannot join with a token from before the root CA rotations."""
         try:
             self._flota("swarm", "join", "--token", self._first_token, self._node().address, on=node)
         except LabError as error:
