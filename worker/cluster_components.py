@@ -75,7 +75,7 @@ class Enrolment:
         leases: Leases,
         bridges: Bridges,
     ) -> None:
-        """`network` and `takers` get the managers' assignments first, then `tasks`, which depend on them.
+        """Assignments go to `network` and `takers` before `tasks`, because tasks depend on those components.
 
         Raises OSError, ValueError when the identity cannot be read.
         """

@@ -28,7 +28,7 @@ from flota.worker.tasks.state_machine import RUNNING, is_over
 _NANO = 1e-9
 _NOT_IN_A_NAME = re.compile(r"[^a-zA-Z0-9_]")
 _ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
-# The kernel's period of a CPU limit, in microseconds, as crun sets it; the default weight of a group.
+# _PERIOD is the CFS period that crun sets, in microseconds. _SHARES is a cgroup's default CPU shares.
 _PERIOD = 100_000
 _SHARES = 1024
 

@@ -33,12 +33,13 @@ from flota.v1.objects_pb2 import FloatingAddress
 _log = structlog.get_logger("addresses")
 _SUBJECT = "floating addresses"
 _REFUSAL_TTL = 40.0
-# In seconds: the pause after a failed request, and the initial request timeout. After a timeout, another manager is
-# tried with a longer one.
+# _RETRY is the pause after a failed request, in seconds. _TIMEOUT is the initial request timeout. After a failure, the
+# next manager is tried with a longer timeout.
 _RETRY, _TIMEOUT = 0.1, 0.4
 # Seconds between checks of this node's subnets.
 _POLL_INTERVAL = 10.0
-# A neighbour may ignore an address that moves twice within a second, or miss the announcement.
+# The number of times that a newly held address is announced on the LAN. A neighbour may ignore an address that moves
+# twice within a second, or miss the announcement.
 _ANNOUNCEMENTS = 5
 
 

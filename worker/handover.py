@@ -17,7 +17,8 @@ import structlog
 from flota.worker.tasks.tasks import Tasks
 
 _log = structlog.get_logger("worker")
-# Seconds to wait for other nodes to take over: by default, and while no manager is reachable (perhaps an election).
+# Seconds to wait for other nodes to take over the tasks. The short timeout applies while no manager is reachable, and
+# leaves time for an election.
 TIMEOUT = 60.0
 _TIMEOUT_WITHOUT_MANAGER = 5.0
 _POLL_INTERVAL = 0.1

@@ -13,17 +13,17 @@ _OWN_FILE = "60-flota.conf"
 # As in sysctl.d(5), a file in a later directory overrides a file of the same name in an earlier one.
 _DIRECTORIES = ("usr/lib/sysctl.d", "usr/local/lib/sysctl.d", "run/sysctl.d", "etc/sysctl.d")
 _SETTING = re.compile(r"^[ \t]*-?(\w[\w./]*)[ \t]*=[ \t]*([0-9]{1,18})[ \t]*$", re.MULTILINE)
-# An entry takes about 320 bytes, so a full table takes 2 % of the memory.
+# A conntrack entry takes about 320 bytes, so a full table takes 2 % of the memory.
 _MEMORY_PER_CONNECTION, _MIN_CONNECTIONS, _MAX_CONNECTIONS = 16 << 10, 1 << 16, 1 << 20
 
 
 def raise_sysctls(root: Path = Path("/")) -> str:
-    """Raise the connection table's size and the limits in 60-flota.conf where they are lower. Return the failures."""
+    """Raise the conntrack table size and the sysctls in 60-flota.conf if they are too low. Return the failures."""
     connections = min(max(total_memory() // _MEMORY_PER_CONNECTION, _MIN_CONNECTIONS), _MAX_CONNECTIONS)
     # sysctl.d cannot set these: they depend on the memory, and exist only once the module is loaded.
     wanted = {f"net.netfilter.nf_conntrack_{name}": connections for name in ("buckets", "max")}
     files = {file.name: file for directory in _DIRECTORIES for file in (root / directory).glob("*.conf")}
-    # The administrator's files change the values, in the order in which they apply at boot.
+    # Other sysctl.d files may override the target values. Read the files in the same order as at boot.
     for name, file in sorted(files.items()):
         wanted |= {key: value for key, value in _settings(file).items() if name == _OWN_FILE or key in wanted}
     failures = []

@@ -88,7 +88,7 @@ class Autonomy:
         self._readiness.set_down(task_id, False)
 
     async def managers_take_over(self, task_id: str, status: TaskStatus, timeout_seconds: float) -> bool:
-        """Whether a manager is reachable within `timeout_seconds` after a task has crashed, and will thus replace it.
+        """Whether a manager responds within `timeout_seconds`, and will therefore replace the crashed task.
 
         The check resends the `status` from before the crash. If the crash itself were reported and the response lost,
         the managers might start a replacement task while this node restarts the original.

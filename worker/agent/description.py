@@ -36,7 +36,8 @@ class Description:
     ) -> None:
         """`make` builds the description, which includes the resource pressures of `gauge`. Propagates `make`'s errors.
 
-        `outdated` is called at each heartbeat and returns whether anything else has changed.
+        `outdated` is called at each heartbeat and returns whether the description has changed, apart from the
+        pressures.
         """
         self._outdated = outdated
         self._make = make
@@ -56,9 +57,7 @@ class Description:
         return usage
 
     def fresh(self) -> NodeDescription:
-        """Return an up-to-date description for a new session: links and routes may have changed since the last
-        heartbeat.
-        """
+        """Return the description for a new session. Links and routes may have changed since the last heartbeat."""
         if self._outdated():
             self.refresh()
         return self.current

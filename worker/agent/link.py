@@ -1,4 +1,4 @@
-"""One connection to a manager with the node's current certificate. It carries a session and its companions.
+"""A link is one connection to a manager. A session shares it with companions, such as the log publisher.
 
 A connection presents the same certificate for its whole lifetime, and managers reject an old certificate after a root
 rotation. The session then moves to a new link. A session can also fail on a working connection, when a busy manager

@@ -1,7 +1,8 @@
 """Checks the certificates that this node's TLS listeners present, by connecting to them as another node would.
 
 A node renews its certificate after at most 80 % of its lifetime. A listener whose certificate is close to expiry has
-therefore missed a renewal, or the renewal has failed. Either becomes a node condition before other nodes are refused.
+therefore missed a renewal, or the renewal has failed. Both cases are reported as a node condition before connections
+fail.
 """
 
 import asyncio

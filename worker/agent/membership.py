@@ -1,4 +1,4 @@
-"""This node's membership in a cluster: always one session, with any manager that answers and the newest certificate.
+"""Keeps one session open with any reachable manager, using this node's newest certificate.
 
     connect to all managers ──► session with the first ──► it fails ──► back off ──► connect to the others
                                    │ assigned
@@ -216,9 +216,7 @@ class Membership:
         self._left.set()
 
     async def registry_auth(self, task_id: str) -> str:
-        """Return registry credentials for a task's image from the managers' credential helpers, or "" if there are
-        none.
-        """
+        """Return registry credentials for a task's image from the managers' credential helpers, or "" if none."""
         if self._session is None or not self._connected:
             return ""
         try:
@@ -420,8 +418,8 @@ class Membership:
         if isinstance(error, NotFound | PermissionDenied):
             self._refuse(error)
         if isinstance(error, AlreadyExists):
-            # This machine is a clone, so a retry would succeed as soon as the original restarts. The daemon makes the
-            # clone leave the cluster.
+            # This machine is a clone of a connected node. Stop retrying, or the clone would take over the session when
+            # the original restarts. The daemon makes the clone leave the cluster.
             self._left.set()
             self._session_messages.publish(SessionMessage(clone_reason=str(error)))
         wait = self._managers.failed(address)

@@ -26,7 +26,7 @@ _log = structlog.get_logger("agent")
 Update = UpdateTaskStatusRequest.Update
 Send = Callable[[list[Update]], Awaitable[None]]
 
-# In seconds: the pause between calls, and how long an informational status must last before it is sent.
+# GAP is the pause between calls, in seconds. A state before RUNNING is sent only after TIMEOUT seconds.
 GAP = 0.02
 TIMEOUT = 1.0
 _AT_ONCE = 1000
@@ -72,8 +72,9 @@ class Reporter:
         return len(self._waiting)
 
     async def run(self, send: Send) -> None:
-        """Send statuses until cancelled. Propagates errors from `send`, but drops statuses that are permanently
-        rejected.
+        """Send statuses until cancelled.
+
+        Propagates errors from `send`, but drops statuses that are permanently rejected.
         """
         for one in self._waiting.values():
             one.is_sent = False

@@ -1,5 +1,4 @@
-"""One session with one manager. It sends heartbeats and reports (reports.py) and receives assignments, all over one
-channel (link.py).
+"""A session with one manager: heartbeats, reports (reports.py) and assignments on one channel (link.py).
 
 Any failure ends the session, and the error determines the next step (proto/flota/v1/dispatcher.proto). This module
 neither takes that decision nor interprets assignments.
@@ -52,7 +51,7 @@ from flota.worker.agent.reports import SESSION_ENDED, Reports
 
 _log = structlog.get_logger("agent")
 
-# Timeouts in seconds: for a manager's first response, a network check, a report's commit, and ending the session.
+# Timeouts of calls to the manager, in seconds. _REPORT_LIMIT includes the time to commit the report.
 _RESPONSE_LIMIT = 5.0
 _CHECK_LIMIT = 120.0
 _REPORT_LIMIT = 10.0

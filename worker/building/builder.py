@@ -106,7 +106,7 @@ def _settings(options: BuildImageRequest.Options) -> ContainerSpec:
 
 
 class Builder:
-    """See the module's docstring; `directory` is STATE/builds."""
+    """Runs builds and manages the build cache. `directory` is STATE/builds."""
 
     def __init__(
         self,
@@ -158,8 +158,9 @@ class Builder:
         return self._images.steps_own_size + await self._mounts.size()
 
     async def prune_cache(self) -> int:
-        """Remove cache entries that no running build uses, and return the bytes freed. Raises ResourceExhausted,
-        Internal.
+        """Remove cache entries that no running build uses, and return the bytes freed.
+
+        Raises ResourceExhausted, Internal.
         """
         with as_api_errors():
             return await self._mounts.remove(self._mounts.last_uses()) + await self._images.prune_steps()
@@ -167,7 +168,7 @@ class Builder:
     async def build(
         self, spec: BuildSpec, requests: AsyncIterator[BuildImageRequest]
     ) -> AsyncGenerator[BuildImageMessage, None]:
-        """Yield the build's output and questions, then the image. Closing the generator cancels the build.
+        """Yield build output and requests to the client, then the image. Closing the generator cancels the build.
 
         Raises InvalidArgument, FailedPrecondition (an instruction fails), and the errors of ImageStore.provide.
         """

@@ -114,7 +114,7 @@ class CacheMounts:
         return bool(self._users[name] or self._pinned[name.rpartition("-")[0]])
 
     async def _remove(self, name: str) -> int:
-        # The next build must not find a half-deleted mount. Renaming needs no free block.
+        # Rename first, so that no build finds a half-deleted mount. Renaming normally needs no free disk block.
         aside = (self._directory / name).rename(self._aside())
         self._users[aside.name] += 1
         try:

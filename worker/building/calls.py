@@ -17,7 +17,7 @@ from flota.v1.local_pb2 import (
 from flota.worker.building.builder import Builder, BuildSpec
 from flota.worker.engine_events import EventSource
 
-# Seconds without output after which the node reports a build. The build continues.
+# Seconds without output after which the node reports a build as stalled. The build continues.
 STALL_TIMEOUT = 600.0
 
 

@@ -30,7 +30,7 @@ class Client:
         await self.write(b"\n" * self._within_line + line.encode(errors="replace") + b"\n")
 
     def check_node_network(self, what: str) -> None:
-        """Call this before a build uses the node's own network. Raises ValueError."""
+        """Raise ValueError if the build may not use the host network. `what` names the operation that needs it."""
         if self.options.confined_to:
             raise ValueError(f"{what} uses the node's network, which needs the role admin")
 

@@ -21,7 +21,7 @@ from flota.worker.runtime.container import signal_number
 
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _SHELL = ("/bin/sh", "-c")
-# As for `docker run -p`; only the container's port counts.
+# EXPOSE accepts the syntax of `docker run -p`, but ignores the host address and host port.
 _PORT = re.compile(r"(?:.*:)?(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp|))?", re.IGNORECASE)
 _TIMES = {
     "interval": "Interval",
@@ -89,9 +89,7 @@ class Draft:
         return draft
 
     def child(self, escape: str) -> tuple["Draft", list[str]]:
-        """Return the initial draft of a stage based on this image, and the ONBUILD instructions that the stage must
-        run.
-        """
+        """Return the initial draft of a stage based on this image, and the ONBUILD instructions to run in it."""
         config = deepcopy(self.config)
         copy = replace(self, about=dict(self.about), config=config, history=list(self.history), escape=escape)
         copy.variables = self.variables | dict(one.partition("=")[::2] for one in config["Env"])

@@ -195,7 +195,7 @@ def _unpack(file: BinaryIO, directory: Path, largest: int) -> None:
 def take_dockerfile(options: BuildImageRequest.Options, context: Path) -> str:
     """Return the Dockerfile's text. If it is in the context, also delete the files that its .dockerignore excludes.
 
-    Clients send these two files even if they are excluded. Blocks. Raises InvalidArgument, OSError.
+    Clients send the Dockerfile and .dockerignore even if they are excluded. Blocks. Raises InvalidArgument, OSError.
     """
     if options.HasField("dockerfile_text"):
         return _text(_DEFAULT_FILE, options.dockerfile_text)

@@ -80,10 +80,9 @@ class Executor:
                 raise ValueError(f"--platform={asked} is not supported: this node builds for {self._platform}")
 
     async def request_known_files(self) -> None:
-        """Request the files of all instructions without variables together, so that the build sees a consistent
-        snapshot.
+        """Request the context files in one batch, so that the build sees a consistent snapshot.
 
-        Raises FlotaError, OSError.
+        Instructions that contain variables request their files later. Raises FlotaError, OSError.
         """
         stages, paths = self._stages, []
         expand = partial(words.expand, variables={}, escape=stages.file.escape)

@@ -71,7 +71,7 @@ async def download(url: str, directory: Path, checksum: str, client: Client) -> 
     # aiohttp's default context keeps the CA certificates that the system had at its import.
     trusted = await asyncio.to_thread(ssl.create_default_context)
     try:
-        # A redirect may be signed, so it is followed as written. A Content-Encoding is decoded, as in BuildKit.
+        # Do not requote a redirect URL, which may be signed. A Content-Encoding is decoded, as in BuildKit.
         async with (
             aiohttp.ClientSession(timeout=limits, trust_env=True, requote_redirect_url=False) as session,
             session.get(url, headers=headers, ssl=trusted) as response,

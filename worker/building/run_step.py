@@ -29,7 +29,7 @@ from flota.worker.runtime.container import Container, PlacedFile
 from flota.worker.runtime.workspace import Tree, Workspace
 
 NETWORKS = {"": BRIDGE, "default": BRIDGE, "host": HOST, "none": NONE}
-# Programs in Dockerfiles recognize BuildKit's names.
+# Use BuildKit's hostname and paths, because programs in Dockerfiles rely on them.
 _HOSTNAME, _SCRIPTS, _AGENTS = "buildkitsandbox", "/dev/pipes", "/run/buildkit/ssh_agent"
 # Build arguments that RUN gets without an ARG. They are excluded from cache keys and from the history.
 _PROXIES = ("http_proxy", "https_proxy", "ftp_proxy", "no_proxy", "all_proxy")

@@ -29,7 +29,10 @@ class Entry:
 
 @dataclass(frozen=True)
 class Source:
-    """A file or directory at host path `path`. `entries` starts with itself (named ""); parents precede children."""
+    """A file or directory at host path `path`.
+
+    The first of `entries` is the source itself, named "". Parents precede their children.
+    """
 
     name: str
     path: Path

@@ -115,11 +115,13 @@ class Build:
         return self.runtime.workspace(f"build-{secrets.token_hex(10)}", self.place / "skeleton")
 
     def key(self, draft: Draft, *description: object) -> str:
-        """Return the cache key of a step on top of `draft`. `description` may hold strings, numbers, lists,
-        dataclasses.
+        """Return the cache key of a step on top of `draft`.
+
+        `description` may contain strings, numbers, lists and dataclasses.
         """
         if stack := self.client.options.confined_to:
-            # A layer may contain data from secrets and cache mounts, which its key does not cover.
+            # Keep this stack's cache entries separate. A layer may contain data from secrets and cache mounts, which
+            # its key does not cover.
             description = ("of the stack", stack, *description)
         key = _digest(_KEY_VERSION, draft.snapshot.id, draft.last_run, description)
         # A step that reruns after a source revert gets a new key, because other services' images still use the old key.

@@ -59,7 +59,7 @@ class _Connection:
 
 
 class HeldConnections:
-    """Keeps a connection open for a minute after its client leaves, so that it can resume, as after a failover."""
+    """Keeps a conmon connection for a minute after its client leaves, so the client can resume (e.g. on failover)."""
 
     def __init__(self) -> None:
         self._held: dict[str, tuple[_Connection, Clients]] = {}
@@ -262,7 +262,10 @@ def _connect(path: Path) -> socket.socket:
 
 
 def _connect_accepted(path: Path, monitor: int) -> socket.socket:
-    """Connect, and wait until conmon has accepted: it sends no greeting and replays no output. Raises OSError."""
+    """Connect, and wait until conmon has accepted the connection. Raises OSError.
+
+    conmon does not replay earlier output to a new client. It sends no greeting either, so its open sockets are polled.
+    """
     before, deadline = _sockets_of(monitor), time.monotonic() + _ACCEPT_TIMEOUT
     with ExitStack() as stack:
         connection = stack.enter_context(_connect(path))

@@ -57,7 +57,7 @@ class RebootServicer(NodeRebootsServicer):
     def __init__(self, command: Sequence[str], boot_id: str, is_shutting_down: Callable[[], bool]) -> None:
         self._command, self._boot_id, self._is_shutting_down = list(command), boot_id, is_shutting_down
         self._request = 0
-        # Runs the command for `_request` and returns its error text. It outlives the call, because the leader may
+        # Runs the command for `_request` and returns its error text. The task outlives the RPC, because the leader may
         # change.
         self._run: asyncio.Task[str] | None = None
 

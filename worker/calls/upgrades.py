@@ -7,7 +7,7 @@ where the next worker finds it:
                  /log        apt's output
                  /outcome    apt's exit status, once it has exited
                  /lock       held while the installation runs
-                 /packages/  package files (kept_packages.py), preferred over apt's of the same version
+                 /packages/  package files (kept_packages.py), preferred over the same version from apt
 """
 
 import asyncio

@@ -34,7 +34,7 @@ def victim(now: Measurement, earlier: Iterable[Measurement], reserve: int) -> st
         largest = max(growth, key=growth.__getitem__, default=None)
         if largest is None or growth[largest] < reserve:
             continue
-        # If the used space has hardly changed, the layers have only replaced something else.
+        # If total usage has barely grown, the layers only took space that other files freed, and are not the cause.
         added = now.used - before.used
         if added >= reserve and 2 * sum(growth.values()) >= added:
             suspects.append(largest)

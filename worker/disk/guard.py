@@ -28,11 +28,11 @@ from flota.worker.logs.archive import Archive
 from flota.worker.tasks.tasks import Tasks
 
 _log = structlog.get_logger("disk")
-# The poll interval is the time that a writer of this many bytes a second needs to use up the free space, clamped to the
-# range below (seconds).
+# The highest expected write rate, in bytes per second. The guard polls again before writes at this rate could use up
+# the free space. _MIN_POLL and _MAX_POLL bound that interval, in seconds.
 _FASTEST_WRITER = 2 << 30
 _MIN_POLL, _MAX_POLL = 0.1, 5.0
-# Timeouts in seconds: for the first attempt to measure the layers, for pruning caches, and for an eviction.
+# Timeouts in seconds. _QUICK_LIMIT applies to the first attempt to measure the writable layers.
 _QUICK_LIMIT = 2.0
 _COLLECT_TIMEOUT = 5.0
 _EVICT_TIMEOUT = 30.0
@@ -124,7 +124,7 @@ class DiskGuard:
 
     async def _keep_baselines(self, now: float, spaces: Sequence[Space]) -> None:
         for space in spaces:
-            # Drop the baselines of a fuller disk: after space was freed, they would hide what is filling it again.
+            # Drop baselines from when the disk was fuller. They would hide the growth since space was freed.
             kept = self._baselines[space.unit]
             while kept and kept[-1].used > space.used + space.reserve // 2:
                 kept.pop()
@@ -194,9 +194,7 @@ class DiskGuard:
         return await self._survey.layers(task_ids, seconds) if task_ids else []
 
     def _is_on_this_disk(self, item: DiskItem) -> bool:
-        """Whether the item is on the watched disk. An operator may have mounted another at STATE/volumes or
-        STATE/tasks.
-        """
+        """Whether the item is on the watched disk. STATE/volumes and STATE/tasks may be separate mounts."""
         directory = "volumes" if item.kind == VOLUME and not item.container_id else "tasks"
         return self._shares_disk(self._state / directory)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-# In seconds: the time budget of one poll, and the age at which a container is measured again.
+# One poll may take _POLL_BUDGET seconds. A container is measured again after _AGE seconds.
 _POLL_BUDGET = 0.05
 _AGE = 60.0
 BLOCK = 512

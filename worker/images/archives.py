@@ -42,7 +42,8 @@ class FoundImage:
     indexes: tuple[bytes, ...] = ()
     # Layers that are still being fetched, by position. Each can be opened once it is verified.
     arriving: Mapping[int, ArrivingLayer] = field(default_factory=dict)
-    # Positions of the layers that must be read even if the store already has them as private layers (layers.py).
+    # Positions of the layers that the source has not yet proved to have. Such a layer must be read even if the store
+    # already has it as a private layer (layers.py).
     unproven: frozenset[int] = frozenset()
 
     @property
@@ -254,7 +255,7 @@ def _annotated_names(descriptor: Mapping[str, Any]) -> tuple[ImageReference, ...
     annotations = descriptor.get("annotations") or {}
     for key in _NAMES:
         text = annotations.get(key)
-        # The second annotation is often only a tag, without the repository.
+        # org.opencontainers.image.ref.name is often only a tag, without the repository.
         if isinstance(text, str) and (":" in text or "/" in text):
             try:
                 return (ImageReference.parse(text).tagged(),)

@@ -73,7 +73,7 @@ async def needs_unknown(references: list[str]) -> Collection[str] | None:
 class ImageReferences:
     """Counts references to the images in `index`, and removes images, their layers and partial downloads.
 
-    `directory` is on the disk that holds them all.
+    `directory` is used to measure the free space of the image store's disk.
     """
 
     def __init__(self, directory: Path, index: IndexStore, layers: Layers, partial_blobs: PartialBlobs) -> None:

@@ -15,8 +15,8 @@ from flota.worker.images.registry.partial_blobs import Blob
 
 # Seconds between polls of a file that has not grown. Waking readers at every write would cost more.
 POLL = 0.05
-# Before verification, a layer may unpack to this multiple of its size, plus the allowance in bytes. Real layers stay
-# far below the limit. A layer that exceeds it is unpacked after verification.
+# Before verification, a layer may unpack to at most size * _EXPANSION + _ALLOWANCE bytes. Real layers stay far below
+# the limit. A layer that exceeds it is unpacked after verification.
 _EXPANSION, _ALLOWANCE = 20, 16 << 20
 
 
@@ -85,7 +85,10 @@ class ArrivingLayer:
 
     @contextmanager
     def unpacking(self, stop: threading.Event) -> Iterator[Readable]:
-        """Provide the layer's tar to a thread, after `begun`. Reads block until `stop` is set. Raises Withdrawn."""
+        """Provide a blocking reader of the layer's tar. Call `begun` first.
+
+        Reads wait for more data. They raise Withdrawn if the download fails, or if `stop` is set while they wait.
+        """
         wake = threading.Event()
         self._waiting.add(wake)
         try:

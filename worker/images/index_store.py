@@ -38,7 +38,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class IndexStore:
-    """See the module's docstring. `catalogue` is the current state; hold `changing` to change it."""
+    """Persists the image index. `catalogue` is the current state; hold `changing` to change it."""
 
     def __init__(self, directory: Path, layers: Layers, threads: Executor) -> None:
         self.catalogue = Catalogue(Index(), {})

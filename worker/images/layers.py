@@ -102,7 +102,8 @@ class Layers:
         self._records = dict(records)
         known = {place / one.directory for one in records.values() for place in (self.directory, self.recipes)}
         for place in (self.directory, self.recipes, self.incoming):
-            # Otherwise other users could run the images' set-user-ID programs, even outdated ones.
+            # Keep the directory private. Otherwise other users could run the images' set-user-ID programs, even
+            # outdated ones.
             private_directories.directory(place)
             self._to_delete += set(place.iterdir()) - known
 

@@ -1,4 +1,7 @@
-"""Dates image tags. The dates order the images of a tag, so they must increase even if a clock is set back."""
+"""Assigns a timestamp each time an image is tagged.
+
+The timestamps decide which image of a tag is the newest, so they must increase even if a clock is set back.
+"""
 
 import asyncio
 from collections.abc import Collection

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 _MAX_PULLS, _MAX_STACK_PULLS = 14, 8
 
 _Work = Callable[[Report], Coroutine[Any, Any, str]]
-# The image's name, the credentials or its id, and the platform.
+# (name, credentials, platform) for a registry pull, or (name, image ID, platform) for a copy from other nodes.
 _Key = tuple[str, str, MachinePlatform]
 
 

@@ -33,7 +33,8 @@ from flota.worker.images.sources import REGISTRY_LIMIT, Sources
 _log = structlog.get_logger("images")
 # Seconds that a task waits for its image's registry.
 _REFRESH_LIMIT = 10.0
-# An unreachable registry is skipped for a second plus ten times the duration of the attempt, for a minute at most.
+# An unreachable registry is skipped for _SHORTEST_PAUSE + _PAUSE_FACTOR * (duration of the failed attempt) seconds.
+# _MAX_PAUSE caps that time.
 _SHORTEST_PAUSE, _PAUSE_FACTOR, _MAX_PAUSE = 1.0, 10, 60.0
 
 T = TypeVar("T")
@@ -68,7 +69,7 @@ class _Refresh:
 
 
 class PullPolicy:
-    """See the module's docstring."""
+    """Resolves image names, and decides when to pull an image instead of using the local copy."""
 
     def __init__(
         self, index: IndexStore, registries: Registries, sources: Sources, platform: MachinePlatform, space: Space
@@ -215,7 +216,7 @@ class PullPolicy:
         return ""
 
     async def _follow_nodes(self, name: ImageReference, image_id: str, auth: str) -> None:
-        """Replace a copy from another node if the name has since moved to a new image on another node."""
+        """Replace an image that was copied from a peer, if its tag now names a different image in the cluster."""
         if self._is_copy(image_id) and self._sources.nodes is not None:
             there = await self._sources.nodes.find(str(name))
             if there is not None and there.holders and there.id != image_id:
@@ -301,7 +302,7 @@ class PullPolicy:
 
 def _uncertainty_warning(name: ImageReference, error: FlotaError) -> str:
     """Return a warning if the error leaves open whether the registry has an image with this name."""
-    # Every short name belongs to Docker Hub, which denies access to names that it does not have.
+    # A name without a registry resolves to Docker Hub, which reports a missing repository as access denied.
     if isinstance(error, ImageNotFound) or (name.host == HUB and not isinstance(error, RateLimited)):
         return ""
     return (

@@ -1,7 +1,7 @@
 """Prevents unreachable registries from delaying the use of images that were built or loaded locally.
 
-Every short name belongs to Docker Hub, and a firewall that drops packets causes a long timeout. A connection is
-therefore attempted in the background, and callers wait for it only briefly. After one successful connection, the
+A name without a registry resolves to Docker Hub, and a firewall that drops packets causes a long timeout. A connection
+is therefore attempted in the background, and callers wait for it only briefly. After one successful connection, the
 registry is queried directly.
 """
 
@@ -14,7 +14,7 @@ from flota.base.background import cancel
 from flota.rpc.errors import FlotaError
 from flota.v1.image_references import ImageReference
 
-# Seconds that callers wait from the start of an attempt: for the first attempt, and for one after a failure.
+# Seconds that callers wait for a connection attempt, counted from its start. _LATER_WAIT applies after a failure.
 _FIRST_WAIT, _LATER_WAIT = 1.0, 0.1
 # Timeout of an attempt in seconds.
 _LIMIT = 30.0

@@ -55,7 +55,8 @@ class Sources:
             return await self.pull(reference, auth)
         except (RegistryUnavailable, PullRefused, ImageNotFound) as error:
             if isinstance(error, ImageNotFound) and not parse_name(reference).digest:
-                # Other nodes can substitute only for a digest, which is unambiguous. Registries delete untagged images.
+                # A missing tag is final. A missing digest may be copied from other nodes: it is unambiguous, and the
+                # registry may just have deleted the untagged image.
                 raise
             if isinstance(error, RegistryBlocked) or (isinstance(error, PullRefused) and not auth):
                 # This refusal is not caused by expired credentials, so do not bypass it through other nodes.
@@ -86,7 +87,7 @@ class Sources:
         return self._index.catalogue.find(image_id).image
 
     async def _from_nodes(self, reference: str, auth: str, *, registry_is_away: bool = False) -> StoredImage | None:
-        """Copy an image that no registry currently serves from other nodes; None if no node has it.
+        """Copy an image from other nodes. Returns None if no node has it, or if it should come from its registry.
 
         Raises NodesUnavailable, Unavailable, ResourceExhausted.
         """

@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 _THREADS = 4
 _CONNECTIONS = 64
 PULL_LIMIT = 60.0
-# Seconds for which space that `free_space` has freed also counts for other callers.
+# After `free_space` has freed space, it reports success to all callers for this many seconds.
 _JUST_FREED = 10.0
 # No image is removed automatically.
 NEVER = Rules(max_age=0, high=0)
@@ -165,7 +165,7 @@ class ImageStore:
         return await self._policy.refresh(reference, credentials)
 
     async def keep(self, reference: str, image_id: str) -> None:
-        """Copy an image that no registry has from another node. `reference` is the name that a service uses.
+        """Copy an image from another node, because no registry has it. `reference` is the name that a service uses.
 
         Raises ImageNotFound, NodesUnavailable, Unavailable, ResourceExhausted.
         """
@@ -194,8 +194,9 @@ class ImageStore:
         return await self._policy.resolve(reference, auth)
 
     async def signatures(self, reference: str, auth: str = "") -> GetSignaturesResponse:
-        """The image's signatures at the registry. Raises ImageNotFound, BadImage, InvalidArgument, PullRefused,
-        RegistryUnavailable.
+        """Fetch the image's signatures from its registry.
+
+        Raises ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable.
         """
         with as_api_errors():
             return await signatures(self._registries, parse_name(reference), auth)

@@ -1,7 +1,8 @@
 """Holds files that are needed only while a layer is being unpacked.
 
 A later entry of a tar may replace an earlier one. The earlier file is moved here instead of being deleted, because the
-layer's recipe (tar_split.py) needs its content. Paths are relative to the root of the unpacking thread.
+layer's recipe (tar_split.py) needs its content. Paths are relative to the layer's directory, into which the unpacking
+thread is chrooted.
 """
 
 import os

@@ -29,7 +29,7 @@ from flota.worker.images.registry.partial_blobs import PartialBlobs
 
 # Concurrent downloads per image. More would only share the same bandwidth, and fewer would waste it on a slow start.
 _AT_ONCE = 4
-# In seconds: the interval of progress checks, and the time without progress until a node condition is reported.
+# In seconds. A download that makes no progress for _STALL_TIMEOUT is reported as a node condition.
 _STALL_POLL_INTERVAL, _STALL_TIMEOUT = 2.0, 30.0
 # Seconds for which the stall condition stays listed after a failed attempt, so that it persists across retries.
 _STALL_TTL = 15.0

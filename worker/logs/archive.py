@@ -55,7 +55,8 @@ class Archive:
         # When each log was archived. The times are monotonic, so that a wall clock step does not expire logs.
         self._archived_at: dict[str, int] = {}
         self._is_loaded = False
-        # Maximum age (ns) and size (bytes). None until a manager sends them, because they may exceed the defaults.
+        # Maximum age (ns) and size (bytes). None until a manager sends them: enforcing the defaults meanwhile could
+        # delete logs that the swarm's limits would keep.
         self._limits: tuple[int, int] | None = None
         self._changed = asyncio.Event()
         # Held while the directory is read or changed.

@@ -6,7 +6,7 @@
     log.N.gz     a rotated file, compressed
 
 conmon does not keep a file that it replaces. The next file gets its number before conmon uses it, so nothing is lost as
-long as `arrange` is called once for every two files. This leaves time for a killed worker to restart.
+long as `arrange` is called at least once every two rotations. This leaves time for a killed worker to restart.
 
 All functions block. conmon never touches the numbered names, nor log.tmp before it opens that file.
 """

@@ -41,7 +41,7 @@ Holder = GetImageHoldersResponse.Holder
 Find = Callable[[GetImageHoldersRequest], Awaitable[GetImageHoldersResponse]]
 Claim = Callable[[ClaimLayerRequest], Awaitable[ClaimLayerResponse]]
 
-# Seconds without progress before this node gives up: if the other nodes fail, and if they are busy.
+# Seconds without progress before this node gives up. _LONG_TIMEOUT applies if the other nodes are only busy.
 _TIMEOUT, _LONG_TIMEOUT = 15.0, 300.0
 # In seconds: the timeout for one response, and the pause between retries.
 _ANSWER_LIMIT = 20.0

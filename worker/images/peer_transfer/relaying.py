@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 _log = structlog.get_logger("images")
 # A transfer is slow below `_SLOW` bytes a second for the whole image. Fewer than `_NOTHING` bytes count as no progress.
 _SLOW, _NOTHING = 1 << 20, 64 << 10
-# In seconds: a node's speed is measured over a window, which doubles whenever the origin was no faster. A node that is
-# idle for `_MAX_IDLE_TIME` is abandoned.
+# A peer's speed is first measured over `_FIRST_WINDOW` seconds. The window doubles after each trial in which the origin
+# was no faster. A peer that is idle for `_MAX_IDLE_TIME` seconds is abandoned.
 _FIRST_WINDOW, _MAX_IDLE_TIME = 8.0, 60.0
-# The length in seconds of a trial of the origin, and the factor by which the origin must be faster.
+# The origin is tried for `_TRIAL` seconds. The peer is abandoned if the origin is over `_FASTER` times as fast.
 _TRIAL, _FASTER = 2.0, 2.0
 
 

@@ -121,7 +121,8 @@ class SharedImages:
         def find() -> str:
             for image_id, record in index.images.items():
                 names = map(ImageReference.parse, (*record.tags, *record.digests))
-                # A copy has the name that a task requested, so the registry in that name does not prove its origin.
+                # A private image must match by its exact name. An image copied from a peer is stored under the name
+                # that a task requested, so the registry in that name does not prove its origin.
                 matches = wanted.name.__eq__ if catalogue.is_private(image_id) else wanted.may_come_from
                 if wanted.name.digest != image_id and not any(map(matches, names)):
                     continue
@@ -231,8 +232,9 @@ class NodeImages(images_pb2_grpc.NodeImagesServicer):
             self._relay_places += 1
 
     async def _check(self, *, image_id: str = "", reference: str = "") -> None:
-        """Ask the managers whether the caller may fetch the image, as a removed node's certificate stays valid for
-        weeks.
+        """Ask the managers whether the caller may fetch the image.
+
+        A valid certificate is not enough, because a removed node's certificate stays valid for weeks.
         """
         caller, now = current_caller().node_id, asyncio.get_running_loop().time()
         if self._allowed.get((caller, image_id, reference), 0.0) > now:

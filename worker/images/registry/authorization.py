@@ -12,7 +12,7 @@ from flota.worker.images.json_documents import from_json
 from flota.worker.images.registry.challenges import Challenge
 from flota.worker.images.registry.failures import Failures
 
-# In seconds: the default lifetime of a token, and how long before its expiry a token is renewed.
+# A token without `expires_in` is valid for _LASTS seconds. A token is renewed up to _BEFORE seconds before it expires.
 _LASTS = 60.0
 _BEFORE = 5.0
 _CLIENT = "flota"

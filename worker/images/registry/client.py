@@ -79,7 +79,7 @@ class Registries:
         name_and_password(auth)
         async with self._registered():
             _, transport = await asyncio.to_thread(_for_pushing)
-            # The name does not matter.
+            # Only the registry's endpoint is needed, so the repository name is a placeholder.
             endpoint = replace((await self._endpoints(ImageReference(host, "any")))[-1], path="")
             failures = Failures("", host, self._limit, "showing credentials to")
             try:

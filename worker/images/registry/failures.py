@@ -14,7 +14,8 @@ _NOT_THERE = {"manifest_unknown", "name_unknown", "name_invalid", "not_found"}
 # Transient errors of a gateway in front of the registry.
 _TRANSIENT = {408, 500, 502, 503, 504}
 _LONGEST = 300
-# The message that the distribution registry sends for any storage failure, and the only such failure that is permanent.
+# The distribution registry reports every storage failure as _UNKNOWN_ERROR, with the cause in `detail`. Only a full
+# disk (_FULL) is a permanent failure.
 _UNKNOWN_ERROR, _FULL = "unknown error", "no space left on device"
 # OpenSSL's reasons for an answer that is not TLS.
 _NO_TLS = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"}

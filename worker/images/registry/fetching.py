@@ -15,7 +15,7 @@ from flota.worker.images.registry.failures import TemporaryFailure
 from flota.worker.images.registry.partial_blobs import Part
 from flota.worker.images.registry.transport import Answer, Transport
 
-# The maximum number of consecutive attempts without progress, and the bytes that count as progress.
+# The maximum number of consecutive retries without progress. Progress means at least _MIN_PROGRESS new bytes.
 ATTEMPTS = 5
 _MIN_PROGRESS = 64 << 10
 # Exponential backoff in seconds, with jitter.

@@ -41,7 +41,10 @@ T = TypeVar("T")
 
 
 class Repository:
-    """See the module's docstring. `stack` closes the connections. `stored` blocks, and reads a local document."""
+    """Pulls from one repository and its mirrors.
+
+    `stack` closes the connections. `stored` is a blocking function that reads a local manifest or configuration.
+    """
 
     def __init__(
         self,
