@@ -107,7 +107,7 @@ class DefaultProfile:
         self._retry_at = 0.0
 
     async def ensure(self) -> None:
-        """Load the profile if it is missing, or else set `failure`."""
+        """Load the profile if it is missing. If loading fails, `failure` holds the reason."""
         if self._enabled:
             async with self._lock:
                 await asyncio.to_thread(self._ensure)

@@ -128,9 +128,10 @@ def process(container: Container, account: Account, command: list[str], machine:
         profile = apparmor.chosen(spec.apparmor, enabled=machine.apparmor, default=usual)
     except ValueError as error:
         raise BadContainer(str(error)) from None
-    # As in Docker: a user other than root keeps only the capabilities that the spec names.
+    # As in Docker, a non-root user starts without capabilities. Only the bounding set has them.
     held = capabilities if account.uid == 0 else []
-    # Include the primary group: else a process could drop it to reach files closed to that group (GHSA-rc4r-wh2q-q6c4).
+    # Add the primary group to the supplementary groups. Otherwise a process could drop it, and open files that deny
+    # access to that group (GHSA-rc4r-wh2q-q6c4).
     groups = list(dict.fromkeys([account.gid, *account.groups]))
     result: dict[str, Any] = {
         "terminal": spec.tty,
@@ -184,7 +185,7 @@ def configuration(
         raise BadContainer(str(error)) from None
     # A privileged container may also use devices that are plugged in later.
     resources["devices"] += [_ALL_DEVICES] if spec.privileged else [one.rule for one in found]
-    # The user's sysctls; those of the network itself are set in the sandbox's namespace.
+    # `linux` gets only the spec's sysctls. The sysctls that networking needs are set in the sandbox's namespace.
     linux: dict[str, Any] = {
         "cgroupsPath": os.path.join(machine.cgroup_parent, stack_shares.group_name(container.task), container.id),
         "resources": resources,

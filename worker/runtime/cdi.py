@@ -1,8 +1,8 @@
 """Container Device Interface: GPUs and other devices that need more than a device file (libraries, variables, hooks).
 
 The vendors' tools (nvidia-ctk, amd-ctk) write CDI files, version 1.1. Each device in them is a generic resource of the
-node, which the scheduler assigns to tasks: `nvidia.com/gpu=0` is one of kind `gpu`. The edits in a device's description
-are applied to the container's config.json.
+node, which the scheduler assigns to tasks. For example, `nvidia.com/gpu=0` is a resource of kind `gpu`. The edits in a
+device's description are applied to the container's config.json.
 """
 
 from __future__ import annotations

@@ -9,15 +9,15 @@ crun creates the groups down to a container's, and configures that one. This mod
 weights, lists a container's processes, and removes the groups.
 On cgroup v1 a group is a directory in every hierarchy. For memory, see memory_groups.py.
 
-In the hierarchy that controls memory, the monitors' group is beside the parent group, not below it: a monitor that is
-killed at the containers' common limit would take its container's log and exit code with it.
+In the memory hierarchy, the monitors' group is a sibling of the parent group, so the containers' total limit does not
+apply to it. If a monitor (conmon) were OOM-killed, its container's log and exit code would be lost.
 
-On v2 a controller works in a group only if every group above delegates it. At the top, systemd may disable controllers
-that none of its units needs any longer, but not while a lower group delegates them in turn. So the parent group
-delegates all its controllers from the start.
+On v2 a controller works in a group only if every ancestor delegates it. systemd may disable a controller in the root
+group once no unit needs it, unless a child group delegates that controller too. So the parent group delegates all its
+controllers from the start.
 
-Moving a process into a group takes a lock that, if unused for a while, waits for an RCU grace period: 5 to 20 ms. Every
-container's process is moved once, so `warm_up` takes the lock beforehand.
+Moving a process into a group takes a kernel lock. After an idle period, taking that lock waits for an RCU grace period
+of 5 to 20 ms. Every container start moves a process, so `warm_up` takes the lock beforehand.
 """
 
 import os
@@ -33,9 +33,9 @@ from flota.worker.runtime.machine import CGROUPS, Machine
 
 _MONITORS = "monitors"
 _NEEDED = frozenset({"cpu", "memory", "pids"})
-# The v1 hierarchies in which monitors leave the daemon's groups. systemd: it kills a service's processes through this
-# hierarchy. memory, pids: the daemon's limits must not apply to monitors, which outlive it. cpu: monitors of containers
-# that flood their logs would use up the daemon's CPU time.
+# The v1 hierarchies in which monitors are moved out of the daemon's groups. systemd kills a service's processes through
+# its own hierarchy. The daemon's memory and PID limits must not apply to monitors, which outlive the daemon. The
+# monitor of a container that floods its log would use up the daemon's CPU share.
 _MONITOR_HIERARCHIES = ("systemd", "memory", "pids", "cpu")
 # The combined weight of all containers. Other top-level groups, including the daemon's, have 100 (v2) or 1024 (v1), so
 # a node whose containers saturate the CPUs still responds to its managers.
@@ -74,7 +74,8 @@ class Cgroups:
         self._own = own_group(self._hierarchies[0], self._unified)
         self._weighing = [one for one in self._hierarchies if self._unified or _controls(one, _WEIGHING_HIERARCHIES)]
         self._cpu = next((one for one in self._hierarchies if self._unified or _controls(one, ["cpu"])), None)
-        # Not below the other monitors' group: on v2, a group with processes cannot delegate controllers.
+        # The stacks' monitor groups need their own parent. PARENT-monitors contains processes, so on v2 it cannot
+        # delegate controllers.
         self._stack_monitors = [self._cpu / f"{self._parent}-stack-{_MONITORS}"] if self._cpu else []
         self._stacks: dict[str, _Stack] = {}
         self._stack_of: dict[str, _Stack] = {}
@@ -103,7 +104,8 @@ class Cgroups:
             _set_weight(group, _TOP_WEIGHT)
         self._move_earlier_monitors()
         for stack in list(self._stacks.values()):
-            # Have `apply_shares` write again: BFQ's files appear only when its module is loaded.
+            # Make `apply_shares` rewrite the weights. The BFQ I/O scheduler's weight files appear only once its module
+            # is loaded.
             stack.applied = None
             self.remove_if_unused(stack.name)
 
@@ -118,7 +120,10 @@ class Cgroups:
             self.remove_if_unused(stack.name)
 
     def add(self, task: Task, monitor_pid: int) -> None:
-        """Register a container before crun creates its group, and place its monitor. `remove` reverses this."""
+        """Register a container before crun creates its group, and move its monitor into the monitors' cgroups.
+
+        `remove` unregisters the container.
+        """
         groups = self._monitors
         if name := stack_shares.group_name(task):
             stack = self._stack_of[task.id] = self._stacks.setdefault(name, _Stack(name))

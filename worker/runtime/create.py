@@ -2,8 +2,9 @@
 
     root and files ──► the spec's mounts, the image's volumes ──► config.json ──► conmon ──► crun create
 
-Stacks take turns, and no container waits for another's volumes. After a failure the caller, `Runtime`, cleans up.
-This module does not decide whether a container may be created, and does not monitor it.
+Stacks share the limited creation slots round-robin. A container holds no slot while it waits for its volumes. After a
+failure the caller, `Runtime`, cleans up. This module does not decide whether a container may be created, and does not
+monitor it.
 """
 
 import asyncio
@@ -242,5 +243,5 @@ def _prepare_log(container: Container, paths: ContainerPaths) -> None:
 
 
 def rotation_of(log: Log) -> Rule | None:
-    """How a log is rotated; None if it has no second file."""
+    """Return the log's rotation settings, or None if the log has at most one file."""
     return Rule(log.size, log.files, log.compress) if log.kept and log.files > 1 else None

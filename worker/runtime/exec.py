@@ -1,10 +1,11 @@
 """Interactive commands in a running container, with input, output, a terminal, signals and an exit code.
 
-The runtime's `exec` stays the command's parent and collects its exit code. Without a terminal the command inherits the
-worker's three pipes. With a terminal, the runtime creates one in the container and copies between it and the worker's,
-so the worker's terminal is in raw mode from the start. crun does not forward resizes (1.8.1 ignores SIGWINCH), so the
-size is set on crun's end of the inner terminal, through a temporary duplicate of its descriptor. The command has
-started when the runtime has written its PID.
+The runtime's `exec` stays the command's parent and collects its exit code. The command has started once the runtime has
+written the PID file. Without a terminal, the command inherits three pipes from the worker.
+
+With a terminal there are two PTYs: the worker's, and an inner one that the runtime creates in the container. The
+runtime copies data between them, so the worker's PTY is in raw mode from the start. crun does not forward resizes
+(1.8.1 ignores SIGWINCH), so the worker resizes the inner PTY through a temporary duplicate of crun's descriptor.
 
 There is backpressure: if the caller reads slowly, the command blocks in its writes.
 """
@@ -37,7 +38,7 @@ from flota.worker.runtime.container import ContainerError
 
 STDOUT, STDERR = 1, 2
 _CHUNK = 32 << 10
-# Exceeds the number of chunks that the two terminals can buffer.
+# The output buffer's size in chunks after the command has exited. It exceeds what the two PTYs can hold.
 _LAST_CHUNKS = 256
 _START_LIMIT = 30.0
 _FIRST_PAUSE, _LAST_PAUSE = 0.002, 0.05
@@ -266,7 +267,7 @@ class Command:
         return False
 
     def _signal_tree(self, work: Callable[[], None]) -> bool:
-        """Run `work` in a one-off thread if the command is running, and return whether it is. `work` has a timeout."""
+        """If the command is running, start `work` in a new thread and return True. `work` must time out by itself."""
         if runs := self._runs():
             threading.Thread(target=work, name="end of a command", daemon=True).start()
         return runs
@@ -318,7 +319,10 @@ def _with_terminal(command: Sequence[str], size: Size | None) -> Command:
 
 @contextmanager
 def _output(quiet: bool) -> Iterator[int]:
-    """Provide the output target. With `quiet` it is a pipe to a `cat`, because the command may outlive this worker."""
+    """Yield the target for the command's stdout and stderr.
+
+    With `quiet`, a separate `cat` process discards the output, because the command may outlive this worker.
+    """
     if not quiet:
         yield subprocess.PIPE
         return

@@ -55,7 +55,7 @@ def _limit_v2(group: Path, wanted: int) -> int:
 
 
 def _limit_v1(group: Path, wanted: int) -> int:
-    # The limit of memory plus swap can never be below that of memory.
+    # The kernel requires the memory+swap limit to be at least the memory limit, so raise it first.
     if read_limit(both := group / "memory.memsw.limit_in_bytes"):
         _raise_to(both, wanted)
     limit = _raise_to(group / "memory.limit_in_bytes", wanted)

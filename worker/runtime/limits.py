@@ -16,7 +16,7 @@ _MIN_CPU_QUOTA_US = 1000
 _MIN_CPU_SHARES = 2
 # The kernel's CONFIG_NR_CPUS at its largest.
 _MAX_CPUS = 8192
-# The soft limit is the one that programs with select() expect; the hard limit is for programs that raise it.
+# Default open file limits. The soft limit is safe for select(), and programs may raise it up to the hard limit.
 _NOFILE_SOFT, _NOFILE_HARD = 1024, 524288
 _UNLIMITED = (1 << 64) - 1
 

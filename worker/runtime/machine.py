@@ -83,7 +83,7 @@ def refreshed(machine: Machine, init: str) -> Machine:
 
 
 def is_system_service() -> bool:
-    """Whether this process is part of the machine's flota.service. Nodes in labs and containers share another host."""
+    """Whether this process runs in the host's flota.service. False for a node inside a test lab or a container."""
     is_on_host = os.stat("/proc/self/ns/pid").st_ino == _FIRST_PID_NAMESPACE
     return is_on_host and "/flota.service" in Path("/proc/self/cgroup").read_text()
 
@@ -123,9 +123,10 @@ def _cgroup_mounts() -> dict[Path, str]:
 
 
 def with_swap_known(machine: Machine, root: Path = CGROUPS) -> Machine:
-    """Detect swap accounting once the parent group exists (Cgroups.prepare): on v2 the root group has no limit files.
+    """Detect swap accounting again, after Cgroups.prepare has created the parent group.
 
-    Before that, a machine without systemd may have no other group, and swap limits would wrongly be omitted.
+    On v2 only non-root groups have memory.swap.max. A machine without systemd may have no such group earlier, so swap
+    limits would wrongly be omitted.
     """
     if not machine.unified_cgroups:
         return machine

@@ -18,7 +18,7 @@ from flota.worker.runtime.usage import read_number, read_table
 
 # On v1 a limit above this means "no limit".
 _UNLIMITED = 1 << 60
-# A lower limit is set only while the containers' usage is at least this many bytes below it.
+# The total limit is lowered only if the containers' usage is at least this many bytes below the new limit.
 _HEADROOM = 32 << 20
 # The kernel charges in batches, so a group's peak may stay this far below the limit that it ran into.
 _PEAK_SLACK = 2 << 20
@@ -37,7 +37,11 @@ class MemoryGroups:
     """Controls the containers' memory cgroups. Without a memory controller nothing is limited, and all values are 0."""
 
     def __init__(self, machine: Machine, locate: Callable[[str], str], record: Path, root: Path = CGROUPS) -> None:
-        """`locate` is Cgroups.locate. The file `record` stores the last limit set, and lasts as long as the groups."""
+        """`locate` is Cgroups.locate.
+
+        The file `record` stores the last limit that flota set, to distinguish it from an administrator's limit. The
+        file lasts as long as the groups.
+        """
         self._locate = locate
         self._unified = machine.unified_cgroups
         hierarchy = root if self._unified else root / "memory"
@@ -48,9 +52,10 @@ class MemoryGroups:
         self._usage_file = "memory.current" if self._unified else "memory.usage_in_bytes"
 
     def limit_all(self, wanted: int) -> bool:
-        """Limit all containers together. Returns False if they use too much, since the limit would cause an OOM kill.
+        """Set the containers' total memory limit. Raises OSError.
 
-        A lower limit that an administrator has set is kept. Raises OSError.
+        Returns False without a change if their usage is so high that the limit would cause an OOM kill. A lower limit
+        that an administrator has set is kept.
         """
         file, wanted = self._parent / self._limit_file, wanted // _PAGE * _PAGE
         present = self._limit(self._parent)
@@ -72,8 +77,9 @@ class MemoryGroups:
     def limit_swap(self, limit: int, granted: int) -> bool:
         """Count swap toward the `limit` of `limit_all`. Returns False if the containers use too much. Raises OSError.
 
-        cgroup v2 limits swap separately. The swap limit is then `granted`, the swap that the containers' own limits
-        allow, capped at the unused part of `limit`. A leak therefore stops at `limit` without first filling the swap.
+        cgroup v2 limits swap separately from memory. `granted` is the total swap that the containers' own limits allow.
+        The v2 swap limit is `granted`, capped at the unused part of `limit`, so a leak stops at `limit` without first
+        filling the swap.
         """
         file = self._parent / ("memory.swap.max" if self._unified else _WITH_SWAP)
         if self._contains_flota or not file.exists():

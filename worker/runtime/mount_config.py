@@ -58,7 +58,8 @@ def bind(mount: Mount) -> HostMount:
             f"invalid bind propagation {propagation} of {mount.source!r}: that is not on a shared mount of this node"
         )
     if mount.bind_nonrecursive:
-        # Drop the "r" of the propagation: there are no submounts, and crun would treat it as a recursive bind.
+        # Use the non-recursive propagation mode, such as "private". With "rprivate", crun would make the bind
+        # recursive.
         return directory(mount, str(source), "bind", propagation.removeprefix("r"))
     bound = directory(mount, str(source), "rbind", propagation)
     if mount.read_only and not mount.bind_writable_below and source.is_dir() and _can_set_all():

@@ -1,8 +1,8 @@
 """Mounts overlay roots, tmpfs and binds through system calls, and lists the mounts below a directory.
 
-An overlay's options must fit into one page, even with many layers. So layers are named relative to their directory,
-which is the private working directory (unshare(CLONE_FS)) of the single mounting thread. Everything here blocks: do not
-call it on the event loop.
+An overlay's mount options must fit into one memory page, even with many layers, so layers are given as relative paths.
+A single mounting thread has the layer store as its private working directory (unshare(CLONE_FS)). Everything here
+blocks: do not call it on the event loop.
 """
 
 import ctypes

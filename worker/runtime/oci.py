@@ -161,7 +161,8 @@ class Program:
             done = await processes.run_users(
                 _scored(command, process), limit=limit, end=lambda parent: _kill(parent, pid_file)
             )
-            # The runtime writes the PID file once it has set the process up, so without it the output is the runtime's.
+            # The runtime writes the PID file once it has set the process up. If the file is missing, the error comes
+            # from the runtime, not from the command.
             if done.code > 0 and not pid_file.exists() and not _CONTAINERS_FAULT.search(done.output):
                 raise NotStarted(f"{self.name} could not start the command: {' '.join(done.output.split())}")
             return done
@@ -231,7 +232,10 @@ def error_from(output: str) -> ContainerError:
 
 
 def _scored(command: list[str], process: Mapping[str, Any]) -> list[str]:
-    """Wrap the command to set the OOM score of `process`. `crun exec` ignores that field and inherits the worker's."""
+    """Wrap the command in a shell that sets the OOM score from `process`.
+
+    `crun exec` ignores `oomScoreAdj`, so the process would otherwise inherit the worker's score.
+    """
     script = '{ echo "$0" >/proc/self/oom_score_adj; } 2>/dev/null; exec "$@"'
     return ["/bin/sh", "-c", script, str(process.get("oomScoreAdj", 0)), *command]
 

@@ -16,7 +16,7 @@ _SCORES = {(True, False): 1000, (True, True): 550, (False, False): 50, (False, T
 def score(spec: TaskSpec, *, exceeds: bool, is_only_writer: bool) -> int:
     """Return the `oom_score_adj` of a container.
 
-    Any operator may set a positive score in the spec, so it can only raise the result. A negative score requires an
+    A positive score in the spec can only raise the result, because non-admins may set one. A negative score requires an
     admin, and is used unchanged.
     """
     given = spec.container.oom_score_adj

@@ -20,14 +20,14 @@ _RUN_LIMIT = 30.0
 
 
 class Freezer:
-    """See the module's docstring. All methods on the event loop."""
+    """Freezes and thaws containers, and tracks which are frozen. Call all methods on the event loop."""
 
     def __init__(self, program: Program, cgroups: Cgroups) -> None:
         self._program = program
         self._cgroups = cgroups
         # Frozen containers; the event is set when the container is thawed.
         self._frozen: dict[str, asyncio.Event] = {}
-        # The same for containers that a helper process freezes briefly to copy their volumes.
+        # Containers that a helper process freezes briefly to copy their volumes. The event is set afterwards.
         self._resting: dict[str, asyncio.Event] = {}
 
     @contextmanager

@@ -21,9 +21,10 @@ _TRACESYSGOOD = 1
 _ANY_CHILD = 0x40000000
 # The time limit in seconds for the whole tree. The remaining processes are then killed in any order.
 _LIMIT = 3.0
-# Seconds to wait for a ptrace stop before checking the children again. A parent in vfork(2) waits for its child.
+# Seconds to wait for a ptrace stop before checking the children again. A parent in vfork(2) cannot stop while it waits
+# for its child.
 _STOPS_WITHIN = 0.2
-# Seconds for a parent to reap its dead children before it gets a signal that it may handle. Some never reap them.
+# Seconds that a parent gets to reap its dead children before it is signalled. Some parents never reap them.
 _COLLECTS_WITHIN = 1.0
 _PAUSE = 0.000_2
 # Seconds between checks of a process that is slow to exit.

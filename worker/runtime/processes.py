@@ -37,7 +37,10 @@ def parent(pid: int) -> int:
 
 @contextmanager
 def no_input() -> Iterator[int]:
-    """Provide an empty stdin for a container. The runtime would chown the node's /dev/null to the container's user."""
+    """Yield an empty pipe as a container's stdin.
+
+    The node's /dev/null is not used, because the runtime would chown it to the container's user.
+    """
     reader, writer = os.pipe()
     os.close(writer)
     try:

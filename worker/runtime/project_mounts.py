@@ -1,6 +1,6 @@
 """Makes image mounts and volumes behave like the project folders that they replace. Blocks; raises OSError.
 
-On one machine, such a folder belongs to the user who runs the project, and missing folders are created.
+With Compose on one machine, a project folder belongs to the user who runs the project, and missing folders are created.
 """
 
 import os
@@ -15,7 +15,10 @@ from flota.worker.runtime.users import Account
 
 
 def make_mount_points(base: Path, mount: Mount, others: Iterable[Mount]) -> None:
-    """Create the targets of the volumes within a read-only image mount in `base`, its lowest layer."""
+    """Create mount points for the volumes and tmpfs mounts that are nested in the read-only image mount `mount`.
+
+    They are created in `base`, the mount's lowest layer.
+    """
     top = PurePosixPath(mount_config.target(mount.target))
     for other in others:
         target = PurePosixPath(mount_config.target(other.target))

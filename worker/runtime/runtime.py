@@ -213,19 +213,19 @@ class Runtime:
         return missing and f"containers cannot be limited without these cgroup controllers: {missing}"
 
     async def maintain_shares(self, running: Callable[[], Sequence[Task]]) -> None:
-        """Keep the stacks' shares in line with the reservations of the `running` tasks, until cancelled."""
+        """Periodically set each stack's cgroup weight and memory protection from its running tasks' reservations."""
         while True:
             await self._cgroup_thread.call(partial(self._cgroups.apply_shares, running()))
             await asyncio.sleep(_SHARES_INTERVAL)
 
     async def refresh_programs(self) -> None:
-        """Use the programs and CPUs that the machine has now. Raises RuntimeUnavailable, OSError."""
+        """Detect the installed runtime programs and the online CPUs again. Raises RuntimeUnavailable, OSError."""
         self._maker.machine = self._machine = machine.refreshed(self._machine, shutil.which(_INIT) or "")
         await self._program.refresh()
         self._maker.conmon = _find_conmon()
 
     async def check_confinement(self) -> str:
-        """Load the AppArmor profile if it is missing, and describe the confinement that could not be restored."""
+        """Reload the AppArmor profile if it is missing. Return a description of any remaining problem, or ""."""
         await self._ensure_profile()
         # `flota doctor` reports a machine that has never had the profile.
         if not self._profile.was_loaded:
@@ -429,7 +429,10 @@ class Runtime:
         await self.watchdogs.share_lease(holder_id, container_id)
 
     async def append_log(self, source_id: str, container_id: str) -> None:
-        """Append the log of the exited container `source_id` to that of one not yet started. Raises OSError."""
+        """Append the log of the exited container `source_id` to the log of `container_id`. Raises OSError.
+
+        `container_id` must not have started yet.
+        """
 
         def append() -> None:
             with suppress(FileNotFoundError), self.log_file(container_id).open("r+b") as log:
@@ -563,7 +566,8 @@ class Runtime:
         return one
 
     def _with_cause(self, container_id: str, ended: Exit) -> Exit:
-        # conmon's file `oom` is unreliable: on cgroup v1 every container gets one when the parent group runs out.
+        # conmon's `oom` file is unreliable: on cgroup v1 it appears for every container when the parent group runs out
+        # of memory.
         shortage = self.memory.shortage(container_id)
         if shortage is Shortage.NODE:
             return replace(ended, oom_killed=True, node_was_full=True, largest_user=self.largest_user())

@@ -1,8 +1,8 @@
 """The default seccomp profile: the system calls that a container may make (linux.seccomp in config.json). Pure.
 
-It allows the same as Docker's default profile. A denied call fails with "not permitted" if this list knows it, and with
-"not implemented" if it is from a newer kernel: programs then use a fallback. The kernel caches which calls are allowed
-regardless of their arguments, so the length of the list does not slow programs down.
+It allows the same calls as Docker's default profile. A denied call that system_calls.py lists fails with EPERM. An
+unlisted call, such as one from a newer kernel, fails with ENOSYS, so that programs use a fallback. The kernel caches
+which calls are allowed regardless of their arguments, so the length of the list does not slow programs down.
 """
 
 from collections.abc import Collection

@@ -88,7 +88,8 @@ class Filters:
             },
         }
         (scratch / "config.json").write_text(json.dumps(config))
-        # Run at low priority, since nothing waits for it, and with a separate state directory, so it is never adopted.
+        # crun runs at low priority, because nothing waits for the filter. A separate state directory keeps a restarted
+        # worker from adopting this container.
         state = scratch / _STATE
         quietly = _quietly(program, scratch)
         try:

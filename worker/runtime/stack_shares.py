@@ -1,4 +1,4 @@
-"""The control group that a stack's containers share on a node, and its share of the node. Pure.
+"""Computes the name, weight and memory protection of the cgroup that holds a stack's containers. Pure.
 
 The kernel divides CPU time and I/O among sibling groups by weight, whatever the number of groups and processes in each.
 """
@@ -44,7 +44,7 @@ def share_of(tasks: Iterable[Task]) -> Share:
 
 
 def weight_files(weight: int) -> dict[str, str]:
-    """The content of each file of cgroup v2 and v1 that sets a weight, within the range that the kernel accepts."""
+    """Map each weight file of cgroup v1 and v2 to its content for `weight`, capped at the kernel's maximum."""
     weight, bfq = min(weight, 10_000), min(weight, 1000)
     return {
         "cpu.weight": str(weight),

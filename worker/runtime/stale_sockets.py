@@ -35,7 +35,8 @@ def replace(pid: int, config: Path, sockets: Collection[Path]) -> list[str]:
     Raises OSError.
     """
     table = Path(f"/proc/{pid}/mountinfo").read_text(errors="replace")
-    # Most containers have no stale socket. Their mount sources are not accessed, since one may be a hung share.
+    # Check the mount table first. Most containers have no stale socket, and accessing their mount sources could block
+    # on a hung network share.
     stale = {os.path.realpath(one) for one in sockets if f"/{one.name}//deleted " in table}
     replaced = []
     for mount in json.loads(config.read_text())["mounts"] if stale else ():

@@ -1,9 +1,9 @@
 """The optional user namespace of this node's containers: root in them is an unprivileged user on the node.
 
-All containers share one, as with dockerd's --userns-remap. Files on the node's disk (layers, writable layers, volumes)
-keep the same owners as without it: the state directory is mounted a second time with shifted owners (idmapped mounts,
-mount_setattr(2); overlayfs supports them since Linux 5.19), and containers see that mount. So the namespace can be
-turned on or off for existing containers, and `docker cp`, commits and backups are not affected.
+All containers share one namespace, as with dockerd's --userns-remap. The owners of files on the node's disk (layers,
+writable layers, volumes) do not change. Instead, containers see an idmapped mount of the state directory, which shifts
+the owners (mount_setattr(2); overlayfs supports this since Linux 5.19). So the namespace can be turned on or off for
+existing containers, and `docker cp`, commits and backups are not affected.
 
     RUN/users/namespace   the namespace, which also owns the containers' network namespaces
               state       STATE with shifted owners
@@ -42,7 +42,7 @@ def _checked(result: int, what: str) -> int:
 
 @dataclass(frozen=True)
 class UserNamespace:
-    """See the module's docstring. `ids` is the range of host user and group IDs that container IDs map to."""
+    """The containers' user namespace. `ids` is the range of host user and group IDs that container IDs map to."""
 
     run: Path
     state: Path

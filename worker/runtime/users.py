@@ -19,7 +19,8 @@ class Account:
 
     uid: int
     gid: int
-    # Includes `gid`: a process that changes its primary group must not gain access to files closed to the old one.
+    # The supplementary groups. They include `gid`, so that a process cannot drop its primary group to open files that
+    # deny access to that group.
     groups: tuple[int, ...]
     home: str
 

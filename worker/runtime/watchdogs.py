@@ -49,7 +49,7 @@ class Watchdogs:
         await self._ensure(container_id)
 
     async def share_lease(self, holder_id: str, container_id: str) -> None:
-        """Make a created container share the lease of `holder_id`, if that has one. Raises ContainerError."""
+        """If container `holder_id` has a lease, apply that lease to `container_id` too. Raises ContainerError."""
         lease = self._bundles / holder_id / LEASE_FILE
         if lease.exists():
             try:

@@ -32,14 +32,14 @@ class Tree:
 
 
 class Workspace:
-    """See the module's docstring. `Runtime.workspace` creates and removes it. Methods raise OSError."""
+    """A build step's container and mounts. `Runtime.workspace` creates and removes it. Methods raise OSError."""
 
     def __init__(self, maker: Maker, paths: ContainerPaths) -> None:
         self._maker = maker
         self._paths = paths
         self._count = 0
         self.id = paths.bundle.name
-        # The changes of `run` or `writable`, in overlayfs's format.
+        # Holds the file changes made through `run` or `writable`, in overlayfs's format.
         self.upper = paths.state / "upper"
 
     def directory(self) -> Path:
