@@ -1,7 +1,7 @@
 """The NodeRestoreTests service: fills scratch space from backups or volume copies, and tests a service on it.
 
-A test uses the container restore-test-TOKEN and the directory STATE/volumes/.restore-test-TOKEN. It is removed when the
-leader's call ends. After a worker is killed, the next one finds the leftovers by these names.
+A test uses the container restore-test-TOKEN and the directory STATE/volumes/.restore-test-TOKEN. Both are removed when
+the leader's call ends. After a worker is killed, the next worker finds the leftovers by these names.
 """
 
 import asyncio
@@ -99,7 +99,7 @@ class RestoreTestServicer:
         space.require(scratch, _WHAT, sum(sizes))
         data = {}
         for number, backup in enumerate(backups):
-            # Bypass restic's cache, which may still hold files that the target has lost.
+            # Bypass restic's cache, which may still hold files that the backup repository has lost.
             repository, place = Repository(backup.repository), scratch / str(number)
             place.mkdir()
             try:

@@ -1,8 +1,8 @@
 """The helper process that duplicates this node's copies of a task's volumes, all at the same sync cycle.
 
-Replication continues meanwhile, and a promotion is not delayed. A pass is valid only if no sync cycle was applied
-during it, and the next pass reads only the changes. A cycle that is received but not yet applied is applied to the
-duplicate.
+Duplication blocks neither replication nor the promotion of a copy. If a sync cycle is applied during a pass, the pass
+is repeated and reads only the changes. If a copy has received the chosen cycle but not yet applied it, the cycle is
+applied to the duplicate.
 """
 
 import os
@@ -23,7 +23,7 @@ _RETRY_DELAY = 0.5
 
 
 def main(next_order: Callable[[], Order]) -> None:
-    """Duplicate the copies. The request has pairs of a copy's directory and a new directory, which gets `_data`."""
+    """Duplicate the copies. The request lists (copy directory, new directory) pairs, with the files in `_data`."""
     pairs = [(Path(copy), Path(duplicate)) for copy, duplicate in next_order()["copies"]]
     mirrors = [Mirror(copy / "_data", duplicate / "_data", _WHAT) for copy, duplicate in pairs]
     sizes = [mirror.needed() for mirror in mirrors]

@@ -1,4 +1,4 @@
-"""Derives the task of a restore test from a task of the service. It must not reach the live service or its data."""
+"""Derives a restore test's task from a service's task, so that the test cannot reach the live service or its data."""
 
 import copy
 import os
@@ -10,7 +10,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount
 
 _TMPFS_SIZE = 256 << 20
-# A larger directory is not searched for sockets, and therefore not mounted.
+# A bind-mounted directory with more entries is too large to search for sockets, so the test does not mount it.
 _MAX_BIND_ENTRIES = 10_000
 # The kernel kills the test first when the node runs out of memory.
 _OOM_SCORE_ADJ = 1000
@@ -28,7 +28,10 @@ class IsolatedTask:
 
 
 def isolate(task: Task, restored: Mapping[str, Path]) -> IsolatedTask:
-    """Return the isolated form of an expanded task. `restored` has the scratch directories by volume. Blocks."""
+    """Return an isolated copy of `task`, whose templates must already be expanded. Blocks.
+
+    `restored` maps volume names to the directories with their restored data.
+    """
     result = IsolatedTask(copy.deepcopy(task))
     spec, container = result.task.spec, result.task.spec.container
     # Health checks often address the service by one of its names.

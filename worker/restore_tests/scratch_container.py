@@ -66,7 +66,10 @@ class Trial:
             )
 
     async def run(self, restored: Mapping[str, Path]) -> RestoreTest:
-        """Test the service on these directories, by volume. Raises ContainerError if it fails, and FlotaError."""
+        """Test the service on `restored`, which maps volume names to directories.
+
+        Raises ContainerError if the test fails, and FlotaError.
+        """
         if not await asyncio.to_thread(lambda: any(map(data_use.has_content, restored.values()))):
             raise ContainerError("the restored data is empty")
         isolated = await asyncio.to_thread(isolate, expanded(self._task, self._parts.node), restored)
@@ -116,7 +119,7 @@ class Trial:
         try:
             await asyncio.wait([checks, exit], return_when=asyncio.FIRST_COMPLETED)
             if checks.done() and checks.exception() is not None:
-                # An exit also fails the command that is running, and is the better explanation.
+                # A check also fails when the service exits. Wait briefly, so that the exit is reported as the cause.
                 await asyncio.wait([exit], timeout=_POLL_INTERVAL)
             if exit.done():
                 how = exit.result().describe().removeprefix("task: ") or "exit code 0"

@@ -29,7 +29,7 @@ _UNKNOWN = -1
 
 
 class VolumeCalls(EventSource):
-    """Mixin for the servicer, which has the volumes as `volumes`."""
+    """The volume calls of the Agent servicer. The subclass must set `volumes`."""
 
     volumes: Volumes
 

@@ -1,4 +1,4 @@
-"""Copies of volumes on this node, and the changes between a copy and a volume (docs/internals/volumes.md).
+"""Manages this node's copies of volumes, and turns a copy into a volume or back (docs/internals/volumes.md).
 
 The copy of NAME is the volume NAME.copy, which no container may mount. Only a copy is ever overwritten. Any other
 volume with a conflicting name is renamed. Each step is durable, and can be repeated after a crash.
@@ -31,7 +31,7 @@ _log = structlog.get_logger("volumes")
 # Seconds to wait for exited containers to release a volume.
 _RELEASE_LIMIT = 10.0
 _RELEASE_POLL = 0.01
-# A file in a volume's directory with the epoch in which a move sent the volume.
+# The marker file that a move writes into the source volume's directory. It contains the move's epoch.
 _SENT = "sent"
 
 
@@ -74,7 +74,10 @@ class Copies:
         return self.volumes.mountpoint(name)
 
     async def mark_as_sent(self, name: str, epoch: int) -> None:
-        """Mark a volume before a move. Only the marked volume may become a copy, not a newer one of the same name."""
+        """Mark the volume as the source of a move.
+
+        After the move, `retire` turns only a marked volume into a copy. That protects a newer volume of the same name.
+        """
         async with self.volumes.lock(name):
             await asyncio.to_thread(write_durably, self.volumes.directory / name / _SENT, str(epoch).encode())
 
@@ -212,7 +215,10 @@ class Copies:
                 await asyncio.to_thread(space.hold_for_promotion, self.volumes.directory / copy_name(name))
 
     async def discard_fallback(self, name: str) -> None:
-        """Delete the fallback (the former copy's data) of a volume whose home is now this node."""
+        """Delete the pre-move data that the volume kept while it was a copy (transfer/fallback.py).
+
+        Call it once this node is the volume's home.
+        """
         await to_the_end(asyncio.to_thread(fallback.discard, self.volumes.directory / name))
 
     def _may_retire(self, request: RetireVolumeRequest) -> bool:
@@ -224,7 +230,11 @@ class Copies:
         return bool(volume.copy_of) or (is_untouched and is_meant)
 
     async def set_aside(self, name: str, epoch: int) -> str:
-        """Rename a former home's volume, if not newer than `epoch`, to NAME.diverged-EPOCH. Returns the name or ""."""
+        """Rename a volume whose home has moved to another node to NAME.diverged-EPOCH, and return the new name.
+
+        Returns "" if nothing was renamed: a copy or a volume newer than `epoch` is kept, and an empty volume is
+        deleted.
+        """
         check_name(name)
         async with self.volumes.lock(name):
             volume = self._plain(name)

@@ -6,7 +6,7 @@ Owners, modes, extended attributes, times, hard links and holes are kept. Other 
 Their symlinks cannot escape the chroot, and their files are not overwritten.
 
 The copy is made in a temporary directory inside the volume, which is renamed when it is complete. Its entries are then
-moved up. Only files below these two names, which TOKEN makes unique, are ever deleted.
+moved to the volume's root. Both names of that directory contain TOKEN, and nothing outside it is ever deleted.
 """
 
 import errno
@@ -27,9 +27,9 @@ _PREFIX = ".flota-fill-"
 
 
 def has_data(directory: str | os.PathLike[str]) -> bool:
-    """Whether a volume has files other than unfinished copies, which on a share may be another node's.
+    """Whether a volume has any files, ignoring the temporary directories of `fill`. Raises OSError.
 
-    Raises OSError.
+    On a network share, such a directory may belong to another node.
     """
     with os.scandir(directory) as entries:
         return any(not entry.name.startswith(_PREFIX) for entry in entries)

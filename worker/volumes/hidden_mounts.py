@@ -21,7 +21,7 @@ def hidden_volumes(mounts: Sequence[Mount], image_volumes: Iterable[str]) -> Ite
 def unmounted_volumes(mounts: Sequence[Mount], image_volumes: Iterable[str]) -> list[str]:
     """Return the image's VOLUMEs that have no mount, except those that `hidden_volumes` yields.
 
-    A volume below the path counts as its mount, because the user has then chosen which part to keep.
+    A VOLUME counts as mounted if a volume is mounted below it, because the user has then chosen which part to keep.
     """
     covered = {_path(mount.target) for mount in mounts}
     covered.update(*(_path(mount.target).parents for mount in mounts if mount.type == Mount.TYPE_VOLUME))

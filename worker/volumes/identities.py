@@ -53,12 +53,14 @@ class Identities:
         self._removed = NodeDescription()
         with suppress(OSError, Unreadable):
             self._removed = parse_message(self._removed_file.read_bytes(), NodeDescription, self._removed_file)
-        # Name → the identity that a user last requested. Kept in memory, so that a foreign disk cannot carry it.
+        # Volume name → the identity (creation time) of the volume that a user last requested. It is kept only in
+        # memory, so that a volume on a swapped-in disk cannot appear as requested.
         self._requested: dict[str, str] = {}
-        # By volume name: `_refusals` has the error of the last use, and `_outdated` has a record older than its copies.
+        # Volume name → the storage fault that prevented the volume's last use.
         self._refusals: dict[str, str] = {}
+        # Volume name → the volume's record at the time when it was found to be older than its copy.
         self._outdated: dict[str, Volume] = {}
-        # The inputs of the last report, for `have_changed`. `_mounted` is None if no volume has a mark.
+        # What the last `describe` found, for `have_changed` to compare. `_mounted` is None if no volume has a mark.
         self._mounted: list[Path] | None = None
         self._watched: list[tuple[Callable[[], tuple[str, bool]], tuple[str, bool]]] = []
 
@@ -68,7 +70,7 @@ class Identities:
         return self._removed.removed_volumes
 
     def lineage(self, volume: Volume) -> VolumeLineage:
-        """Return the volume's lineage, without accessing its storage."""
+        """Return the volume's creation time, epoch and generation, without accessing its storage."""
         lineage = VolumeLineage(
             epoch=volume.epoch, generation=storage_markers.recorded(self._directory / volume.name).generation
         )
@@ -149,7 +151,7 @@ class Identities:
 
 
 def _inspect(directory: Path) -> tuple[str, bool]:
-    """Return the fault of a volume's storage, and whether the storage is healthy but has no writer's files."""
+    """Return (storage fault, is empty). Healthy storage with only an image's seed files counts as empty."""
     try:
         fault = storage_markers.fault(directory)
         return fault, not fault and (storage_markers.has_only_seed(directory) or not has_data(directory / "_data"))

@@ -22,7 +22,8 @@ from flota.v1.volume_copies_pb2_grpc import WriterLeasesStub
 from flota.worker.runtime.container import ContainerError
 
 _log = structlog.get_logger("leases")
-# Renewals per lease duration, the maximum seconds between renewals, and the retry delay after a failure or refusal.
+# A lease is renewed _RENEWALS times per lease duration, and at least every _MAX_PERIOD seconds. A failed or refused
+# request is retried after _RETRY seconds.
 _RENEWALS, _MAX_PERIOD, _RETRY = 10, 5.0, 0.25
 
 # Requests leases for these tasks from the leader, with a timeout in seconds. Returns the tasks that got one.
@@ -89,7 +90,7 @@ class Leases:
         shortest = min(lease.seconds for lease in asked.values())
         asked_at = watchdogs.now()
         try:
-            # Use a short timeout: a dead manager never refuses, and there must be time to try the others.
+            # Use a short timeout: a dead manager does not respond, and the others must be tried before a lease expires.
             granted = set(await ask(list(asked), min(shortest / 5, _MAX_PERIOD)))
         except FlotaError as error:
             _log.debug("renewing leases failed", reason=str(error))

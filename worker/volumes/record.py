@@ -12,7 +12,7 @@ class Volume:
     created: str
     labels: dict[str, str] = field(default_factory=dict)
     options: dict[str, str] = field(default_factory=dict)
-    # For a copy (copy_store.py): the ID of the home whose data it holds.
+    # For a copy (copy_store.py): the ID of the volume's home record in the managers' store.
     copy_of: str = ""
     # The sync state that the volume last sent or received. Serial 0 means that it has no consistent state.
     epoch: int = 0

@@ -44,7 +44,7 @@ from flota.worker.volumes.users import ServiceUsers, no_services
 
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _DRIVERS = ("", "local")
-# Seconds by which marking the volumes of an earlier release may delay the worker's start.
+# The maximum seconds that a starting worker spends on marking the storage of volumes from an earlier release.
 _MARKING_TIMEOUT = 5.0
 _FIRST_FIELDS = ("name", "created", "labels", "options")
 
@@ -123,7 +123,8 @@ class Volumes:
         name, directory = mount.source, self.directory / mount.source
         async with self.lock(name):
             volume = self.get(name)
-            # A directory that is only read, such as a web site, may be replaced as a whole.
+            # Skip read-only mounts of external storage: users may replace such a directory, for example to update a web
+            # site.
             if volume is None or not is_marked(volume) or (volume.options and mount.read_only):
                 return
             fault = await network_shares.call(directory / "_data", partial(storage_markers.fault, directory))
@@ -137,7 +138,8 @@ class Volumes:
                 )
         self.changed()
         if fault:
-            # For a volume with a home node, the task waits in the scheduler instead, where a promotion can unblock it.
+            # WrongStorage makes the task wait on this node. A volume without driver options has a home node, so its
+            # task is rejected instead. The replacement waits in the scheduler, where promoting a copy can unblock it.
             raise (WrongStorage if volume.options else BadContainer)(refusal(name, fault))
 
     async def mark_unmarked(self) -> None:
@@ -413,7 +415,8 @@ class Volumes:
         self._write_record(volume)
 
     def _write_record(self, volume: Volume) -> None:
-        # Omit empty newer fields, which only transferred volumes need: the first release rejects unknown fields.
+        # Omit the fields outside _FIRST_FIELDS if they are empty, because the first release rejects unknown fields.
+        # Only transferred volumes set them.
         record = {key: value for key, value in asdict(volume).items() if value or key in _FIRST_FIELDS}
         write_durably(self.directory / volume.name / "volume.json", json_text(record))
 

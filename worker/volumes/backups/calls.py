@@ -4,7 +4,8 @@
     STATE/backups/mounts          where a restore mounts the storage of a volume with driver options
     STATE/volumes/.backup-TOKEN   a job's directory: a local snapshot and the pending `after` command, or a restore
 
-A job references its volume under that directory's name, so the next worker can release it if this one is killed.
+A job holds a reference to its volume, named after the job's directory. If the worker is killed, the next worker finds
+the directory and releases the reference.
 """
 
 import asyncio
@@ -165,7 +166,8 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             await self._take_state({job.volume: job.source for job in frozen}, max(job.pause for job in frozen))
         now = datetime.now(UTC)
         for job in jobs:
-            # The new generation distinguishes the data from any duplicate that is older than this backup.
+            # `check_storage` advances the volume's generation, which distinguishes its data from any duplicate made
+            # before this backup.
             await self._volumes.check_storage(Mount(source=job.volume))
             made = job.made
             if (volume := self._volumes.get(job.volume)) is not None:

@@ -1,4 +1,7 @@
-"""Runs a backup's commands in the task that has the volume, with its user and environment."""
+"""Runs a backup's `before` and `after` commands in the task that mounts the volume.
+
+The commands get the task's user and environment.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence

@@ -1,4 +1,4 @@
-"""Keeps restic's own writes, to its cache and to a directory target, out of the disk's reserve."""
+"""Keeps restic's cache and local backup directories from using up the disk's reserved free space."""
 
 import os
 from collections.abc import AsyncIterator
@@ -22,7 +22,10 @@ def usable_cache(cache: Path) -> Path | None:
 
 @asynccontextmanager
 async def kept_free(repository: Repository, url: str, volumes: Path) -> AsyncIterator[None]:
-    """Abort a backup to the same disk as `volumes` when it reaches the reserve, and remove its data. Raises NoSpace."""
+    """If `url` is on the same disk as `volumes`, abort the backup when only the reserved space is free.
+
+    The partial backup's data is then removed. Raises NoSpace.
+    """
     address = parse_url(url)
     target = Path(address.path or "/")
     if address.kind != "directory" or not await network_shares.call(target, partial(_is_same_disk, target, volumes)):

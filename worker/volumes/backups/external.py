@@ -1,8 +1,8 @@
 """Restores a volume with driver options into the storage that they name: a share, a disk or a directory.
 
-The storage must be empty. The files are restored into a temporary directory on it, which is renamed when it is
-complete. Its content is then moved to the storage's root. A restore that is repeated after an interruption resumes at
-that step.
+The storage must be empty. The files are restored into a temporary directory on the storage, and the directory is
+renamed once complete. Its content is then moved to the storage's root. If that move is interrupted, the next restore
+resumes the move without downloading again.
 """
 
 import asyncio

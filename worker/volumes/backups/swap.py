@@ -57,7 +57,7 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
     if restored.exists():
         kept.parent.mkdir(exist_ok=True)
         sync_directory(volumes.directory)
-        # The marker of an unfinished copy of the image's files belongs to the former data.
+        # `filling` marks an unfinished copy of an image's files into the former data, so it no longer applies.
         (data.parent / "filling").unlink(missing_ok=True)
         storage_markers.forget(data.parent)
         if data.exists():

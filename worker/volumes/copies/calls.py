@@ -43,8 +43,9 @@ class RoundCalls:
         self._identity = identity
 
     async def CopyVolumes(self, requests: AsyncIterator[RoundRequest], context: Any) -> AsyncIterator[RoundOutcome]:
-        """Run one sync cycle per request. Senders connect first, since a receiver would time out during the first
-        snapshot.
+        """Run one sync cycle per request.
+
+        The senders connect before the first snapshot is taken, because the receivers would otherwise time out.
         """
         if (request := await anext(requests, None)) is None:
             return

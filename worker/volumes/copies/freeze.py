@@ -18,8 +18,9 @@ _POLL = 0.001
 class Freeze:
     """A freeze of several containers for at most `budget` seconds. Methods raise OSError.
 
-    `containers` are pairs of a cgroup and a deadline file. The file is empty for a container that a user has paused.
-    `thawed` is called once, from any thread, as soon as the containers run again.
+    `containers` are pairs of a cgroup and the path of a deadline file. The path is "" for a container that a user has
+    paused, which is neither frozen nor thawed here. `thawed` is called once, from any thread, as soon as the containers
+    run again.
     """
 
     def __init__(self, containers: Sequence[Sequence[str]], budget: float, thawed: Callable[[], None]) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 _DESCRIPTOR = re.compile(rb"flags:\s*(\d+)\n.*?\nino:\s*(\d+)", re.DOTALL)
 # proc_pid_maps(5): address, permissions, offset, device, inode.
 _SHARED_MAPPING = re.compile(rb"^\S+ ...s \S+ \S+ (\d+)", re.MULTILINE)
-# proc_pid_mountinfo(5): a whole overlay that is not the container's root.
+# proc_pid_mountinfo(5): an overlay whose root directory is mounted anywhere but at the container's /.
 _INNER_OVERLAY = re.compile(rb"^\S+ \S+ \S+ / /\S+ .* - overlay ", re.MULTILINE)
 
 

@@ -20,7 +20,8 @@ from flota.worker.volumes.transfer.helper import Order
 from flota.worker.volumes.transfer.mirror import Mirror
 
 _MAX_PASSES = 4
-# Visiting fewer files than this takes some milliseconds, and is not worth watching the whole file system.
+# Changes are tracked with fanotify only in volumes with at least this many files. Scanning a smaller volume takes
+# milliseconds, which does not justify watching the whole file system.
 _MIN_TRACKED_FILES = 2000
 
 
@@ -44,7 +45,7 @@ def main(next_order: Callable[[], Order]) -> None:
         helper.say(ready=True)
         containers = next_order()["containers"]
         freeze = Freeze(containers, budget, lambda: helper.say(thawed=True))
-        # A full garbage collection takes time in proportion to the number of files.
+        # Disable garbage collection during the freeze: a full collection takes time in proportion to the file count.
         gc.disable()
         try:
             is_frozen = freeze.begin()

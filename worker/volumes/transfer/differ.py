@@ -1,9 +1,9 @@
 """Finds the changes that bring a copy to the state of a tree, given an index of the copy's content.
 
-A file is read only if its inode, size or ctime has changed, or if its ctime could not be trusted at the last read:
-- A write to a mapped page that is already dirty changes no timestamp. After a sync every page is clean, and the next
-  write sets the ctime. So only a ctime from before the last sync is trusted.
-- A write sets the ctime when it starts, from a coarse clock. So that ctime must also be older by a margin.
+A file is read only if its inode, size or ctime has changed, or if its ctime could not be trusted at the last read.
+A write to a mapped page that is already dirty changes no timestamp. After a file system sync every page is clean, and
+the next write sets the ctime. So only a ctime from before the last sync is trusted. It must precede the sync by
+`_MARGIN_NS`, because a write sets the ctime when it starts, from a coarse clock.
 """
 
 import errno

@@ -137,7 +137,7 @@ class Watch:
                 at = end
 
     def _inode_of(self, handle: bytes) -> int | None:
-        """Return a file handle's inode number; None if the inode was deleted, which its directory's event covers."""
+        """Return a file handle's inode number, or None if it was deleted. Its directory's event reports a deletion."""
         try:
             descriptor = _checked(_libc.open_by_handle_at(self._root, handle, os.O_PATH | os.O_CLOEXEC))
         except OSError as error:

@@ -1,8 +1,10 @@
 """Writes passes into a copy's directory, and records the copy's epoch and serial in its volume.json.
 
-Serial 0 means that the copy has no consistent state. A staged pass keeps the copy recoverable at all times: it is
-written to `journal` and synced before it is applied, and is reapplied after a crash. A held pass waits in `held-SERIAL`
-until it is known whether the other volumes of its sync cycle have arrived too.
+Serial 0 means that the copy has no consistent state.
+
+A staged pass is written to the file `journal` and fsynced before it is applied. It is reapplied after a crash, so the
+copy can always be recovered. A held pass is written to `held-SERIAL` instead, and is applied only if the other volumes
+of its sync cycle have arrived too.
 """
 
 import os

@@ -59,10 +59,9 @@ class Sender:
         self._helper = helper
 
     async def send_pass(self, epoch: int, serial: int, *, settle: bool) -> AsyncIterator[PassProgress]:
-        """Bring the copy to the source's state. Serial 0 means that the source is changing, so the result is
-        inconsistent.
+        """Bring the copy to the source's state. Raises Unavailable.
 
-        `settle`: see Differ.changes. Raises Unavailable.
+        Serial 0 means that the source is changing, so the result is inconsistent. For `settle`, see Differ.changes.
         """
         await self._helper.send({"epoch": epoch, "serial": serial, "settle": settle})
         while said := await self._helper.answer():

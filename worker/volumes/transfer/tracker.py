@@ -1,7 +1,7 @@
 """Selects the paths that a pass must visit, from the changes that the kernel has reported since the previous pass.
 
 Events name inodes, so the tracker remembers the inode of every path that a pass has visited. It selects:
-- every name of a changed inode, because the names of a hard-linked file are only compared together;
+- every hard link to a changed inode, because the differ detects hard links only among the paths of one pass;
 - everything below a directory entry that was created, removed or renamed, as it was before and as it is now;
 - the directories that lead to those paths.
 
@@ -23,13 +23,14 @@ class Tracker:
     def __init__(self, root: int) -> None:
         self._device = os.fstat(root).st_dev
         self._watch = Watch(root)
-        # By the path of each directory: the inode numbers of its entries.
+        # Directory path → entry name → inode number.
         self._entries: dict[str, dict[str, int]] = {}
         self._paths: dict[int, list[str]] = {}
         self._has_mounts = False
         self._pending: set[int] = set()
-        # State of the current pass: the names to visit by directory (None = all), and directories that became files.
+        # The names that the current pass visits in each directory. None means all paths.
         self._selection: dict[str, set[str]] | None = None
+        # The directories that the current pass found to be replaced by files.
         self._replaced: list[str] = []
 
     def close(self) -> None:
@@ -65,9 +66,10 @@ class Tracker:
             yield visit
 
     def forget(self, missing: Iterable[str]) -> set[str]:
-        """Drop the paths that the pass did not find. Returns the paths below them, and below replaced directories.
+        """Forget the `missing` paths, which the pass did not find.
 
-        The returned paths no longer exist either, but were not selected if their directory was renamed during the pass.
+        Returns the known paths below them and below directories that became files. Those paths no longer exist either.
+        `select` has missed them if their directory was renamed during the pass.
         """
         replaced, self._replaced = self._replaced, []
         missing = set(missing)
