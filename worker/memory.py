@@ -1,8 +1,8 @@
 """Keeps one container's memory use from harming the node and the other containers.
 
-Once a second it limits all containers together to the node's memory minus the system reserve, protects their
-reservations, and ranks them for the kernel's OOM killer by current usage (runtime/oom_order.py). It never kills
-anything itself.
+Once a second, MemoryGuard sets the containers' total limit to the node's memory minus the system reserve. It also
+protects their reservations, and updates their OOM scores from their current usage (runtime/oom_order.py). Only the
+kernel kills processes.
 """
 
 import asyncio
@@ -21,7 +21,8 @@ from flota.worker.runtime.memory_groups import MemoryGroups
 
 _log = structlog.get_logger("memory")
 _INTERVAL = 1.0
-# A container is named as the cause only if it exceeds its reservation by this fraction of the containers' total limit.
+# A container is blamed for a memory shortage only if it exceeds its reservation by this fraction of the containers'
+# total limit.
 _NOTABLE_SHARE = 0.05
 
 
@@ -77,8 +78,9 @@ class MemoryGuard:
             outgrown = bool(reserved) and self._groups.exceeds(task.id, reserved)
             is_only_writer = any(writers[name] == 1 for name in volumes[task.id])
             score = oom_order.score(task.spec, exceeds=outgrown or not reserved, is_only_writer=is_only_writer)
-            # A process that forks meanwhile passes on the old score, so repeat until no process has it. Also, runc
-            # gives each exec the score that the container started with.
+            # A process that forks during the update passes on the old score, so repeat until no score changes. A
+            # container above its reservation is always updated, because runc gives each exec the container's initial
+            # score.
             is_settled = known.get(task.id) == score and not outgrown
             if is_settled or not self._groups.set_oom_score(task.id, score):
                 self._scores[task.id] = score

@@ -28,7 +28,7 @@ VOLUME_PAUSE = Histogram(
     "How long writers were frozen for a consistent state of their volumes.",
     buckets=(0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60),
 )
-# Docker's names.
+# These metrics have the same names as Docker's.
 HEALTH_CHECKS = Counter("engine_daemon_health_checks", "Health checks run.")
 HEALTH_CHECKS_FAILED = Counter("engine_daemon_health_checks_failed", "Health checks that failed.")
 

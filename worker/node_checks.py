@@ -22,10 +22,11 @@ from flota.worker.runtime.memory_groups import MemoryGroups
 from flota.worker.runtime.usage import read_number
 from flota.worker.tasks.tasks import Tasks
 
-# Seconds between checks. With conditions.PERSISTENCE, a finding is listed only if two checks in a row agree.
+# Seconds between checks. A condition is listed only after conditions.PERSISTENCE, so two consecutive checks must find
+# it.
 _INTERVAL = 10.0
-# Writes fail before the last block is used. A disk counts as full below a fifth of the threshold for "nearly full", or
-# below these bytes and inodes if that is less.
+# Writes fail before the last block is used, so a disk counts as full while it still has free space. The threshold is
+# the "nearly full" threshold divided by _FULL_SHARE, and at most _FULL_BELOW (bytes, inodes).
 _FULL_SHARE, _FULL_BELOW = 5, (16 << 20, 200)
 # The conntrack table usage, as a fraction, at which the condition is reported and at which it is cleared.
 _TABLE_FULL, _TABLE_RELIEVED = 0.9, 0.8

@@ -13,7 +13,7 @@ OPAQUE = "trusted.overlay.opaque"
 def find_below(layers: Sequence[int], path: str, opaque: Collection[str]) -> tuple[int, str] | None:
     """Find `path` in unpacked layers (descriptors, topmost first). Returns its parent's descriptor and its name.
 
-    The caller must close the descriptor. `opaque` lists the directories of the layer above, which hide lower files.
+    The caller must close the descriptor. `opaque` lists the opaque directories of the layer above `layers`.
     """
     *folders, base = path.split("/")
     if any("/".join(folders[:count]) in opaque for count in range(len(folders) + 1)) or path in opaque:

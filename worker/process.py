@@ -276,8 +276,9 @@ class Worker:
         stack.push_async_callback(cancel, asyncio.create_task(lasting(shares, "the stacks' shares")))
 
     async def become(self, config: WorkerConfig) -> None:
-        """Apply a new configuration after the machine joined or left a cluster. Raises OverlayError, OSError,
-        ValueError.
+        """Apply a new configuration after the machine joined or left a cluster.
+
+        Raises OverlayError, OSError, ValueError.
         """
         await self._end_enrolment()
         self.config = config

@@ -59,10 +59,10 @@ class LogFile:
         self.earlier: list[LogEntry] = []
         self.since = since if first is None else first + 1
         self._first = first
-        # The timestamps of earlier parts of the first line, which are read only for the filter.
+        # The timestamps of the first line's parts that precede `first`. The filter needs these parts to join the line,
+        # but they are not returned.
         self._skipped: set[int] = set()
-        # The timestamp of the last entry before the tail, and the number of entries before the tail with that
-        # timestamp.
+        # The last entry before the tail, as (timestamp, count of entries with that timestamp up to the tail).
         self.before_tail = (0, 0)
         self._streams = frozenset(streams)
         self._parser = parser or Parser()
@@ -173,7 +173,7 @@ class LogFile:
             return False
         inode = os.fstat(file.fileno()).st_ino
         if inode == self._inode:
-            # This is the same file, which has since been given a number.
+            # Rotation has given the file that was opened last a numbered name.
             file.close()
             self._number = max(self._number, number)
             return False
@@ -189,7 +189,8 @@ class LogFile:
         except FileNotFoundError:
             return False
         ours = os.fstat(file.fileno())
-        # A different device means that the path is the archive's copy, in which only numbered files can be new.
+        # On a different device, the path is the archive's copy, so the inodes cannot be compared. Only a numbered file
+        # can have a successor there.
         return there.st_ino != ours.st_ino if there.st_dev == ours.st_dev else self._number > 0
 
     def _was_truncated(self, file: BinaryIO) -> bool:

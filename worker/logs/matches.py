@@ -1,6 +1,7 @@
-"""Selects what a search returns from one log: the matching lines, their context, and the tail of these. Pure.
+"""Selects a search's results from one log: the matching lines with their context, limited by `tail`. Pure.
 
-Literal texts without context are found without parsing the other lines (search.py). Other searches see every line.
+A search for literal text without context skips non-matching lines unparsed (search.py). Other searches parse every
+line.
 """
 
 from collections import deque

@@ -1,8 +1,8 @@
 """Merges the logs of many tasks into one stream ordered by time, with only one chunk of each log in memory.
 
-Each reader buffers the next chunk of its task's log. A line can be sent if it is no later than the last line of every
-chunk. Readers with an empty buffer then read on. A task's own order never changes: a line counts as no earlier than its
-predecessor, even if the clock was set back.
+Each reader buffers the next chunk of its task's log. Lines are sent up to the earliest time at which a buffer ends, and
+then the empty buffers are refilled. One task's lines are never reordered: if the clock was set back, a line is sorted
+by the latest timestamp that precedes it in its log.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from flota.worker.logs.matches import Matches
 from flota.worker.logs.retention import Origin
 
 TO_THE_END = 1 << 63
-# A search that skips lines reads this many chunks per call, unless it finds BATCH lines first.
+# A search that skips non-matching lines reads this many chunks per call, unless it finds BATCH lines first.
 _SEARCH_CHUNKS = 128
 BATCH = 500
 # The approximate overhead of a message in bytes.
@@ -102,7 +102,8 @@ class Reader:
         self._after = after
         # The position of the last line that was read.
         self._last: tuple[int, int] | None = None
-        # A stream of all lines needs no start position, because it can restart from the beginning.
+        # A subscriber needs a start position to resume a stream with `tail` or `since`. Other streams can restart from
+        # the beginning of the log.
         self._needs_start = (
             options.resumable and after is None and (options.HasField("tail") or options.since.seconds > 0)
         )
@@ -125,7 +126,10 @@ class Reader:
         return not self.waiting and not self.finished and self.news.is_set()
 
     def take_start(self) -> LogPosition | None:
-        """Return the log's end position, once, if no line was wanted. Call it when `needs_more` is False."""
+        """Return the log's initial end position, so that a subscriber that got no lines can resume from it.
+
+        Returns None if a line was selected, and on later calls. Call it when `needs_more` is False.
+        """
         start, self._start = self._start, None
         return None if self._newest else start
 
@@ -158,7 +162,7 @@ class Reader:
         while self._matches is not None and self._file.earlier:
             self._matches.skip(self._file.earlier.pop(0))
         for entry in entries:
-            # A line from the future was written before the clock was set back.
+            # A timestamp after `now` does not count as written after the request: the clock has been set back.
             if entry.time > self._until or self._asked_at < entry.time <= now:
                 return False
             previous, count = self._last or self._file.before_tail
@@ -191,7 +195,7 @@ def merged(sources: Iterable[Source]) -> list[LogMessage]:
 def take_until(sources: Iterable[Source], limit: int) -> list[tuple[int, LogMessage]]:
     """Like `merged`, but returns (time, line) pairs, and only up to the time `limit`."""
     holding = [source for source in sources if source.waiting]
-    # A source without more lines at the moment does not delay the others.
+    # A source that is finished or has an empty buffer does not delay the other sources.
     horizon = min([limit, *(source.waiting[-1][0] for source in holding if not source.finished)])
     ready: list[tuple[int, LogMessage]] = []
     for source in holding:

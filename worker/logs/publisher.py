@@ -44,7 +44,7 @@ _FIRST_PAUSE = 0.2
 _MAX_PAUSE = 5.0
 # The approximate maximum size of one message in bytes.
 _MAX_BYTES = 256 << 10
-# Seconds between keepalives of a search that finds nothing. The leader gives up on an idle node.
+# Seconds between keepalives while a search finds nothing. The leader stops waiting for a node that sends nothing.
 _KEEPALIVE = 0.3
 
 
@@ -196,12 +196,16 @@ class _Subscription:
                 watched.close()
 
     def _select_archived(self, logs: Iterable[ArchivedLog]) -> None:
-        """Select the archived logs once, and add live logs by name. A live reader follows its log into the archive."""
+        """Select the archived logs, and the live logs that the selector matches by name.
+
+        One call is enough: if a live log is archived later, its reader follows it into the archive.
+        """
         selected = [log for log in logs if self._wants(log) or log.is_named_by(self._selector)]
         self._archived = ArchiveReader(selected, self._archive.path_of, self._options)
         self._archived_ids = {log.task_id for log in selected}
         self._has_logs = bool(selected)
-        # A following client subscribes to a stack's later services by ID, and must not get their lines twice.
+        # With follow, the client subscribes separately, by ID, to services that are added to a stack. Matching running
+        # tasks by name too would send their lines twice.
         live = (log.origin for log in self._logs() if log.ended or not self._follows)
         self._tasks |= {origin.task_id for origin in live if origin is not None and origin.is_named_by(self._selector)}
 

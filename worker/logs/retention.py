@@ -1,7 +1,7 @@
 """The metadata of archived logs, and the order in which they are evicted. Pure.
 
-Above a limit, the service that uses the most loses its oldest log, so a noisy service displaces only its own logs. The
-first runs of crash loops are evicted last, because they often show a cause that later runs lack.
+When the archive exceeds a limit, the service with the highest usage loses its oldest log, so a noisy service displaces
+only its own logs. The first run of a crash loop is evicted last, because it often shows a cause that later runs lack.
 """
 
 from collections import defaultdict
@@ -15,8 +15,8 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_one_off, is_release, slot_name
 from flota.v1.types_pb2 import TaskState, TaskStatus
 
-# The number of first runs per service, newest first, that are evicted last. Without this limit, the first runs of a job
-# that always fails would displace all its other logs.
+# Each service's newest MAX_FIRST_RUNS first runs are evicted last. Without this limit, the first runs of a job that
+# always fails would displace all its other logs.
 MAX_FIRST_RUNS = 10
 # The length of a task ID as `flota logs` prints it.
 _SHORT_ID = 12
@@ -24,7 +24,7 @@ _SHORT_ID = 12
 
 @dataclass(frozen=True)
 class Origin:
-    """The task that wrote a log, with the names that select it after the managers have forgotten it."""
+    """The task that wrote a log. Its names let users select the log after the managers have deleted the task."""
 
     task_id: str
     service_id: str = ""
@@ -56,7 +56,7 @@ class Origin:
 class ArchivedLog(Origin):
     """The record of one log in the archive."""
 
-    # Nanoseconds since the epoch: the first line's time, and the task's removal, which is later than every line.
+    # The times of the first line and of the task's removal, in Unix nanoseconds. No line is later than the removal.
     first_line_at: int = 0
     archived_at: int = 0
     is_first_run: bool = False
@@ -76,7 +76,7 @@ def is_first_run(task: Task, status: TaskStatus) -> bool:
 
 
 def victims(logs: Iterable[ArchivedLog], cost: Callable[[ArchivedLog], int], excess: int) -> Iterator[ArchivedLog]:
-    """The logs to delete so that the sum of their costs, bytes or files, falls by at least `excess`."""
+    """Yield the logs to evict in order to free at least `excess`. `cost` returns a log's size or file count."""
     if excess <= 0:
         return
     # Group by name, so that a service which is recreated repeatedly gets no larger share.

@@ -1,7 +1,7 @@
 """Rotates the logs that are kept in several files (Docker's `max-file`).
 
-conmon replaces a full file. This module keeps the full file, creates the next one in advance and removes the oldest
-(chain.py). The file `rotation.json` in the bundle stores a log's settings for later workers.
+conmon alone would overwrite a full file. This module keeps the full file, creates the next one in advance and removes
+the oldest (chain.py). A log's settings are stored in the bundle's `rotation.json`, so they survive a worker restart.
 
 Rotation is set up immediately for a log with a small size limit. For a large limit it is set up only when the log
 starts to fill, which most never do.
@@ -29,7 +29,8 @@ from flota.worker.logs.changes import Changes
 _log = structlog.get_logger("logs")
 _FILE = "rotation.json"
 _PUT_IN_PLACE = Mask.MOVED_TO | Mask.ONLYDIR
-# Large logs are polled every `_PERIOD` seconds, and their rotation is set up when they are 1/`_PART` full.
+# A log with a size limit above `_SMALL` is polled every `_PERIOD` seconds. Its rotation is set up once it is 1/`_PART`
+# full.
 _PERIOD = 1.0
 _PART = 4
 _SMALL = 16 << 20
@@ -45,7 +46,7 @@ class Rule:
     compress: bool = False
 
     def write(self, bundle: Path) -> None:
-        """Store the settings for later workers. Raises OSError."""
+        """Store the settings, so that they survive a worker restart. Raises OSError."""
         small_files.write(f"{bundle}/{_FILE}", json_text(vars(self), indent=None))
 
     @classmethod

@@ -64,7 +64,8 @@ class Bridges:
         """`directory` stores the networks. `avoided` returns ranges that subnets must not overlap. Raises OSError."""
         self._avoided = avoided
         self._records = Records(directory, Network)
-        # The offered subnets are stored, because containers also start while no manager is reachable.
+        # The subnets that the managers offer for local networks. They are stored, because containers also start while
+        # no manager is reachable.
         self._offers = Records(directory.with_name("local-subnets"), LocalSubnets)
         self._offered = next(self._offers.all(), LocalSubnets())
         self._overlay = overlay
@@ -99,7 +100,7 @@ class Bridges:
         self._keep_bridge_clear()
 
     def offer(self, offered: LocalSubnets) -> None:
-        """Set the subnets to choose from. An empty offer is ignored: it means that the managers have sent none."""
+        """Set the subnets that the managers offer for local networks. An empty list means no offer, and is ignored."""
         if not offered.subnets or offered == self._offered:
             return
         self._offered = offered
@@ -139,7 +140,7 @@ class Bridges:
         return [one.id for one in self.all() if offered and is_chosen(one) and one.ipam[0].subnet not in offered]
 
     def held(self) -> list[str]:
-        """Return the automatically chosen IPv4 subnets that cannot be renumbered for a swarm network."""
+        """Return the automatically chosen IPv4 subnets that this node cannot give up to a swarm network."""
         # Omit Docker's default subnet. Otherwise the node's description would change whenever `bridge` gets its first
         # container or loses its last.
         is_stuck = self._networks[BRIDGE].ipam[0] != subnets.PREDEFINED and self._is_bridge_used()

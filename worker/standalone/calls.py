@@ -47,7 +47,7 @@ from flota.worker.tasks.state_machine import is_over
 
 
 class ContainerCalls(ContainersServicer):
-    """See the module's docstring."""
+    """Implements the Containers service."""
 
     def __init__(
         self,
@@ -429,7 +429,7 @@ class ContainerCalls(ContainersServicer):
 
 
 def _until(container: StandaloneContainer, until: "messages.WaitContainerRequest.Until.ValueType") -> Awaitable[None]:
-    """Return an awaitable for the requested condition, relative to the time of this call."""
+    """Return an awaitable for the requested condition. "Next exit" means the first exit after this call."""
     return {
         messages.WaitContainerRequest.UNTIL_STOPPED: container.until_stopped,
         messages.WaitContainerRequest.UNTIL_NEXT_EXIT: container.until_next_exit,

@@ -29,7 +29,7 @@ KILL_LIMIT = 10.0
 
 
 class StandaloneContainer(SupervisedContainer):
-    """See the module's docstring. All methods on the event loop."""
+    """Handles user requests for one standalone container. Call all methods on the event loop."""
 
     def __init__(
         self,
@@ -116,7 +116,7 @@ class StandaloneContainer(SupervisedContainer):
             return True
 
     def cancel_shutdown(self) -> None:
-        """Restart the container after a cancelled shutdown, if a new worker would restart it."""
+        """After a cancelled shutdown, start the container if it would also be started after a worker restart."""
         if not self.is_active:
             self._stop_requested.clear()
             self.resume(None)

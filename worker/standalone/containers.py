@@ -33,7 +33,7 @@ _NAME = re.compile("[a-zA-Z0-9][a-zA-Z0-9_.-]*")
 
 
 class Containers:
-    """See the module's docstring. Call `start` first, with the containers that the runtime adopted."""
+    """This node's standalone containers. Call `start` first, with the containers that the runtime adopted."""
 
     def __init__(
         self, directory: Path, parts: TaskDependencies, bridges: Bridges, history: History, runtime: Runtime
@@ -86,7 +86,10 @@ class Containers:
         await cancel(*self._relinking)
 
     def shut_down(self) -> list[Coroutine[Any, Any, bool]]:
-        """Return coroutines that stop containers for a machine shutdown, until `cancel_shutdown` or the next boot."""
+        """Return one coroutine per container that stops it for a machine shutdown.
+
+        The containers stay stopped until `cancel_shutdown` or the next boot.
+        """
         return [container.shut_down() for container in self._containers.values()]
 
     def cancel_shutdown(self) -> None:

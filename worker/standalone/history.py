@@ -17,7 +17,7 @@ _REMEMBERED = 256
 
 
 class History:
-    """See the module's docstring. On the event loop."""
+    """Stores recent events and streams new ones. Call all methods on the event loop."""
 
     def __init__(self) -> None:
         self._events: deque[ContainerEvent] = deque(maxlen=_REMEMBERED)
@@ -108,6 +108,6 @@ def health_action(before: TaskStatus, now: TaskStatus) -> str | None:
         return "health_status: unhealthy" if now.container.unhealthy and not before.container.unhealthy else None
     if now.unready != before.unready:
         return f"health_status: {'unhealthy' if now.unready else 'healthy'}"
-    # A task has a health check only if it was seen in STARTING with a PID before it became RUNNING.
+    # Only a task with a health check reports STARTING with a PID. Other tasks get no "healthy" event.
     begun = before.state == STARTING and before.container.pid
     return "health_status: healthy" if begun and now.state == RUNNING and not now.unready else None

@@ -18,7 +18,7 @@ _log = structlog.get_logger("containers")
 
 
 class Neighbours:
-    """See the module's docstring. All methods on the event loop."""
+    """Resolves one container's links and shared PID namespace. Call all methods on the event loop."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class Neighbours:
                 raise FailedPrecondition(f"Cannot link to a non running container: /{task_name(other)} AS {own}")
 
     def add_links(self, task: Task) -> None:
-        """Add the links' /etc/hosts lines and variables to the next run's task. Its own variables take precedence."""
+        """Add the links' /etc/hosts lines and variables to `task`. The task's own variables take precedence."""
         for link, other in self._linked():
             task.spec.container.hosts.append(links.host_line(link, other))
             task.spec.container.env[:0] = links.variables(task_name(task), link, other)

@@ -2,9 +2,9 @@
 
     take ──► managers create a task ──► it is assigned, with its addresses ──► used ──► (withdrawn) ──► left
 
-The task's status informs the managers: RUNNING when the container is attached, and SHUTDOWN when it has left the
-network. A withdrawn attachment keeps its addresses, but DNS no longer returns them. An attachment that its container
-does not hold is released.
+The managers represent each attachment as a task. This node reports the task as RUNNING when the container is attached,
+and as SHUTDOWN when the container has left the network. A withdrawn attachment keeps its addresses, but DNS no longer
+returns them. An assigned attachment that no container uses or has requested is released.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ Report = Callable[[str, TaskStatus], None]
 
 
 class NetworkAttachments:
-    """See the module's docstring. `ask` requests an attachment task and returns its ID. `report` sends its status."""
+    """Tracks attachment tasks. `ask` requests one from the managers and returns its ID. `report` sends its status."""
 
     def __init__(self, ask: Ask, report: Report) -> None:
         self._ask = ask

@@ -37,7 +37,7 @@ EditHosts = Callable[[Callable[[str], str]], Awaitable[None]]
 
 
 class Wiring:
-    """See the module's docstring. Call all methods on the event loop, and call `leave` before the worker exits."""
+    """Manages one container's networks. Call all methods on the event loop, and `leave` before the worker exits."""
 
     def __init__(
         self, record: PlainContainer, bridges: Bridges, save: Callable[[], None], edit_hosts: EditHosts

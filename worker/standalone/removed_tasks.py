@@ -14,7 +14,7 @@ _MARK = "removed"
 
 
 class RemovedTasks:
-    """See the module's docstring. All methods on the event loop."""
+    """The IDs of tasks whose containers a user has removed. Call all methods on the event loop."""
 
     def __init__(self, states: Path) -> None:
         """`states` has a directory for each container, named by its id."""

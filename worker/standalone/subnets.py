@@ -23,9 +23,9 @@ def choose(
 ) -> list[IpamConfig]:
     """Return the spec's subnets, plus a free one for each IP version that the spec omits, with IPv4 first.
 
-    `used` are the subnets of the node's other networks. `avoided` are the addresses and routes of nodes, which only a
-    subnet in the spec may overlap. `offered` are the subnets that the managers allow. Raises InvalidArgument,
-    ResourceExhausted.
+    `used` are the subnets of the node's other networks. `avoided` are the addresses and routes of nodes. A subnet in
+    the spec may overlap `avoided`, but an automatically chosen one may not. `offered` are the subnets that the managers
+    allow. Raises InvalidArgument, ResourceExhausted.
     """
     given = [(_parsed(config), config) for config in spec.ipam if config.subnet]
     if is_in_lan(spec):
@@ -59,7 +59,8 @@ def for_predefined(
 ) -> IpamConfig:
     """Return the subnet for the network `bridge`: the current one, unless it collides or is not offered.
 
-    A subnet outside the offered pool is preferred to one that would shadow machines to which this node has a route.
+    If no offered subnet is usable, one outside the offer is chosen. Overlapping one of this node's routes would make
+    the machines behind that route unreachable.
     """
     ranges, taken = parsed(avoided), parsed(one for one in used if one != present.subnet)
     own = ip_network(present.subnet)

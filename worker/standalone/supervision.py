@@ -52,7 +52,7 @@ Remove = Callable[[str, bool], Awaitable[None]]
 
 
 class SupervisedContainer:
-    """See the module's docstring. All methods on the event loop."""
+    """Runs one standalone container, and applies its restart policy. Call all methods on the event loop."""
 
     def __init__(
         self,
@@ -64,8 +64,9 @@ class SupervisedContainer:
         remove: Remove,
         others: Callable[[str], Task | None],
     ) -> None:
-        """`record_event` gets every event in Docker's terms; `remove` deletes the container's files; `others` finds
-        the node's containers by id.
+        """`record_event` receives each Docker event.
+
+        `remove` deletes the container's files. `others` finds the node's containers by ID.
         """
         self.record = record
         edit_hosts = partial(parts.containers.edit_hosts, record.task.id)
@@ -75,7 +76,7 @@ class SupervisedContainer:
         self._record_event = record_event
         self._remove = remove
         self.neighbours = Neighbours(record, others, bridges, self._save, edit_hosts)
-        # Set between the stop and the start of a restart, which `--rm` must survive.
+        # Set while a restart stops the container, so that `--rm` does not remove it.
         self._starts_again = False
         self._controller: Controller | None = None
         self._runs: asyncio.Task[None] | None = None
@@ -285,7 +286,7 @@ class SupervisedContainer:
         self._changes.notify()
 
     def _may_restart(self, *, is_start: bool = False) -> bool:
-        """Whether the restart policy allows a restart. `is_start`: the worker is starting and found it stopped."""
+        """Whether the restart policy allows a restart. `is_start`: a starting worker found the container stopped."""
         policy, status = self.record.task.spec.restart, self.record.task.status
         if self._stop_requested.is_set() or not is_terminal(self.record.task):
             return False

@@ -17,7 +17,7 @@ class Clients:
     def __init__(self, abandoned: Callable[[], None]) -> None:
         # Set when the first client attaches, which lets the program start.
         self.arrived = asyncio.Event()
-        # Set when the task has failed although its program has not ended.
+        # Set when the task is reported as failed because its program survived SIGKILL.
         self.stuck = asyncio.Event()
         self._abandoned = abandoned
         self._count = 0

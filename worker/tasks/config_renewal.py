@@ -21,7 +21,7 @@ _RETRY_INTERVAL = 1.0
 
 
 class ConfigRenewal:
-    """Keeps the config files of one container equal to those in the spec that `task` returns."""
+    """Keeps one container's config files in sync with its spec. `task` returns the current task."""
 
     def __init__(self, task: Callable[[], Task], parts: TaskDependencies) -> None:
         self._task = task

@@ -86,7 +86,8 @@ _MAX_PAUSE = 20.0
 _STORAGE_POLL_INTERVAL = 5.0
 # Seconds between checks of whether the task's predecessor has stopped.
 _POLL_INTERVAL = 0.05
-# _FAULTS have a message for users. A fault is not retried if it is in _PERMANENT and not in _TRANSIENT.
+# Expected errors, whose messages are shown to users. They are retried, except for _PERMANENT errors that are not also
+# _TRANSIENT.
 _FAULTS = (ContainerError, OverlayError, FlotaError)
 _PERMANENT = (BadContainer, BadAddress, FlotaError)
 _TRANSIENT = (Unavailable, DeadlineExceeded, ResourceExhausted)
@@ -173,7 +174,7 @@ class Controller:
 
     @property
     def needs_managers(self) -> bool:
-        """Whether the task can only continue after a worker restart once the managers send its secrets and networks."""
+        """Whether the task is still unprepared, so that a restarted worker must wait for its secrets and networks."""
         return self._stage is not None and self._stage <= PREPARING
 
     @property
@@ -240,8 +241,9 @@ class Controller:
             await cancel(*waits)
 
     async def run(self) -> None:
-        """Run the task until it is removed completely. Cancellation means that the worker stops; the container keeps
-        running.
+        """Run the task until it is removed completely.
+
+        Cancellation means that the worker is stopping. The container then keeps running.
         """
         if not is_over(self.status.state):
             outcome = await self._run_with_lease()
@@ -417,7 +419,8 @@ class Controller:
             self._observe(STARTING, "waiting for its lease")
             await self._parts.leases.acquire(self.id, self._lease)
         if not self._launched and self._sync_status is not None and _runs_at_most_once(self.task):
-            # The managers may never receive this status, and would assign the task again after a power loss.
+            # Persist the status before the start. If the managers never receive it, they assign the task again after a
+            # power loss, and it would run twice.
             await self._sync_status()
         if not self._launched and (outcome := await self._pre_start()) is not None:
             return outcome

@@ -1,12 +1,12 @@
 """Docker's health checks: a command that is run in the container periodically, or a connection (network_checks.py).
 
-Within the start period, until the first success, checks run every start interval and failures do not count. After that,
-`retries` failures in a row make the container unhealthy: for good, or (action unready) until a check succeeds again. A
-check that takes longer than its timeout has failed. The results of the last checks are kept for users. Semantics:
-Docker's daemon/health.go.
+During the start period, until the first success, checks run at the start interval and failures do not count. After
+that, `retries` consecutive failures make the container unhealthy. That state is final, unless the check's action is
+`unready`: then one success makes the container healthy again. A check that times out has failed. The latest results are
+kept for users. The semantics follow Docker's daemon/health.go.
 
-Unlike in Docker, a task's check is also tried between the scheduled ones until it first succeeds, unless it has a start
-interval. An early try that fails does not count.
+Unlike in Docker, a starting task also gets early checks between the scheduled ones, until the first success. Their
+failures do not count. Setting a start interval disables the early checks.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ _log = structlog.get_logger("tasks")
 
 _INTERVAL = _TIMEOUT = 30.0
 _START_INTERVAL = 5.0
-# Limits in seconds of the pause between early tries, which grows with the time since the start.
+# The range in seconds of the pause between early checks. The pause grows with the container's age.
 _MIN_EARLY_PAUSE, _MAX_EARLY_PAUSE = 0.25, 5.0
 _RETRIES = 3
 _SHELL = ("/bin/sh", "-c")

@@ -46,7 +46,7 @@ def steps_of(task: Task) -> list[Hook]:
 
 
 def step_task(task: Task, step: Hook) -> Task:
-    """The task as the step's container sees it; its templates are not expanded."""
+    """Return a copy of `task` with the container spec for this `pre_start` step. Templates are not expanded."""
     result = copy.deepcopy(task)
     container = result.spec.container
     if step.image:

@@ -1,9 +1,9 @@
 """The worker's journal of its tasks, for restarts: an append-only file of TaskRecord entries.
 
-Each entry is its length, the CRC-32 of its bytes, and the bytes. These reveal an entry that was cut off when the
-machine went down; it is dropped with everything after it. Entries are synced only on request (`sync`): a worker that
-is killed loses nothing, and when the machine itself goes down, so do the containers that the journal describes. Secrets
-and configs are never written. The file is compacted when most of it is about removed tasks.
+Each entry consists of a length, a CRC-32 and the data. An entry that a power loss has truncated is dropped, with all
+later entries. The file is fsynced only on request (`sync`), because a killed worker loses no written data, and a power
+loss also ends the containers that the journal describes. Secrets and configs are never written. The file is compacted
+when most of its entries are obsolete.
 """
 
 import asyncio

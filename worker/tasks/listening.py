@@ -21,8 +21,9 @@ from flota.worker.tasks.dependencies import TaskDependencies
 
 _log = structlog.get_logger("tasks")
 
-# Seconds after which a task counts as started anyway. LONG_TIMEOUT applies while a published or routed port is expected
-# and the program listens on no port. It is shorter than the default update deadline, so it does not fail an update.
+# Seconds after which a task counts as started although it does not listen. LONG_TIMEOUT applies while the task is
+# expected to open a published or routed port and has opened no port at all. LONG_TIMEOUT is below the default update
+# deadline, so the wait does not fail an update.
 SHORT_TIMEOUT, LONG_TIMEOUT = 60.0, 300.0
 # Seconds after which the wait is also reported as the task's error. `service ps` and Docker's client show only errors.
 _SLOW_START = 10.0
@@ -63,7 +64,7 @@ class Expectation:
 
 
 def is_server(task: Task) -> bool:
-    """Whether the task is a long-running task of a service, as opposed to a job, a command or a container."""
+    """Whether this is a long-running service task, not a job, a one-off command or a standalone container."""
     return bool(task.service_id) and not task.HasField("job_iteration") and (is_replica(task) or is_canary(task))
 
 
@@ -74,7 +75,8 @@ class PortMonitor:
         """`ports` are those that an earlier worker recorded."""
         self._task = task
         self._parts = parts
-        # The last result that was not empty: a program closes its sockets when it crashes or stops.
+        # The last non-empty list of listening ports. Empty results are ignored, because a program closes its sockets
+        # when it crashes or stops.
         self.ports = list(ports)
         # Set if the task counted as started only because the wait timed out.
         self.warning = ""

@@ -1,8 +1,8 @@
 """Log settings of a container from its log driver and options. Pure, except that it checks for journald.
 
-Drivers, options and their values: flota.v1.log_drivers. There are `max-file` files of `max-size`, and `compress`
-compresses full ones. Logs for a collector are sent from local files, which are kept as long as Docker's for `docker
-logs`.
+flota.v1.log_drivers defines the drivers and their options. A log has up to `max-file` files of `max-size` bytes each,
+and `compress` compresses the full ones. A remote driver ships from local files, which have the same default limits as
+Docker's cache for `docker logs`.
 """
 
 from pathlib import Path
@@ -14,7 +14,7 @@ from flota.worker.runtime.container import BadContainer, Log
 # Default limits: bytes per file, and number of files. They keep a verbose program from filling the node's disk, and
 # always retain its last lines.
 _DEFAULT = (50 << 20, 2)
-# The same for the driver `local`, and for local copies of logs that are sent elsewhere, as in Docker.
+# Docker's default limits for the driver `local`, and for the local files of remote drivers.
 _LOCAL = (20 << 20, 5)
 _JOURNAL = Path("/run/systemd/journal/socket")
 

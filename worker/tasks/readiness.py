@@ -61,7 +61,7 @@ class ReadinessMonitor:
 
     @asynccontextmanager
     async def following_ports(self, on_change: Callable[[], None]) -> AsyncIterator[None]:
-        """Call `on_change` during the block whenever the task listens on other ports."""
+        """During the block, call `on_change` whenever the task's listening ports change."""
         following = asyncio.create_task(self.listening.follow(on_change)) if self._reads_ports else None
         try:
             yield
@@ -95,7 +95,8 @@ class ReadinessMonitor:
         task = self._task()
         if self._is_standalone or not any(map(is_written_storage, task.spec.container.mounts)):
             return 0.0
-        # The leader sets no deadline for a drain or a rebalance: it waits until the task starts or fails.
+        # A drain or a rebalance has no deadline: the leader waits until the task starts or fails. A moved task
+        # therefore needs a finite grace period.
         return UPDATE_DEADLINE_SECONDS if task.moves else math.inf
 
     def resolving_itself(self, prepared: PreparedTask | None) -> AbstractContextManager[None]:

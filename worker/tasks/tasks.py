@@ -1,8 +1,8 @@
 """All tasks of this node: a controller for each, driven by the managers' assignments and recorded in the journal.
 
-After a restart `start` adopts the containers of earlier workers: new controllers take over before any manager is
-reached. A task without a container waits for the managers, because it needs secrets and networks. So do containers that
-are not in the journal, which the managers may still know.
+After a worker restart, `start` creates controllers for the existing containers without waiting for a manager. A task
+without a container waits for the managers, because it needs secrets and networks. A container that is missing from the
+journal is kept until the assignments arrive, because the managers may still know its task.
 """
 
 import asyncio
@@ -35,8 +35,9 @@ Report = Callable[[str, TaskStatus], None]
 
 
 class Tasks:
-    """The controllers of a node. `report` is called with every status for the managers, and `forgotten` with each task
-    that is completely removed.
+    """The task controllers of a node.
+
+    `report` receives each status for the managers. `forgotten` receives each task that is completely removed.
     """
 
     def __init__(
@@ -318,6 +319,7 @@ def _has_other_ports(status: TaskStatus, stored: TaskStatus) -> bool:
 def _holds_up(other: Controller, successor: Task) -> bool:
     if other.may_write:
         return other.ends or is_sent_as_set_aside(other.task)
-    # The managers cancel the replacement task as soon as they receive this success.
+    # A completed task of the same job run blocks its replacement, which the managers cancel once they learn of the
+    # success.
     same_run = successor.HasField("job_iteration") and other.task.job_iteration == successor.job_iteration
     return same_run and other.status.state == COMPLETE

@@ -25,7 +25,8 @@ _DEFAULT_GRACE_PERIOD = 10.0
 _RETRY_INTERVAL = 1.0
 # Seconds after SIGKILL until a task counts as stuck. Freeing the memory of a large process takes a few seconds.
 KILL_TIMEOUT = 10.0
-# The same timeout for detaching a task, and for unmounting and deleting its files. Hundreds of tasks may be queued.
+# Seconds until a task counts as stuck while it is detached, unmounted or deleted. The timeout is long because hundreds
+# of tasks may be queued.
 CLEAN_UP_TIMEOUT = 120.0
 STUCK = "its processes do not end after SIGKILL"
 
@@ -42,12 +43,13 @@ class Teardown:
         self.skip_grace_period = False
         # The task's error if its program was killed at the end of the grace period, or a hook has failed.
         self.kill_reason = ""
-        # The id of the container (the task's or a step's) that survived SIGKILL and is no longer awaited.
+        # The ID of the container that survived SIGKILL and is no longer awaited: the task's or a `pre_start` step's.
         self._stuck_id = ""
         self._has_steps = False
         # Whether the program had ended by itself before `stop` sent a signal.
         self.had_ended = False
-        # Set while a step is overdue. The step continues, but a node that leaves or shuts down no longer waits for it.
+        # Set while a teardown step is overdue. The step continues, but a node that leaves or shuts down no longer waits
+        # for it.
         self.hangs = asyncio.Event()
 
     @property
@@ -94,12 +96,13 @@ class Teardown:
             await self._wait_after_kill(task, self._id + STEP_SUFFIX)
 
     async def _wait_after_kill(self, task: Task, container_id: str) -> Exit | None:
-        """Wait for a killed container. A process in a hung system call survives SIGKILL, and may still complete a
-        write.
+        """Wait for a killed container to exit. Returns None if the wait times out.
+
+        A process in a hung system call survives SIGKILL, and may still complete a write.
         """
         written = written_mounts(task.spec.container.mounts)
         cause = f"{STUCK}; flota waits for them, because they may write to {written[0].source}" if written else STUCK
-        # Only a service's task can be replaced.
+        # The timeout lets a replacement start. It applies only to service tasks without writable mounts.
         timeout = KILL_TIMEOUT if task.service_id and not written else None
         overdue = self._overdue_after(KILL_TIMEOUT) if timeout is None else nullcontext()
         with overdue, conditions.during(Code.TASK_STUCK, self._id, cause), suppress(TimeoutError):

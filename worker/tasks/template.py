@@ -3,8 +3,9 @@
 They are allowed in env, hostname and mounts, and in the content of secrets and configs made with --template-driver
 golang, where `env`, `secret` and `config` also work. The available fields are those of SwarmKit's template package.
 
-A variable may use `secret` too. `expanded` leaves such a variable as it is, because its result is shown to users, sent
-to log collectors and committed to images. Only the container gets the result of `with_secrets`.
+An environment variable may use `secret` too. `expanded` leaves such a variable unexpanded, because the expanded task is
+shown to users, sent to log collectors and committed to images. `with_secrets` fills in the secrets, and only the
+container gets its result.
 """
 
 from collections.abc import Callable, Mapping
@@ -115,7 +116,11 @@ def render_payload(what: str, text: str, task: Task, node: NodeFacts, payloads: 
 def _render_confidential(
     what: str, text: str, task: Task, node: NodeFacts, payloads: SecretFiles, secret: Callable[[str], str]
 ) -> str:
-    """Render a template that may read secrets. Viewers see task errors, so details are hidden once it has read one."""
+    """Render a template that may read secrets.
+
+    Users with the viewer role can read task errors. Error details are therefore hidden once the template has read a
+    secret or a variable.
+    """
     variables = dict(entry.partition("=")[::2] for entry in task.spec.container.env)
     values: list[str] = []
 

@@ -26,9 +26,11 @@ from flota.worker.logs.shipping.syslog import Syslog
 _log = structlog.get_logger("logs")
 # Lifetime of the node condition in seconds. It must exceed one attempt plus the backoff after it.
 _REFUSAL_TTL = 90.0
-# The approximate batch size in bytes, the batching delay in seconds, and the range of the retry backoff in seconds.
+# The approximate batch size in bytes.
 _MAX_BYTES = 512 << 10
+# Seconds to wait for more lines between batches.
 _GATHERED = 0.1
+# The range of the retry backoff in seconds.
 _FIRST_PAUSE, _MAX_PAUSE = 0.25, 30.0
 
 

@@ -16,10 +16,12 @@ from flota.worker.logs.shipping.transports import wire_to
 
 _ERROR, _INFORMATION = 3, 6
 _MILLION = 1_000_000
-# The datagram size in bytes, a chunk's magic number and header size, and the most chunks that collectors accept.
+# The maximum datagram size in bytes.
 _DATAGRAM = 1420
+# The magic number and size of a chunk's header.
 _MAGIC = b"\x1e\x0f"
 _HEAD = 12
+# Collectors accept at most this many chunks per message.
 _MAX_CHUNKS = 128
 
 

@@ -1,4 +1,4 @@
-"""A container's log shipping configuration (`Order`). It is written at creation, so that later workers can read it."""
+"""A container's log shipping configuration (`Order`). It is saved at creation, and survives worker restarts."""
 
 import json
 import os
@@ -39,7 +39,7 @@ class Order:
     extra: dict[str, str] = field(default_factory=dict)
     # Loki's labels, with templates already expanded.
     labels: dict[str, str] = field(default_factory=dict)
-    # The stack that the log counts towards when stacks share a collector.
+    # The container's stack. Stacks that share a collector take turns sending.
     owner: str = ""
 
     @property

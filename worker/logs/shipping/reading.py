@@ -38,7 +38,7 @@ class Spool(LogFile):
     """The log of one container, read in batches. `save` stores the read position."""
 
     def __init__(self, path: Path, memory: Path) -> None:
-        """`memory`: the directory for the position."""
+        """`memory` is the directory in which the read position is saved."""
         super().__init__(path)
         self.memory = memory
         self.finished = False

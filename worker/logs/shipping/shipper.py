@@ -211,7 +211,7 @@ class _ShippingLoop:
             self._forget(container_id)
             return
         for path in log.parent.glob(f"{log.name}*"):
-            # conmon's next file was never written.
+            # The .tmp file was created in advance for conmon's next rotation, and is still empty.
             if path.suffix != ".tmp":
                 with suppress(FileNotFoundError):
                     path.rename(here / path.name.replace(log.name, _LOG, 1))
