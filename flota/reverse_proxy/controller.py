@@ -58,7 +58,7 @@ class NodeNetwork(Protocol):
         ...
 
     def keep_forwarding(self, ports: Iterable[int]) -> None:
-        """Keep forwarding the ports of an earlier worker, until `forward_ports` is called."""
+        """Keep forwarding the ports that the previous worker process forwarded, until `forward_ports` is called."""
         ...
 
     async def forward_ports(self, ports: Iterable[int]) -> IngressNamespace | None:
@@ -105,8 +105,8 @@ class ReverseProxy:
         self._spares = Spares(directory / "spares")
         # The items that are omitted because HAProxy rejects them (NodeDescription.door_faults).
         self.faults: dict[str, str] = {}
-        # Caches of the model's state, and of the last configuration with its inputs. Most iterations only check that
-        # the process is running.
+        # `_state` caches the model's state, and `_made` caches the last configuration with its inputs. Most iterations
+        # can reuse both, because they only check that HAProxy is running.
         self._state: State | None = None
         self._made: tuple[tuple[State, tuple[int, ...]], Configuration] | None = None
         self._has_complete_set = False
@@ -135,7 +135,10 @@ class ReverseProxy:
         return self._proxy.directory / "ports"
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
-        """Apply changes of routes, peers and certificates, and skip other kinds. `complete` replaces all of them."""
+        """Apply the changes to routes, peers and certificates, and ignore other kinds of assignment.
+
+        If `complete` is true, the changes replace the whole current state.
+        """
         self._has_complete_set |= complete
         if self._model.apply(changes, complete):
             self._state = None

@@ -21,12 +21,12 @@ from flota.rpc.channels import MANAGER_NAME
 from flota.v1.reverse_proxy import IS_CURRENT
 
 _log = structlog.get_logger("door")
-# An abstract name in HAProxy's namespace.
+# The name of the relay's abstract Unix socket, in HAProxy's network namespace.
 RELAY = "flota-dashboard"
 MAX_CONNECTIONS = 256
 # Seconds for connecting to one manager, TLS included.
 _TIMEOUT = 3.0
-# Seconds between searches for a better manager, while the one that answers is cut off from the quorum.
+# Seconds between searches for a manager that has a quorum, while the manager in use has none.
 _SEARCH_PAUSE = 3.0
 # A manager that lost power is noticed after about ten seconds, also on an idle stream.
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 4), (socket.TCP_KEEPINTVL, 2), (socket.TCP_USER_TIMEOUT, 10_000))
@@ -45,7 +45,8 @@ class Relay:
         self._listening: tuple[int, asyncio.Server] | None = None
         self._connections: set[asyncio.Task[None]] = set()
         self._context: tuple[int, ssl.SSLContext] | None = None
-        # The manager that answered last. A page's updates and messages keep coming from that manager while it is up.
+        # The manager that answered last. It is tried first, so that a dashboard page keeps getting its updates and
+        # messages from the same manager.
         self._good = ""
         self._next_search = 0.0
         # Whether the last attempt reached no manager.

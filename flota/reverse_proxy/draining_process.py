@@ -56,7 +56,8 @@ class ReplacedProcess:
     async def change(self, wanted: Mapping[Server, str]) -> None:
         """Update the servers of the backends that the process was started with. Raises HAProxyError.
 
-        A backend that has since been renamed, as after a change of its rule, keeps the tasks that are still in service.
+        A backend may have been renamed since then, for example because its routing rule changed. Under its old name, it
+        keeps the tasks that are still in `wanted`.
         """
         backends, tasks = {backend for backend, _ in wanted}, {task for _, task in wanted}
         renamed = {

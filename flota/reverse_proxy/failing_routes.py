@@ -20,11 +20,14 @@ from flota.reverse_proxy.admin import HAProxyError, ask
 from flota.reverse_proxy.model import Target
 from flota.v1.reverse_proxy import BY_SERVER_NAME, DASHBOARD
 
-# Seconds between readings: usually, and while a route is suspect.
+# Seconds between readings of the statistics. _SUSPECT_INTERVAL applies while a route has recent failures or unanswered
+# requests.
 _INTERVAL, _SUSPECT_INTERVAL = 10.0, 5.0
-# A route is reported after this many failures, in this many readings, over this many seconds.
+# A route is reported once it has _MIN_FAILURES failed requests. The failures must span at least _MIN_READINGS readings
+# and _MIN_DURATION seconds.
 _MIN_FAILURES, _MIN_READINGS, _MIN_DURATION = 10, 4, 24.0
-# Seconds from the last failed reading until a route recovers: _RECOVERY if requests succeed, _EXPIRY if it is idle.
+# A route recovers _RECOVERY seconds after its last failed reading if its requests succeed. An idle route recovers after
+# _EXPIRY seconds.
 _RECOVERY, _EXPIRY = 9.0, 90.0
 # HAProxy waits five minutes for a response, but most clients give up sooner. New requests therefore count as failed
 # once the route's tasks have not responded for this many seconds.
@@ -79,7 +82,10 @@ class _Streak:
 
 @dataclass
 class _History:
-    """A route's short outages. They are forgotten when all `tasks` have been replaced, so updates do not add up."""
+    """A route's short outages.
+
+    The history is reset once all `tasks` have been replaced, so that the outages of separate updates do not add up.
+    """
 
     tasks: frozenset[str]
     outages: Outages = field(default_factory=Outages)
@@ -108,7 +114,7 @@ class FailureRates:
     def read(
         self, process: int, statistics: str, table: str, targets: Iterable[Target], now: float
     ) -> list[tuple[Target, str]]:
-        """Take the result of `read_counters` for an HAProxy process. Return the failing routes with the causes."""
+        """Process one result of `read_counters`, and return each failing route with the cause of its failures."""
         judged = {one.backend: one for one in targets if _should_answer(one)}
         if process != self._process:
             self._process, self._counters, self._errors = process, {}, Counter()
@@ -195,7 +201,10 @@ def _failures(sent: Counter[str], received: Counter[str], errors: Counter[str]) 
 
 
 def _should_answer(target: Target) -> bool:
-    """Whether to monitor the route. A route without tasks is left to the managers, which know if that is intended."""
+    """Whether to monitor the route.
+
+    A route without tasks is skipped, because only the managers know whether its service should have tasks.
+    """
     is_http = target.route.protocol not in BY_SERVER_NAME and target.service_id != DASHBOARD
     return is_http and bool(target.tasks) and not target.route.maintenance
 

@@ -45,7 +45,10 @@ class Files:
         return self.lines(f"{key} {value}" for key, value in entries.items())
 
     def growing_map(self, name: str, entries: Mapping[str, object]) -> str:
-        """The path of a map that keeps its name when it gets more entries. Their order must not matter."""
+        """Add a map whose file name stays the same when entries are added, and return its path.
+
+        Lookups in the map must not depend on the order of the entries.
+        """
         self.contents[name + GROWING] = "".join(f"{key} {value}\n" for key, value in entries.items()).encode()
         return f"{self.directory}/{name}{GROWING}"
 
@@ -56,7 +59,7 @@ class Files:
         return f"%[str({key}),map_str({self.directory}/texts),url_dec]"
 
     def settings(self, script: str, fields: Mapping[str, Iterable[str]]) -> str:
-        """The key under which a script finds these lists in SETTINGS (settings.lua)."""
+        """Store `fields` for the Lua `script`, and return their key in the table SETTINGS (settings.lua)."""
         rows = [f"{quote(name, safe='')} {quote(value, safe='')}" for name, all in fields.items() for value in all]
         key = digest("\n".join(rows).encode())
         self._settings[key] = "".join(f"{key} {row}\n" for row in rows)
@@ -87,6 +90,6 @@ def limited(pattern: str) -> str:
 def decidable(source: str) -> str:
     """Return a pattern that matches any text on which the user's expression stays within the match limit.
 
-    Other requests must be refused: HAProxy would treat them as not matching, and skip an access check.
+    Requests that exceed the limit must be refused: HAProxy would treat them as not matching, and skip an access check.
     """
     return f"(*LIMIT_MATCH={_STEPS})^(?:(?=(?s:.*?){translate(source).text})|)"

@@ -97,7 +97,10 @@ def _entries(trusted: str) -> list[str]:
 
 
 def _forwarded(trusted_proxies: Collection[str], files: Files) -> list[str]:
-    """Determine the client, and set the X-Forwarded headers. Behind proxies, it is the last untrusted address."""
+    """Return the rules that determine the client's address and set the X-Forwarded headers.
+
+    Behind trusted proxies, the client is the last untrusted address in X-Forwarded-For.
+    """
     lines = ['tcp-request session set-var-fmt(sess.client) "%[src]"']
     client, scheme, port = "%[var(sess.client)]", "%[ssl_fc,iif(https,http)]", "%[dst_port]"
     if trusted_proxies:

@@ -38,7 +38,7 @@ from flota.reverse_proxy.servers import Servers
 _log = structlog.get_logger("door")
 PROGRAM = "haproxy"
 MISSING = "haproxy is not installed: apt-get install haproxy"
-# Timeout of a start, which takes some hundredths of a second.
+# Seconds to wait for HAProxy to start. A start normally takes tens of milliseconds.
 _LIMIT = 20.0
 _CHECK_SECONDS = 0.01
 # Seconds between checks whether HAProxy has been updated.
@@ -137,7 +137,7 @@ class Proxy:
                 if server in wanted.servers.get(backend, ()):
                     await run_command(self._ask, f"set server {backend}/{server} state ready")
             self._servers = Servers(self._ask, known)
-            # End processes that cannot be updated.
+            # Gracefully stop the other HAProxy processes, because this worker cannot update their servers.
             managed = {earlier.pid, *(replaced.pid for replaced in self._replaced)}
             for pid in _processes_with(self.directory / "haproxy.cfg"):
                 if pid not in managed:
@@ -155,10 +155,10 @@ class Proxy:
                 path.unlink()
 
     async def apply(self, wanted: Configuration) -> None:
-        """Run HAProxy with the `wanted` configuration. After HAProxyError or OSError, the next call starts a new
-        process.
+        """Run HAProxy with the `wanted` configuration. Raises HAProxyError, OSError.
 
-        If a new process fails to start, the running ones still get the task changes.
+        After an error, the next call starts a new process. If a new process fails to start, the running ones still get
+        the task changes.
         """
         await self._reconcile_checker(wanted.checks_passwords)
         await self._use_updated_program()
@@ -181,7 +181,10 @@ class Proxy:
         self._save_state(wanted)
 
     async def _use_updated_program(self) -> None:
-        """Replace a process whose program or libraries were updated. It keeps serving if the new one does not start."""
+        """Replace the HAProxy process if its binary or libraries were updated.
+
+        If the new process fails to start, the old process keeps serving.
+        """
         clock = asyncio.get_running_loop().time
         now, current = clock(), self._current
         if now < self._next_update_check or current is None or not self.alive:
@@ -452,7 +455,7 @@ def _kill_checkers(directory: Path) -> None:
 def _processes_with(configuration: Path) -> list[int]:
     """Return the ids of all processes in this PID namespace that were started with this file.
 
-    In containers and labs, the same path is another file.
+    Other PID namespaces are skipped, because in a container or a lab node the same path refers to a different file.
     """
     return [int(process.name) for process in Path("/proc").glob("[0-9]*") if _runs_with(process, configuration)]
 

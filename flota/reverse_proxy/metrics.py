@@ -1,6 +1,6 @@
 """The reverse proxy's metrics: HAProxy's statistics of each route (management.txt, 9.1, version 2.6).
 
-Counters restart at zero when another process takes over, as after any restart.
+The counters restart at zero whenever a new HAProxy process replaces the old one.
 """
 
 import csv

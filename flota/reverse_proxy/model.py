@@ -48,7 +48,8 @@ class Target:
     sleep_after: float = 0.0
     # The HTML error page that clients see when the service does not answer.
     page: bytes = b""
-    # Whether the route's requests are reported (traffic.py), which of `tasks` are canaries, and their combined share.
+    # `measured` says whether the route's requests are reported to the managers (traffic.py). `canaries` has the ids of
+    # the canary tasks, which together get `canary_percent` of the requests.
     measured: bool = False
     canaries: frozenset[str] = frozenset()
     canary_percent: int = 0
@@ -154,7 +155,8 @@ class Model:
             certificates,
             dict(challenges),
             {service_id: self._tasks(network_id, service_id) for network_id, service_id in self._asked},
-            # While a change propagates, services have different lists. Use the shortest, which trusts least.
+            # Each service carries a copy of the trusted proxies, and the copies differ while a change propagates. Use
+            # the shortest list, which trusts the fewest proxies.
             min(proxies, key=lambda one: (len(one), one), default=()),
         )
 

@@ -25,7 +25,7 @@ class Faults:
         # Maps each rejected route to the reason and to its placeholder route.
         self._routes: dict[bytes, tuple[str, HttpRoute | None]] = {}
         self._certificates: dict[str, str] = {}
-        # As in NodeDescription.door_faults.
+        # Maps each faulty route or certificate to HAProxy's error, in the format of NodeDescription.door_faults.
         self.found: dict[str, str] = {}
 
     def without(self, state: State) -> State:
@@ -79,7 +79,10 @@ def _key(target: Target) -> bytes:
 
 
 def _placeholders(route: HttpRoute) -> list[HttpRoute]:
-    """Return placeholders without options: one for the same requests, and one for the whole host if the rule is bad."""
+    """Return the routes to try in place of a rejected route. They answer every request with 503.
+
+    The first matches the same requests. The second matches the whole host, in case HAProxy rejects the router's rule.
+    """
     same = HttpRoute(host=route.host, path=route.path, protocol=route.protocol, maintenance=True)
     if not route.HasField("router"):
         return [same]

@@ -36,7 +36,7 @@ _REGEXES = (
     RouteCondition.KIND_HOST_REGEX, RouteCondition.KIND_PATH_REGEX, RouteCondition.KIND_HEADER_REGEX,
     RouteCondition.KIND_QUERY_REGEX,
 )  # fmt: skip
-# Matches Host values that could pass for another host, or for a path, in a map's key or in the backend.
+# Matches Host values that a map lookup or the backend could mistake for a different host or for a path.
 _BAD_HOST = r"'[/\\@,*%?#;]|^[^[]*:.*[^0-9]'"
 DOT_SEGMENT = r"'/\.\.?(/|$)'"
 _LOOSE = r"'path,url_dec,lower,regsub(\x5c,/,g),regsub(;[^/]*,,g),regsub(//+,/,g),regsub([^!-~],_,g)'"
@@ -118,7 +118,10 @@ class Lookup:
         ]
 
     def _find(self, result: str, only: str) -> Iterator[str]:
-        """Yield rules that look up `txn.path` and set `result`. The condition `only` selects the loose lookup."""
+        """Yield rules that find the route for `txn.path`, and store its backend's name in the variable `result`.
+
+        For the lookup with loose normalization, `only` is the condition under which the rules run. Otherwise it is "".
+        """
         spell: Callable[[str], str] = _loose if only else str
         places = {
             f"{one.host or '*'}{one.path and spell(normal_path(one.path))}/": name for name, one in self._own.items()
@@ -205,7 +208,7 @@ class Lookup:
         return negation + self._acl(f"{sample} -m {method} -f {self._files.lines([value])}")
 
     def _host_tls(self) -> Iterator[str]:
-        """Enforce each host's TLS options (tls_of_hosts). Closed routes are skipped, as they send their own 403."""
+        """Enforce each host's TLS options (tls_of_hosts). Skip routes that answer every request with 403 anyway."""
         hosts = tls_of_hosts(route for _, route in self._routers)
         if max(hosts.values(), default=0) <= Resolution.TLS_USUAL:
             return

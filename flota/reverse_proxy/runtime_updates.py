@@ -22,7 +22,10 @@ class Command(NamedTuple):
 
 
 def additions(old: Configuration, new: Configuration, directory: Path) -> list[Command] | None:
-    """Return the commands that update a process from `old` to `new`, servers aside; None if that is impossible."""
+    """Return the commands that update a running process from `old` to `new`, or None if a new process is needed.
+
+    The commands do not include server changes (servers.py).
+    """
     if (old.head, old.backends) != (new.head, new.backends) or not old.files.keys() <= new.files.keys():
         return None
     added: dict[str, list[bytes]] = {}

@@ -1,4 +1,4 @@
-"""Checks that HAProxy answers requests, and reports a process that hangs or is full as a node condition.
+"""Checks that HAProxy answers requests. Reports a node condition if HAProxy hangs or is at its connection limit.
 
 HAProxy answers the request itself (frontends.py), so no route counts it and no service wakes. The request starts in
 HAProxy's namespace, where no published port can divert it. overlay/data_path probes the paths to and from that

@@ -45,8 +45,8 @@ class Servers:
                 await run_command(self._ask, command, "New server registered.")
                 self.known[server] = wanted[server]
                 self.idle.add(server)
-                # In HAProxy 2.6, a server that is added at run time has no cookie until this command regenerates them
-                # all.
+                # In HAProxy 2.6, a server that is added at run time has no sticky-session cookie. This command
+                # regenerates the cookies of all the backend's servers.
                 await run_command(self._ask, f"enable dynamic-cookie backend {server[0]}")
             await run_command(self._ask, f"set server {'/'.join(server)} state ready")
             self.idle.discard(server)

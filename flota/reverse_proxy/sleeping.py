@@ -1,8 +1,8 @@
 """Scale to zero at the reverse proxy: tracks each service's last request, and which services have waiting requests.
 
 HAProxy counts requests, and queues those for a service without a task (waiting.lua). It reports queued requests through
-a wake-up socket in its own namespace. `run` passes both on to the managers, which decide when to scale
-(manager/controllers/sleeping.py).
+a wake-up socket in its own namespace. `Sleepers.run` reports the last request times and the waiting services to the
+managers, which decide when to scale (manager/controllers/sleeping.py).
 """
 
 import asyncio
@@ -28,8 +28,8 @@ from flota.v1.dispatcher_pb2_grpc import SleepingServicesStub
 from flota.v1.reverse_proxy import report_interval
 
 _log = structlog.get_logger("door")
-# An abstract name: HAProxy can reach it as another user, but no process outside its namespace can. HAProxy pads such
-# names to the maximum length.
+# The socket is abstract, so HAProxy can connect although it runs as a different user, and processes outside its network
+# namespace cannot. HAProxy pads abstract names to the maximum length.
 _WAKE_SOCKET = b"\0flota-front-door".ljust(108, b"\0")
 _MAX_LINE = 256
 # Timeout of a report to a manager, and pause before a retry, in seconds.
@@ -47,7 +47,7 @@ class Sample:
 class LastRequests:
     """The time of each service's last request, across all processes of HAProxy.
 
-    Pure; times are seconds of one clock.
+    The class does no I/O. All times are in seconds, and must come from the same clock.
     """
 
     def __init__(self) -> None:
@@ -78,7 +78,7 @@ class LastRequests:
 
 
 class Sleepers:
-    """Reports the requests of scale-to-zero services. Call `run` with each session's channel."""
+    """Reports the requests of scale-to-zero services. Call `run` once for each session with a manager."""
 
     def __init__(self, admin: Path, inside: MakeSocket, process: Callable[[], int]) -> None:
         """`admin` is HAProxy's socket. `process` returns the id of its newest process."""
@@ -143,7 +143,7 @@ class Sleepers:
                 await stub.ReportRequests(report, timeout=_LIMIT)
                 reported |= last
             except grpc.aio.AioRpcError as error:
-                # Waiting requests will notify the worker again. The other data is included in the next report.
+                # Waiting requests will notify the worker again, and the next report repeats the last request times.
                 _log.debug("cannot report requests to the managers", reason=error.details())
                 await asyncio.sleep(_RETRY)
 

@@ -25,7 +25,8 @@ class Spares:
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        # Spares are numbered within a series. A new series begins if the file is lost.
+        # A spare's name consists of a random series id and a counter. If the file is lost, a new series id keeps the
+        # names unique.
         self._series, self._given = secrets.token_hex(4), 0
         # Maps a route's regular backend name to its spare's name.
         self._names: dict[str, str] = {}
@@ -36,7 +37,10 @@ class Spares:
         self._targets: dict[str, tuple[Target, Target]] = {}
 
     def assign(self, state: State) -> State:
-        """Return the state with spares assigned. The first state's routes need none: a process starts with them."""
+        """Return the state with a spare backend assigned to each new route without options.
+
+        The first call assigns no new spares, because HAProxy is started with backends for those routes.
+        """
         before, self._targets = self._targets, {}
         names, targets = {}, []
         for target in state.targets:
@@ -56,7 +60,7 @@ class Spares:
         return replace(state, targets=tuple(targets), spares=tuple(free))
 
     def save(self) -> None:
-        """Write the file. Call it before HAProxy learns of the names."""
+        """Save the assignments. Call this before HAProxy uses a newly assigned spare."""
         text = json.dumps({"series": self._series, "given": self._given, "names": self._names})
         # Remove the file first. A missing file only makes the next worker start a new process, but a stale file would
         # make the worker reuse a name.

@@ -1,4 +1,4 @@
-"""Counts the reverse proxy's requests to the tasks of measured services, from HAProxy's server statistics.
+"""Counts the requests to each service that has `measured` set, from HAProxy's per-server statistics.
 
 The columns are described in management.txt, 9.1, version 2.6.
 """
@@ -71,7 +71,8 @@ class Traffic:
         self._admin, self._process = admin, process
         self._targets: dict[str, Target] = {}
         self._routed: list[Target] = []
-        # A removed canary stays in this set for one more reading.
+        # The ids of canary tasks. A removed canary stays for one more reading, so that its last requests still count as
+        # canary requests.
         self._canaries: set[str] = set()
         # The last reading: its process, the backends that it covered, and their counters.
         self._last: tuple[int, set[str], dict[tuple[str, str], Counters]] = 0, set(), {}

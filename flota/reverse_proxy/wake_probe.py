@@ -5,7 +5,8 @@ import socket
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple
 
-# Seconds between probes: at first, later, and once an endpoint has not listened for _SLOW_AFTER seconds.
+# The pause between probes grows from _FIRST_PAUSE to _LATER_PAUSE seconds. After _SLOW_AFTER seconds without a
+# connection, it grows further, to _SLOW_PAUSE.
 _FIRST_PAUSE, _LATER_PAUSE, _SLOW_PAUSE, _SLOW_AFTER = 0.01, 0.5, 2.0, 10.0
 _LIMIT = 1.0
 

@@ -5,8 +5,8 @@ crc32 of these three (4).
 
 The first frame is an unencrypted BackupHeader. The parts of one StoreSnapshot follow. The end frame has the sha256 of
 everything before it; a file without that frame is truncated. With autolock, the parts are encrypted with AES-256-GCM
-under a random key, which the unlock key wraps. Each part is bound to the header, to its number, and to whether it is
-the last.
+under a random key, which the unlock key wraps. Each part's associated data has the header's digest, the part's number,
+and a flag that marks the last part.
 """
 
 import hashlib
@@ -105,7 +105,10 @@ class Backup:
         return bool(self.header.wrapped_key)
 
     def snapshot(self, unlock_key: bytes = b"") -> bytes:
-        """The StoreSnapshot. Raises FailedPrecondition (a key is needed), PermissionDenied (a wrong one)."""
+        """Return the serialized StoreSnapshot, decrypted if necessary.
+
+        Raises FailedPrecondition if the unlock key is missing, and PermissionDenied if it is wrong.
+        """
         if not self.encrypted:
             return b"".join(self._parts)
         if not unlock_key:

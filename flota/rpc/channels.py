@@ -30,8 +30,9 @@ _OPTIONS: list[tuple[str, int | str]] = [
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.use_local_subchannel_pool", 1),
 ]
-# Despite its name, this option is the timeout of one connection attempt, in milliseconds. A remote machine may be gone,
-# so it gets just enough for a TLS handshake under load. A local process that listens is alive, so it gets far longer.
+# Despite its name, this option is the timeout of one connection attempt, in milliseconds. A remote machine may be down,
+# so _FAR is just long enough for a TLS handshake under load. A local process that listens is alive, so _HERE is much
+# longer.
 _ATTEMPT = "grpc.min_reconnect_backoff_ms"
 _FAR, _HERE = (_ATTEMPT, 3_000), (_ATTEMPT, 30_000)
 # These settings detect a powered-off machine within about five seconds, but tolerate a busy one. Local connections need
@@ -42,8 +43,8 @@ KEEPALIVE: list[tuple[str, int]] = [
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
 ]
-# The five seconds above depend on Linux's TCP_USER_TIMEOUT. This timeout covers clients on other systems, and a manager
-# whose process hangs while its kernel acknowledges packets. gRPC's default is a minute.
+# KEEPALIVE's five-second detection depends on Linux's TCP_USER_TIMEOUT. This ping timeout covers clients on other
+# systems, and a manager whose process hangs while its kernel acknowledges packets. gRPC's default is a minute.
 _UNANSWERED_PING = ("grpc.http2.ping_timeout_ms", 15_000)
 
 

@@ -1,6 +1,7 @@
 """The contract of every RPC, from proto/: permitted callers, where it is answered, whether it streams.
 
-Read from the `authorization` option of each method (auth.proto); permissions are defined nowhere else.
+The contract is read from each method's `authorization` option (auth.proto). The roles that users need are in
+auth/rights.py.
 """
 
 from dataclasses import dataclass

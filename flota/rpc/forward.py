@@ -71,7 +71,7 @@ async def forward_unary(
     except grpc.aio.AioRpcError as error:
         details = error.details() or ""
         if error.code() == grpc.StatusCode.UNAUTHENTICATED:
-            # The root was replaced during the call, which presented the previous certificate.
+            # The root CA was rotated during the call, so the leader rejected this manager's previous certificate.
             raise LeaderLost(details, never_sent=True) from None
         if error.code() != grpc.StatusCode.UNAVAILABLE:
             raise

@@ -38,7 +38,7 @@ LARGEST_TAKEN = 16 << 20
 # The size limit for decoding a remote request: the default, and the exceptions by service.
 _LARGEST = 4 << 20
 _LARGEST_OF = {"RaftTransport": LARGEST_TAKEN, "NodeCalls": LARGEST_TAKEN}
-# Seconds after which a stream that has neither answered nor failed is recorded as successful.
+# Seconds after which the audit log records a stream as successful, if it has neither answered nor failed.
 _STREAM_RESULT_TIMEOUT = 1.0
 # Calls whose request contains a whole stack, including its secrets and configs.
 _LARGE_CALLS = ("/flota.v1.Control/PlanStack", "/flota.v1.Control/ApplyStack")

@@ -25,11 +25,12 @@ from flota.v1.ids import ID_LENGTH, base36, new_id
 IDEMPOTENCY_KEY = "flota-repeat-key"
 # The prefix of the error message for a mutating call whose connection broke.
 LOST = "Lost the connection"
-# Seconds for which a create is retried after its response was lost. An election takes about one, a process restart a
-# few.
+# Seconds for which a create is retried after its response was lost. An election takes about one second, and a process
+# restart takes a few seconds.
 _TIMEOUT = 5.0
 _PAUSE = 0.1
-# The prefixes of the methods that get a key. The stack methods are included because they create a run.
+# The path prefixes of the methods that get an idempotency key. The stack methods are included because each call creates
+# a StackRun.
 _WITH_KEY = tuple(f"/flota.v1.Control/{call}" for call in ("Create", "ApplyStack", "RollbackStack", "RemoveStack"))
 _QUESTIONS = ("Get", "List", "Info", "Status", "Inspect", "Explain", "Plan", "Check", "Resolve", "Measure", "Top")
 _current: ContextVar[str] = ContextVar("repeat key", default="")

@@ -117,7 +117,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         return self._streams.keep(method, handler, lambda context: self._calling(context, metadata))
 
     def _leader_handler(self, method: Method, handler: Any, metadata: dict[str, Any], router: Router) -> Handler:
-        """A handler that the current leader answers, even if the leader changes meanwhile."""
+        """Return a handler that routes a unary call to the leader, and retries it if the leader changes."""
 
         async def attempt(request: bytes, context: Any) -> bytes:
             stale = ""
@@ -190,8 +190,9 @@ class Interceptor(grpc.aio.ServerInterceptor):
     def _check(self, method: Method, context: Any, metadata: dict[str, Any]) -> Caller:
         """Authenticate the call, and return its caller. Raises Unauthenticated, PermissionDenied, TurnedAway.
 
-        A user's role is checked where the call is answered (handler_runner.py), so that the leader can record a denial
-        with its object. The same applies to a removed user, who has no role.
+        A user's role is checked later, by the manager that answers the call (handler_runner.py). The leader can thus
+        write a denial to the audit log together with the requested object. A removed user has no role, and is denied
+        there too.
         """
         if self._authenticate is None:
             caller = LOCAL
@@ -248,5 +249,9 @@ class Interceptor(grpc.aio.ServerInterceptor):
 
 
 def _for(named: Caller | None, refusal: PermissionDenied) -> FlotaError:
-    """Turn the refusal of a forwarding manager into TurnedAway, so that the caller retries through another one."""
+    """Return the error for a peer that was denied access.
+
+    If the peer only forwarded the call for `named`, return TurnedAway, so that the original caller retries through a
+    different manager.
+    """
     return refusal if named is None else TurnedAway(f"{refusal}: ask another one")

@@ -52,7 +52,7 @@ class _Stream:
     # For an exec, attach or forward stream: the caller's identity when the stream began.
     began_as: Caller | None = None
     refusal: FlotaError | None = None
-    # gRPC is sending a message. Cancelling it now would leave the client without any answer, forever.
+    # True while gRPC sends a message. Cancelling the handler then would leave the client waiting forever.
     sending: bool = False
 
     def end(self, refusal: FlotaError) -> None:
@@ -83,7 +83,7 @@ class OpenStreams:
         interval: float = CHECK_INTERVAL,
         watch: Callable[[str, str], None] | None = None,
     ) -> None:
-        """At each check, `watch` is called with the node id and gRPC peer of each directly connected session."""
+        """At each check, `watch` gets the node id and gRPC peer of each worker session that is not forwarded."""
         self._identify = identify
         self._watch = watch
         self._interval = interval

@@ -23,9 +23,9 @@ class Rate(NamedTuple):
 
 # The general limit. A node sends one heartbeat per second, and batches its task reports.
 CALLS = Rate(200, 2000)
-# Per node. A node needs a new certificate at each change of its role or of the root.
+# The limit on certificate requests, per node. A node needs a new certificate whenever its role or the root CA changes.
 CERTIFICATES = Rate(0.2, 20)
-# Per join token. All nodes of a cluster may join at once.
+# The limit on joins, per join token. All nodes of a cluster may join at once.
 JOINS = Rate(50, 5000)
 _ISSUING = ("/flota.v1.NodeCa/IssueNodeCertificate", "/flota.v1.Users/RenewCertificate")
 _COUNTED = (Kind.CALLER_WORKER, Kind.CALLER_JOINER, Kind.CALLER_USER, Kind.CALLER_INVITED)

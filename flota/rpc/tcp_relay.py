@@ -137,6 +137,6 @@ class TcpRelay:
             if (written := written + len(data)) >= _PIECE:
                 await self._outgoing.put(ForwardPart(acknowledged=written))
                 written = 0
-        # If the program has closed the connection, the reading side detects how.
+        # Ignore an error here. If the program has closed the connection, `_read` sees the EOF or the reset.
         with suppress(OSError):
             self._connection.shutdown(socket.SHUT_WR)

@@ -1,4 +1,4 @@
-"""Streaming calls whose requests can fail to be produced, for example because a file cannot be read."""
+"""Streaming calls whose request iterator may raise an exception, for example because a file cannot be read."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable

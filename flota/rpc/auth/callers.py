@@ -115,7 +115,8 @@ class Trust:
     """A manager's current trust configuration. `root_pem` may contain several certificates.
 
     `joiners` pairs the PEM of each join CA with its token's role. `invited` has the CAs of pending invitations.
-    `former_root_pem` is valid only for users' recorded keys.
+    `former_root_pem` is the root from before the last rotation. It is accepted only for a user's certificate whose key
+    is in User.keys.
     """
 
     root_pem: bytes

@@ -58,7 +58,7 @@ class ByHost(Generic[C]):
 
 
 def wildcard_of(host: str) -> str:
-    """The wildcard that covers a host; it stands for one label."""
+    """Return the wildcard name that covers `host`: `*.example.com` for `www.example.com`."""
     return f"*.{host.partition('.')[2]}"
 
 
@@ -74,7 +74,7 @@ def preference(certificate: Dated, host: str, now: float) -> tuple[bool, bool, b
 
 
 def warning_time(certificate: Dated) -> float:
-    """Return when expiry warnings begin, as in the alert rule. Automatic renewal is due well before that."""
+    """Return the Unix time at which expiry warnings begin. Automatic renewal is due well before that time."""
     return certificate.end - min((certificate.end - certificate.begin) / 4, _MAX_WARNING)
 
 

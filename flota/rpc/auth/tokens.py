@@ -118,7 +118,7 @@ def joiner_certificate(token: JoinToken, now: datetime.datetime | None = None) -
 
 
 def made_at(certificate_pem: bytes) -> datetime.datetime:
-    """Return the creator's clock time at which a joining node's certificate was created."""
+    """Return when a joining node created its certificate, according to that node's clock."""
     return x509.load_pem_x509_certificate(certificate_pem).not_valid_before_utc + SKEW
 
 

@@ -1,9 +1,9 @@
 """A gRPC server that accepts many calls of a method in one iteration of its event loop.
 
-grpc.aio requests one call of each method from gRPC's core, and needs four iterations until it requests the next. With
+grpc.aio accepts only one call per method at a time, and needs four loop iterations before it can accept the next. With
 iterations of 10 ms that is 20 calls a second, so thousands of workers that reconnect to a busy manager would wait for
-minutes. This server keeps several requests pending for the streams that every worker opens. It uses private functions
-of grpc.aio (its unit test, test_accepting.py, fails with a release that has changed them).
+minutes. This server runs several accept loops for each stream that every worker opens. It uses private functions of
+grpc.aio; test_accepting.py fails if a grpcio release changes them.
 """
 
 from __future__ import annotations
@@ -75,6 +75,6 @@ class AcceptingServer(Server):
             handling = cygrpc._handle_rpc(path, resolver, self._interceptors, call, loop, False)
             # The task keeps a reference to itself until the call ends.
             loop.create_task(cygrpc._schedule_rpc_coro(handling, call, loop, path))  # noqa: RUF006
-            # The next call may be months away. Do not keep a failed call, which references its handler's frames, until
-            # then.
+            # Drop the references now: a failed call keeps its handler's stack frames alive, and the next call may be
+            # months away.
             del call, handling
