@@ -156,7 +156,10 @@ class SimulatedCluster:
         return [task for task in self.store.tasks if task.desired_state <= limit and task.status.state <= limit]
 
     def _seconds_to_last_replacement_task(self) -> float:
-        """Return the seconds until the last task on an unreachable node is replaced, ignoring those that never are."""
+        """Return the seconds until all tasks on unreachable nodes are due for replacement.
+
+        Tasks that are never replaced are ignored.
+        """
         times = [
             lost_at(service, node, self.store.cluster)
             for node in self.store.nodes
@@ -170,7 +173,7 @@ class SimulatedCluster:
     async def settle(self, calm: float = 20.0, limit: float = 3600.0) -> tuple[float, bool]:
         """Wait until nothing has changed for `calm` virtual seconds.
 
-        Return the seconds from this call to the last change, and whether the cluster settled within `limit`.
+        Return the seconds from this call to the last change, and whether the changes stopped within `limit` seconds.
         """
         loop = asyncio.get_running_loop()
         began = last = loop.time()

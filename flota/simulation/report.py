@@ -33,7 +33,7 @@ class ServicePart:
 
 @dataclass
 class Phase:
-    """One step of the scenario, from its start until the cluster settled. Seconds are virtual."""
+    """One step of the scenario, from its start until the cluster stopped changing. Times are in virtual seconds."""
 
     name: str
     seconds: float

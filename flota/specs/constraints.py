@@ -40,10 +40,10 @@ KEYS = (
 
 
 class ConstraintError(SpecError):
-    """An invalid expression. The message quotes it and says what is allowed. The path names the invalid part."""
+    """An invalid constraint. The message quotes it and says what is allowed, and `path` names the invalid part."""
 
     def __init__(self, part: str, expression: str, reason: str, value: str = "", allowed: str = "") -> None:
-        """`part` is key, operator, value or place."""
+        """`part` is "key", "operator", "value", or "place" for the value of a `service.NAME` constraint."""
         super().__init__(
             part, f"constraint {expression!r}{reason}", value or expression, allowed or reason.removeprefix(": ")
         )
@@ -140,7 +140,7 @@ def holds(constraint: Constraint, node: Node) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Affinity:
-    """Requires a node that runs a task of `service` if `same` is true, or a node without any otherwise."""
+    """Requires a node with a task of `service` if `same` is true, and a node without such a task otherwise."""
 
     service: str
     same: bool

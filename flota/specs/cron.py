@@ -52,7 +52,8 @@ class Cron:
     """The schedule of a parsed expression. Created by `parse_cron` or `check_cron`."""
 
     zone: tzinfo
-    # The five classic fields. Seconds are added here, since cronsim drops its daylight saving rules for six fields.
+    # The five standard cron fields. This class handles the seconds itself, because cronsim ignores its daylight saving
+    # rules for an expression with six fields.
     fields: str = ""
     seconds: tuple[int, ...] = (0,)
     # The `@every` interval in seconds. It counts from 1970, so that a deploy or a new leader does not shift the runs.
@@ -73,7 +74,7 @@ class Cron:
         return None
 
     def newest_between(self, after: float, until: float) -> int | None:
-        """The newest instant with `after` < instant <= `until`. It bisects, so a long outage costs little."""
+        """Return the last scheduled time in (`after`, `until`], or None. Bisection keeps long intervals cheap."""
         newest = self.next_after(after)
         if newest is None or newest > until:
             return None

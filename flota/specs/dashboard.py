@@ -34,7 +34,7 @@ def host_of(cluster: Cluster) -> str:
 
 
 def invitation_url(cluster: Cluster, secret: str) -> str:
-    """The link that opens a session with the secret of an invitation; empty without a route."""
+    """Return the dashboard link that redeems an invitation's `secret`, or "" if the dashboard has no route."""
     return f"https://{host_of(cluster)}/invite/{secret}" if host_of(cluster) else ""
 
 
@@ -52,7 +52,10 @@ def check_code_of(challenge: str) -> str:
 
 
 def as_service(cluster: Cluster | None) -> Service:
-    """Return the dashboard as a pseudo-service for the routing code. It is never stored, and has no route while off."""
+    """Return the dashboard as a pseudo-service for the routing code.
+
+    The service is never stored. It has no route while the dashboard is disabled.
+    """
     service = Service(id=DASHBOARD)
     service.spec.annotations.name = DASHBOARD
     if cluster is not None and host_of(cluster):
@@ -65,7 +68,10 @@ def as_service(cluster: Cluster | None) -> Service:
 
 
 def rights_of(config: SignOnConfig, groups: Iterable[str]) -> "tuple[UserRole.ValueType, list[str]]":
-    """Return the highest role among the groups (unspecified if none), and the union of that role's stacks."""
+    """Return the highest role among a user's `groups`, and the stacks that the groups with that role may change.
+
+    The role is unspecified if no group has one. An empty list means all stacks.
+    """
     names = set(groups)
     own = [one for one in config.groups if one.name in names]
     role = max((one.role for one in own), default=UserRole.USER_ROLE_UNSPECIFIED)

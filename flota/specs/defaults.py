@@ -17,7 +17,7 @@ STOP_GRACE_SECONDS = 10
 RESTART_DELAY_SECONDS = 5
 MONITOR_SECONDS = 5
 PARALLELISM = 1
-# Not written into specs, because the health check's start period is added to it.
+# This default is not written into specs, because the effective deadline also includes the health check's start period.
 UPDATE_DEADLINE_SECONDS = 600
 # The mode of a service that a newer release created with a mode unknown here. Such a service is left unchanged.
 UNKNOWN_MODE = "unknown"

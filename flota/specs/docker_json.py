@@ -318,7 +318,11 @@ def _scalar(given: Given, key: str, field: FieldDescriptor) -> Any:
 
 
 def keep_ours(given: Given, asked: Message, stored: Message) -> None:
-    """Copy each `(flota_only)` field that the request `given` omits from `stored` into `asked`, the request's spec."""
+    """Preserve the fields that Docker's clients do not know, and therefore drop in an update.
+
+    `given` is the request's JSON, and `asked` is the spec parsed from it. Each `(flota_only)` field that `given` omits
+    is copied from `stored` into `asked`.
+    """
     said = {field.name for field, _ in stored.ListFields()}
     for field in _fields(stored.DESCRIPTOR):
         if field.name not in said:

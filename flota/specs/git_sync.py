@@ -34,7 +34,8 @@ def preparation_of(preparation: Preparation) -> tuple[str, str]:
 def stored_state_of(status: FollowStatus) -> tuple[str, str]:
     """Like `state_of`, but ignores the commit being prepared. This is the outcome of the last completed poll."""
     failure = f"commit {short(status.failed_commit)} failed: {status.failure}" if status.failed_commit else ""
-    # The failure text lists only the services that its own release did not roll back. Add the others.
+    # `status.failure` names only the services that the last failed commit did not roll back. Also list those left over
+    # from earlier failed commits.
     mixed = [name for name in status.mixed if name not in status.not_rolled_back]
     if failure and mixed and not status.run.id:
         failure += f"; a mix of versions remains from failed commits: {', '.join(mixed)}"

@@ -1,7 +1,7 @@
 """Determines which stack an image was built for, and who may use it. Pure.
 
-The managers reject an image whose name or id they know to belong to another stack. Only a node can resolve any other
-reference, so nodes also check the image itself, using a label that the build sets.
+The managers reject an image if they can tell from its name or id that it belongs to a different stack. Other references
+can be resolved only on a node, so nodes also check the image's BUILT_FOR label, which the build sets.
 """
 
 import hashlib
@@ -13,8 +13,8 @@ from flota.specs.ownership import SHARED
 from flota.v1.image_references import ImageReference
 
 BUILT_FOR = "flota.built-for"
-# A reserved host that no registry has (RFC 2606). Builds do not use the image names from a repository's files, which
-# would let the repository replace other stacks' images.
+# The registry host in the names of built images. RFC 2606 reserves it, so no real registry has it. Builds ignore the
+# image names in a git repository's files, which would let the repository overwrite other stacks' images.
 _HOST = "built.invalid"
 _ID = re.compile(r"(?:sha256:)?([0-9a-f]{64})")
 

@@ -32,8 +32,8 @@ class LogCursor:
     def __init__(self, options: LogOptions, began: int, positions: Iterable[LogPosition] = ()) -> None:
         """`began` is the time of the request, in Unix nanoseconds."""
         self._requested = options
-        # On a reconnect, this replaces `tail` for tasks without a position. It is the time of the request or of the
-        # earliest line, whichever is earlier.
+        # After a reconnect, a task without a position resumes from this time instead of applying `tail` again. This is
+        # the time of the request or of the earliest line received, whichever is earlier.
         self._since = began
         self._is_past_tail = False
         # (node, task) → the position of the task's last line: currently, and when the stream was opened.

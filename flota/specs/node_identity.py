@@ -1,4 +1,4 @@
-"""Describes clones and shared hostnames, for the list of problems and `node ls`. Pure."""
+"""Describes cloned nodes and duplicate hostnames, for the list of problems and `node ls`. Pure."""
 
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -7,7 +7,7 @@ from typing import NamedTuple
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node
 
-# Seconds for which a displaced machine is still reported after it was switched off.
+# Seconds for which a clone that is switched off is still reported, counted from when it lost the node's identity.
 _REPORTED_FOR = 24 * 3600
 
 
@@ -37,7 +37,10 @@ def refused_clone(node: Node, address: str) -> Conflict:
 
 
 def displaced_data(node: Node, clones: Sequence[str], now: float) -> Conflict | None:
-    """Return a conflict if the node's newest data may be on a clone that stood in until the original returned."""
+    """Return a conflict if the node's newest volume data may be on a clone.
+
+    That happens if the clone acted as the node until the original machine returned.
+    """
     other = node.displaced_machine
     # Without a clone or a different hardware id, it may have been the same machine at another address.
     is_another = bool(clones) or other.hardware_id not in ("", node.description.hardware_id)

@@ -1,6 +1,7 @@
 """How a node's memory is divided between the system and the containers. Pure.
 
-A worker reports its reserve and limits its containers to the rest; the scheduler hands out only the rest.
+A worker reports its system reserve, and limits its containers to the remaining memory. The scheduler allocates only
+that remainder.
 """
 
 from flota.v1.objects_pb2 import NodeDescription

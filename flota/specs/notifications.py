@@ -15,7 +15,8 @@ ALL, DEPLOYED = "all", "deployed"
 CHOICES = (*TOPICS, ALL, DEPLOYED)
 # The only topic of a notifier that `notify heartbeat` has added.
 HEARTBEAT = "heartbeat"
-# The URL schemes of on-call services that resolve incidents, and the name of the deduplication key in Apprise's plugin.
+# Maps the URL scheme of each on-call service that can resolve incidents to the name of the deduplication key in its
+# Apprise plugin.
 PAGERS = {
     **dict.fromkeys(("pagerduty", "ilert", "incidentio", "firehydrant", "squadcast"), "dedup"),
     **dict.fromkeys(("goalert", "goalerts", "opsimate", "opsimates"), "dedup"),

@@ -9,7 +9,8 @@ NO_LEADER_CODE = "no-leader"
 # The problem code prefix for protections that an upgraded swarm has not enabled yet.
 PROTECTION = "protection-"
 RESTORE_QUORUM = "start the managers that are down; if most are lost for good: flota swarm init --force-new-cluster"
-# Problems with the same code and stack beyond this count are sorted last within their severity.
+# Of the problems with the same code and stack, only this many keep their rank. The rest are sorted last within their
+# severity.
 _MAX_ALIKE = 3
 
 

@@ -29,7 +29,10 @@ def is_expected_back(node: Node) -> bool:
 
 
 def needs_reboot(node: Node) -> bool:
-    """Whether the node requires a reboot. False if the flag survived the last reboot, since another would not help."""
+    """Whether the node reports that it requires a reboot.
+
+    False if the node still reported that right after its last reboot, because a second reboot would not help.
+    """
     return node.description.reboot_required and not node.reboot.flag_survived
 
 

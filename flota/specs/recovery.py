@@ -10,7 +10,7 @@ DRILL_HOLD = "a real recovery"
 
 
 def is_restoring(cluster: Cluster) -> bool:
-    """Whether a recovery has not started the services yet."""
+    """Whether a disaster recovery has begun but has not started the services yet."""
     return cluster.HasField("recovery") and not cluster.recovery.started
 
 

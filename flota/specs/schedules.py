@@ -111,11 +111,15 @@ def duration_text(run: JobRun, now: float) -> str:
 
 
 def all_runs(status: ScheduleStatus) -> list[JobRun]:
-    """Return the past runs and the active run, newest first. Only entries that never started are ordered by date."""
+    """Return the past runs and the active run, newest first.
+
+    Runs that started keep their order in the history. Entries that never started are placed by their scheduled time.
+    """
     runs: list[JobRun] = []
     for run in [*status.history, *([status.active] if status.HasField("active") else [])]:
         place = len(runs)
-        # A run is added to the history when it ends, which is after the entries skipped while it was running or queued.
+        # A run is added to the history only when it ends. Move it before the entries that were skipped while it was
+        # running or queued.
         while run.state not in _NOT_STARTED and place and _was_passed_over_during(runs[place - 1], run):
             place -= 1
         runs.insert(place, run)

@@ -71,7 +71,7 @@ def is_active(release: Release) -> bool:
 
 
 def yields_to_commit(release: Release) -> bool:
-    """Whether a newer commit can be deployed now."""
+    """Whether a newer commit can be deployed now, because the release has ended or may be superseded."""
     return not is_active(release) or next_state(release.state, Event.NEW_COMMIT) is not None
 
 
@@ -81,7 +81,7 @@ def state_name(state: State) -> str:
 
 
 def command_to_end_hold(stack: str, refuses_promotion: bool) -> str:
-    """The command that ends the hold of a stack's release."""
+    """Return the command with which a user promotes or aborts a release that is on hold."""
     return f"flota stack {'abort' if refuses_promotion else 'promote|abort'} {stack}"
 
 

@@ -40,7 +40,7 @@ def service(service: objects.Service) -> Json:
     """GET /services/{id}"""
     shape = head(service) | {"Spec": service_spec(service.spec)}
     if service.spec.autoscale.max_replicas:
-        # Docker's client waits until exactly this many tasks run.
+        # Show the autoscaler's current replica count, because Docker's client waits until exactly that many tasks run.
         shape["Spec"]["Mode"] = {"Replicated": {"Replicas": replicas_of(service)}}
     if service.HasField("repeated_spec_version") and service.repeated_spec_version == service.spec_version:
         shape["PreviousSpec"] = service_spec(service.spec)
@@ -232,7 +232,7 @@ def network_scope(network: objects.Network) -> str:
 
 
 def network(network: objects.Network) -> Json:
-    """GET /networks/{id}; the older shape, with Id and Name at the top."""
+    """GET /networks/{id}. Unlike other swarm objects, a network has no Spec: Id and Name are at the top level."""
     spec = network.spec
     return {
         "Name": spec.annotations.name,

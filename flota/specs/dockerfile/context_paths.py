@@ -29,7 +29,7 @@ def paths_read(one: Instruction, expand: Callable[[str], str]) -> Iterator[tuple
             # A mount's source is literal, so a wildcard character in it must not be read as one.
             yield mount.origin, _covering(mount.source.replace("[", "\\["))
         elif mount.type == "cache" and mount.origin:
-            # The identity of such a cache depends on the whole context.
+            # A cache mount with `from` is keyed by the content of that whole context.
             yield mount.origin, EVERYTHING
 
 
@@ -37,5 +37,5 @@ def _covering(source: str) -> str:
     """Truncate a source to the leading components that all clients match in the same way."""
     parts = posixpath.normpath(f"/{source}").strip("/").split("/")
     path = "/".join(takewhile(lambda part: "**" not in part and "\\" not in part and part == part.strip(), parts))
-    # Docker's clients would read a leading ! as an exception.
+    # Docker's clients would read a leading ! as a negated pattern.
     return path if path and not path.startswith("!") else EVERYTHING

@@ -24,7 +24,10 @@ _SHARING = ("shared", "private", "locked")
 
 @dataclass(frozen=True)
 class RunMount:
-    """A `RUN --mount` with defaults applied. `origin` is the `from` option. Secrets and agents may lack a `target`."""
+    """A `RUN --mount` with defaults applied.
+
+    `origin` is the `from` option. Mounts of type secret and ssh may have no `target`.
+    """
 
     type: str
     target: str

@@ -98,7 +98,7 @@ class Stage:
 
 @dataclass(frozen=True)
 class Dockerfile:
-    """`arguments` are the ARG instructions before the first stage; `check` is the directive of that name."""
+    """A parsed Dockerfile. `arguments` are the ARGs before the first FROM, and `check` is the `# check=` directive."""
 
     escape: str
     check: str

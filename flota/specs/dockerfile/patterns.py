@@ -23,7 +23,7 @@ class Patterns:
     def __init__(self, patterns: Iterable[str]) -> None:
         """Raises ValueError for an invalid pattern."""
         self._rules: list[tuple[re.Pattern[str], bool]] = []
-        # For each exception, the components that a path must begin with.
+        # For each `!` pattern, the leading components that a path needs in order to match it.
         self._exceptions: list[list[re.Pattern[str]]] = []
         for text in patterns:
             pattern = text.removeprefix("!").strip()
@@ -38,7 +38,7 @@ class Patterns:
 
     @property
     def has_exceptions(self) -> bool:
-        """Whether an exception may take files out of a matching directory."""
+        """Whether there is a `!` pattern, which may exempt files inside a matching directory."""
         return not all(matches for _, matches in self._rules)
 
     def matches_all_of(self, path: str) -> bool:
@@ -46,7 +46,7 @@ class Patterns:
         return path in self and not self._has_exception_below(path)
 
     def matches_content_of(self, path: str) -> bool:
-        """Whether everything in a directory matches, whatever it is called."""
+        """Whether every possible entry of the directory `path` matches."""
         # No file has this name, so only a pattern for all names matches it.
         return f"{path}/\0\0" in self and not self._has_exception_below(path)
 

@@ -19,7 +19,7 @@ class NoSuchTarget(Exception):
 
 def platform_arguments(os: str, architecture: str, variant: str) -> dict[str, str]:
     """Return the automatic platform arguments (BUILDARCH, TARGETARCH, …) of a native build on this platform."""
-    # Docker leaves the only variant of arm64 out.
+    # arm64 has only one variant, which Docker omits.
     variant = "" if architecture == "arm64" else variant
     platform = f"{os}/{architecture}/{variant}".rstrip("/")
     values = {"PLATFORM": platform, "OS": os, "OSVERSION": "", "ARCH": architecture, "VARIANT": variant}

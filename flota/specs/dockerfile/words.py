@@ -168,7 +168,8 @@ def _replaced(text: str, pattern: list[str], replacement: str, *, everywhere: bo
     while at < len(text):
         ends = _match_ends(pattern, text, at)
         if not ends and before_star is not None and _match_ends(before_star, text, at):
-            # No later match exists, because the star would have extended to it.
+            # The text before the star matches here, but the whole pattern does not. No later position can match either,
+            # because the star could have covered the text up to it.
             break
         if not ends or ends[-1] == at:
             parts.append(text[at])

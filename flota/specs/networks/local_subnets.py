@@ -41,12 +41,12 @@ class Source:
         return int(taken.network_address) & ~rest, int(taken.broadcast_address) | rest
 
     def clear_of(self, taken: Iterable[Span]) -> list[IPv4Network]:
-        """The subnets that overlap nothing of `taken`, the best first."""
+        """Return the subnets that overlap no range in `taken`, in order of preference."""
         spans = sorted(taken, key=lambda one: -one[1])
         if self.pools is not None:
             return list(islice(_from_the_end(self.pools, spans), _MAX_OF_POOLS))
         clear = (one for one in (*DOCKER, *_SPARE) if not _overlaps(self.span(one), spans))
-        # Use a spare subnet only in place of a Docker pool that collides.
+        # Return at most len(DOCKER) subnets, so that a spare subnet is used only if a Docker pool collides.
         return list(islice(clear, len(DOCKER)))
 
 

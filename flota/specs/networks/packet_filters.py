@@ -1,4 +1,4 @@
-"""Detects containers that can change their own packet filtering, so that data path probes do not apply. Pure."""
+"""Detects containers that can change their own packet filtering, which makes data path probes unreliable. Pure."""
 
 from flota.v1.network_policy import has_net_admin
 from flota.v1.specs_pb2 import ContainerSpec
@@ -6,6 +6,6 @@ from flota.v1.specs_pb2 import ContainerSpec
 
 def can_filter(container: ContainerSpec) -> bool:
     """Whether a container can drop, redirect or accept probes, through its own firewall rules or a sysctl."""
-    # TCP Fast Open can be set to accept the padding of a SYN as data.
+    # With TCP Fast Open, a container may accept the padding of a probe's SYN packet as data.
     by_sysctl = any("icmp_echo_ignore" in name or "tcp_fastopen" in name for name in container.sysctls)
     return by_sysctl or has_net_admin(container)

@@ -27,7 +27,10 @@ def check_allow_from(spec: ServiceSpec) -> None:
 
 
 def enforced_allow_from(service: Service) -> Sequence[str]:
-    """Return the `allow_from` list that nodes enforce. Old entries stay valid until a new version passes its gate."""
+    """Return the `allow_from` list that nodes enforce.
+
+    Until an update has passed its release command and canary steps, the previous spec's entries stay valid too.
+    """
     new, old = service.spec.allow_from, service.previous_spec.allow_from
     if not (service.gate.stage and service.HasField("previous_spec")):
         return new

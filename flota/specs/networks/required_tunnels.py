@@ -1,4 +1,7 @@
-"""Finds node pairs that cannot use unencrypted networks: they require a tunnel, and one node lacks support. Pure."""
+"""Finds pairs of nodes that need a WireGuard tunnel but cannot set one up. Pure.
+
+Unencrypted networks carry no traffic between such nodes.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
@@ -14,7 +17,7 @@ _MAX_NAMED = 5
 
 
 class Standing(NamedTuple):
-    """The two properties of a node that the rule uses: it has a WireGuard key, and it is on the private network."""
+    """Whether a node has a WireGuard key, and whether it is on the managers' private network."""
 
     has_key: bool = True
     is_inside: bool = True
@@ -65,7 +68,7 @@ def standing_of(node: Node, policy: NodeTunnels.ValueType) -> Standing:
 def _is_all_private(node: Node) -> bool:
     """Whether all of the node's addresses are private, so that none of its packets cross the Internet.
 
-    A proxy in front of the managers would otherwise make such a node look as if it were behind a home router.
+    Without this check, a proxy in front of the managers would make such a node appear to be behind NAT.
     """
     addresses = (node_address(data_path_of(node)), node_address(node.status.address))
     return all(one and is_private(one) for one in addresses)

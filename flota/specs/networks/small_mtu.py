@@ -1,7 +1,7 @@
 """Prepares a new network with IPv6 for nodes whose MTU leaves less than the 1280 bytes that IPv6 needs. Pure.
 
-Such nodes fragment the outer packets. Linux does that for VXLAN over IPv4 and for WireGuard, but not for VXLAN over
-IPv6, so between IPv6 nodes the network is encrypted.
+Such nodes must fragment the outer packets. Linux does that for VXLAN over IPv4 and for WireGuard, but not for VXLAN
+over IPv6. If the nodes' data path uses IPv6, the network is therefore made an encrypted one, which uses WireGuard.
 """
 
 from collections.abc import Collection

@@ -21,7 +21,8 @@ INGRESS_SUBNET = IPv4Network("10.0.0.0/24")
 # then the shared address space (RFC 6598).
 _SPARE = parsed(("10.0.0.0/8", "172.16.0.0/16", "172.24.0.0/13", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"))
 _SPARE_LENGTH = 16
-# "This network", loopback, link-local (flota's uplinks) and multicast (RFC 6890), and the addresses within tunnels.
+# Ranges that tasks cannot use: "this network", loopback, link-local and multicast (RFC 6890), and the addresses inside
+# node tunnels. flota's uplinks use link-local addresses.
 _UNUSABLE = tuple(
     map(ip_network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/4", "240.0.0.0/5", "255.0.0.0/8"))
 ) + tuple(map(ip_network, ("::/8", "fe80::/10", "ff00::/8")))
@@ -61,7 +62,7 @@ class Pools:
 
 
 def check_pools(texts: Iterable[str], length: int) -> None:
-    """Raises SpecError. `length` 0 is the default."""
+    """Validate the address pools and the subnet prefix length, where 0 means DEFAULT_LENGTH. Raises SpecError."""
     if length and not 8 <= length <= 29:
         raise SpecError.of("", "subnet length", length, "8 to 29 is allowed, or 0 for 24")
     pools: list[Range] = []
@@ -81,13 +82,13 @@ def check_pools(texts: Iterable[str], length: int) -> None:
 
 
 def why_unusable(subnet: Range) -> str:
-    """Why networks cannot move into a range; empty if they can."""
+    """Return why networks cannot use the addresses in `subnet`, or "" if they can."""
     found = overlap([subnet], _UNUSABLE)
     return f"it overlaps {found[1]}, whose addresses tasks cannot have" if found else ""
 
 
 def spare_range(taken: Iterable[Range], length: int = _SPARE_LENGTH) -> Range | None:
-    """A range for private use that overlaps nothing of `taken`."""
+    """Return a private range with the prefix length `length` that overlaps no range in `taken`, or None."""
     return first_free(_SPARE, length, taken)
 
 
@@ -130,7 +131,7 @@ class Collision:
     subnet: Range
     range: Range
     remedy: str
-    # Whether the remedy is a command that needs no change of services.
+    # Whether the remedy renumbers the network in place, so that its services need no change.
     is_movable: bool
 
     def cause(self, nodes: str) -> str:

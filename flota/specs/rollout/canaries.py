@@ -23,7 +23,8 @@ _EARLY_REQUESTS_FACTOR = 10
 # A request is slow if it exceeds the old version's _TAIL quantile times the allowed factor. The canary's share of slow
 # requests may exceed the old version's by _MAX_EXTRA_IN_TAIL.
 _TAIL, _MAX_EXTRA_IN_TAIL = 0.95, 0.05
-# Latency is ignored while caches warm up: for this fraction of a step, up to this many seconds.
+# Latency is ignored while the canary's caches warm up. The warm-up is the first _WARM_UP_SHARE of a step, and lasts at
+# most _MAX_WARM_UP seconds.
 _WARM_UP_SHARE, _MAX_WARM_UP = 0.2, 30.0
 
 
@@ -63,7 +64,11 @@ def comparison(gate: Gate) -> str:
 
 
 def add(total: RequestCounts, more: RequestCounts, *, with_latency: bool = True) -> None:
-    """Add `more` to `total`. Latencies without a histogram are always added: their mean divides by all requests."""
+    """Add `more` to `total`.
+
+    If `more` has no histogram, its latency is added even without `with_latency`, because the mean latency is computed
+    over all requests.
+    """
     total.requests += more.requests
     total.errors += more.errors
     if with_latency or not more.latencies:
@@ -79,8 +84,9 @@ def _slowness(gate: Gate, factor: float, significant: float, at_end: bool) -> st
         mean, old_mean = _typical(gate.canary), _typical(gate.baseline)
         return _latencies(gate) if not new and not old and mean > _limit(old_mean, factor) else ""
     if _quantile(new, 0.5) > _limit(_quantile(old, 0.5), math.sqrt(factor)) and mann_whitney(new, old) >= significant:
-        # At the end of a step, a clearly slower canary fails unless it is significantly within the factor. During the
-        # step, it fails only if it is significantly beyond the factor.
+        # The canary is clearly slower, so compare it with the limit: the old latencies times `factor`. At the end of a
+        # step, the canary fails unless it is significantly below the limit. During the step, it fails only if it is
+        # significantly above the limit.
         shift = round(BUCKETS_PER_DOUBLING * math.log2(factor))
         at_limit = {bucket + shift: count for bucket, count in old.items()}
         if mann_whitney(new, at_limit) >= (-significant if at_end else significant):

@@ -88,7 +88,10 @@ class Slot:
 
     @property
     def is_unavailable(self) -> bool:
-        """Whether the slot is blocked only because it has no usable node. Waits skip such a slot where possible."""
+        """Whether the slot is blocked only because it has no usable node.
+
+        Rollouts and dependent services skip such a slot where possible, instead of waiting for it.
+        """
         return self.cause in _UNAVAILABLE
 
 

@@ -1,8 +1,10 @@
 """Evaluates the progress of a service's latest change. All other code relies on this evaluation. Pure.
 
-The leader stores the result as the service's `Rollout` (manager/orchestrator/rollout/results.py). Below feature level
-6, readers call `evaluate` on the objects that they watch. The updater and the gate record their results in
-`UpdateStatus`. `evaluate` reads that status, and judges the tasks itself when no update is in progress.
+The leader stores the result as the service's `Rollout` (manager/orchestrator/rollout/results.py). A swarm below feature
+level 6 stores no rollouts, so clients call `evaluate` on the objects that they watch.
+
+Updates, release commands and canaries record their results in `UpdateStatus`. `evaluate` reads that status, and judges
+the tasks itself when no update is in progress.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -77,8 +79,8 @@ def evaluate(
 ) -> Evaluation:
     """Compute a service's rollout from all its tasks. `previous` is the last result and must use the clock of `now`.
 
-    `update_counts` says whether a paused or rolled back update determines the result. By default an unsuccessful update
-    does.
+    If `update_counts` is true, the result is taken from the service's paused or rolled back update instead of its
+    tasks. It defaults to `updates.is_unsuccessful(service)`.
     """
     return at_once(
         evaluate_in_steps(
@@ -173,7 +175,10 @@ def _note_progress(
     nodes: Nodes,
     awaits_volume: Callable[[Task], bool],
 ) -> Steps[None]:
-    """Record the last progress, the expected pause, and whether open-ended work such as a pull is running."""
+    """Set the fields that tell a slow rollout from a stalled one: `last_progress_at`, `expected_pause`, `working`.
+
+    `working` is true during work of unknown duration, such as an image pull.
+    """
     status, job, container = service.update_status, is_job(service), service.spec.task.container
     latest = max(status.started_at, status.resumed_at, service.gate.since, key=seconds_of)
     latest_seconds = seconds_of(latest)
@@ -294,8 +299,9 @@ def _fits_a_slot(service: Service, found: Survey) -> bool:
 
 
 def _is_skipped(service: Service, slot: Slot) -> bool:
-    """Whether the slot has no usable node and can be ignored, because the latest change does not need to create or
-    update its task.
+    """Whether the rollout need not wait for a slot that has no usable node.
+
+    That is the case if the latest change does not need to create or update the slot's task.
     """
     if not slot.is_unavailable or not slot.is_updated or is_job(service) or is_updating(service):
         return False
@@ -383,7 +389,7 @@ def _left_unfinished(service: Service, tasks: Collection[Task], nodes: Nodes) ->
 
 
 def _started_without_listening(task: Task) -> bool:
-    """Whether the task's node gave up waiting for its ports, and left a warning (worker/tasks/listening.py)."""
+    """Whether the worker timed out waiting for the task to listen, and left a warning (worker/tasks/listening.py)."""
     status = task.status
     if not status.error:
         return False

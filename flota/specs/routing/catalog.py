@@ -35,7 +35,7 @@ class Source:
     name: str
     stack: str
     shared_with: frozenset[str]
-    # For a service, its Service.name_limits.
+    # For a service, its Service.name_limits: the stacks to which each name in its routes may resolve.
     limits: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
@@ -52,7 +52,10 @@ class Source:
 
 @dataclass(frozen=True)
 class Scope:
-    """The context in which a name is resolved: the stack that is searched first, and Service.name_limits."""
+    """The context in which a name is resolved.
+
+    `stack` is searched first. `limits` (Service.name_limits) has the stacks to which each name may resolve.
+    """
 
     stack: str
     limits: Mapping[str, str] = field(default_factory=dict)
@@ -81,7 +84,7 @@ class _Reachable:
     aliases: frozenset[str]
     # The service's HTTP and HTTPS routes, by host.
     routes: Mapping[str, list[HttpRoute]]
-    # Whether the service has the route @auth, which offers it to all stacks.
+    # Whether the service has the route @auth, which lets all stacks use it for forward auth.
     is_offered: bool
     # The Traefik service names that its labels define.
     labelled: frozenset[str]
@@ -170,15 +173,16 @@ class Catalog:
     def proxy(self) -> str:
         """The service that handles Traefik labels in place of flota's reverse proxy; empty if there is none.
 
-        This is a service that publishes port 80 or 443 on all nodes, or a Traefik that does so on some nodes.
+        Such a service publishes port 80 or 443 on all nodes, or runs Traefik and publishes one of those ports on some
+        nodes.
         """
         return min(self._proxies.values(), default="")
 
     def _may_use(self, user: Source, source: Source) -> bool:
-        """Whether the routes of `user` may use a definition from `source`.
+        """Whether the routes of the service `user` may use a definition from `source`.
 
-        Either `source` is shared, or every operator of its stack also operates the stack of `user`. Otherwise an
-        operator could change the access rules of a foreign stack.
+        They may if `source` is shared with the service's stack, or if every operator of the source's stack also
+        operates the service's stack. Without this rule, an operator could change the access rules of a foreign stack.
         """
         if source.shared_with & {"*", user.stack}:
             return True
@@ -240,7 +244,8 @@ class Catalog:
         # Fall back to other stacks only if this stack has no service of that name, not even an unreachable one.
         if not found and f"{stack}_{name}".lower() not in self._names.values():
             called = [one for one in there if name in one.aliases]
-            # Some login services are protected by their own forward auth, defined in a config outside any stack.
+            # Prefer other services, but let a config outside any stack resolve to `user` itself: some login services
+            # are protected by their own forward auth.
             found = [one for one in called if one.source.id != user.id] or ([] if stack else called)
         if len(found) > 1:
             raise BadValue(name, f"it stands for the services {', '.join(sorted(one.source.name for one in found))}")

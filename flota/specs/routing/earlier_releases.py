@@ -1,6 +1,7 @@
 """Route compatibility in a swarm that still has managers or nodes from before feature level 4. Pure.
 
-Those releases store a route's newer fields but ignore them, so they would close the route or expose too much.
+Those releases store a route's newer fields but ignore them, so they would deny all of the route's requests or expose
+protected content.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Converts a Traefik middleware to the steps of a route (see Traefik's reference of HTTP middlewares). Pure.
 
-An unsupported option raises an error, which closes the route, unless the option is known not to restrict access.
+An unsupported option raises an error, and the route then denies all requests. Options that are known not to restrict
+access are ignored instead.
 """
 
 from __future__ import annotations
@@ -109,7 +110,10 @@ class ErrorPages:
 
 
 def error_pages(options: Options) -> ErrorPages | None:
-    """Parse an `errors` middleware; None if invalid. It does not restrict access, so its route stays open."""
+    """Parse an `errors` middleware, or return None if it is invalid.
+
+    This middleware does not restrict access, so its route can keep serving without it.
+    """
     path = "/" + options.text("query").removeprefix("/")
     statuses = {status: status for text in options.items("status")[:50] for status in _statuses(text)}
     for text, new in options.below("statusrewrites").items():

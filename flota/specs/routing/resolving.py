@@ -22,7 +22,8 @@ from flota.v1.reverse_proxy import BY_SERVER_NAME, MAX_HEADER_BYTES, MIDDLEWARES
 from flota.v1.route_order import GUARDS, is_guarded, normal_path, own_steps
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
 
-# Entry points may have any name. These names usually mean ports 80 and 443. A middleware config can define others.
+# Traefik's entry points may have any name. By convention, these names mean port 80 and port 443. A middleware config
+# can define other names.
 _HTTP = re.compile(r"(web|http)([-_]?(80|insecure|plain))?|insecure", re.IGNORECASE)
 _HTTPS = re.compile(r"(web|http)[-_]?(secured?|ssl|tls|https|443)|https|secure|webs", re.IGNORECASE)
 _MAX_STEPS, _DEEPEST_CHAIN = 50, 8
@@ -110,7 +111,10 @@ class _Resolver:
             del result.steps[:]
 
     def _add_pages(self) -> None:
-        """Apply `errors` middlewares. The only supported use is a login service's own page replacing its denials."""
+        """Apply the `errors` middlewares.
+
+        Only one use is supported: replacing a forward auth service's denials with a page from that same service.
+        """
         for reference, pages, scope, position in self._errors:
             asking = (step.auth for step in self._result.steps[position:] if step.HasField("auth"))
             own = [one for one in asking if self._catalog.has_pages(self._source, one.service_id, pages.service, scope)]
@@ -291,14 +295,15 @@ def _compare_routers(routes: Sequence[HttpRoute]) -> None:
     for route in routes:
         result, twins = route.resolution, secure.get(route.host, ())
         if result.closed.startswith("its entry point"):
-            # This is a private entry point, as for a VPN. Leave port 443 to the router that names it explicitly.
+            # This router has only private entry points, such as one for a VPN. If a public router has the same rule,
+            # disable this router, so that its 403 does not shadow the public one.
             public = (one for one in twins if one.router.entry_points and not one.resolution.closed)
             if any(one.router.conditions == route.router.conditions for one in public):
                 result.notes.append(f"router {route.router.name} gets no request: {result.closed}")
                 result.http, result.https, result.closed = False, False, ""
         elif result.http and not result.closed and not _redirects(result):
-            # An unprotected HTTP router usually relies on a redirect in Traefik's static settings, which labels do not
-            # show.
+            # Redirect to HTTPS if the host's HTTPS router has an access check that this HTTP router lacks. Such setups
+            # usually rely on a redirect in Traefik's static configuration, which the labels do not show.
             own = set(_guards(result))
             if any(set(_guards(one.resolution)) - own for one in twins if not one.resolution.http):
                 result.steps.insert(0, RouteStep(to_https=True))

@@ -31,7 +31,8 @@ MAX_WINDOW_SECONDS = 7 * 86400
 
 # The lowest rate limit for volume moves, in bytes per second.
 SLOWEST_MOVE = 64 << 10
-# Bytes. A size without a unit, such as 500, would otherwise empty the archives of all nodes.
+# The minimum size of the log archive, in bytes. Without a minimum, a forgotten unit (500 for 500m) would empty the
+# archives of all nodes.
 MIN_LOG_SPACE = 1 << 20
 
 

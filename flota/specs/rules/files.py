@@ -11,7 +11,7 @@ MIN_GENERATED, DEFAULT_GENERATED, MAX_GENERATED = 8, 32, 1024
 
 
 def check_file_spec(word: str, spec: SecretSpec | ConfigSpec) -> None:
-    """`word` is secret or config. Raises SpecError."""
+    """Validate a secret or config. `word` is "secret" or "config". Raises SpecError."""
     check_file_head(word, spec)
     if isinstance(spec, SecretSpec) and spec.generate_length:
         field, length = f"length of generated secret {spec.annotations.name!r}", spec.generate_length

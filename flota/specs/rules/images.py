@@ -38,7 +38,7 @@ def check_registry(text: str) -> None:
 def check_mirror(text: str) -> None:
     """Raises SpecError unless this is the URL of a mirror."""
     if "@" in text:
-        # The value contains a password.
+        # Do not quote the URL in the error, because it contains a password.
         raise SpecError("", "a registry mirror's URL has credentials: each node has them in /etc/containers/auth.json")
     if not _MIRROR.fullmatch(text) or not _is_url(text):
         raise SpecError.of("", "registry mirror", text, "http[s]://HOST[:PORT][/PATH] is needed")
@@ -75,7 +75,8 @@ def same_registry(image: str, other: str) -> bool:
 
 def _name_prefix(registry: str) -> str:
     """The prefix of full image names in a registry. Raises ValueError."""
-    # Parsed like an image's name, so that both are normalized alike; Docker Hub's names have at least two parts.
+    # Append a dummy path and parse the result as an image name, so that registries and images are normalized alike. The
+    # path has two parts, because a one-part name on Docker Hub would get the prefix `library/`.
     below = "/a/a"
     found = ImageReference.parse(registry + below)
     if found.host == "docker.io" and not registry.lower().startswith(("docker.io", "index.docker.io")):

@@ -116,7 +116,10 @@ def check_autoscale(spec: ServiceSpec) -> None:
 
 
 def _volume_of_one(spec: ServiceSpec) -> str:
-    """Return a local volume that all replicas would write to, or "". With one replica, it may hold a database."""
+    """Return a local volume that all replicas would write to, or "".
+
+    If the service has had only one replica, such a volume may hold a database that allows only one writer.
+    """
     shared = (one for one in lasting_volumes(spec.task.container.mounts) if not is_only_writer(spec, one))
     written = (one for one in shared if not (one.read_only or one.volume_driver.options))
     return next((one.source for one in written if one.volume_on_loss != OnLoss.ON_LOSS_EMPTY), "")

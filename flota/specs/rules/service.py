@@ -274,7 +274,10 @@ def _check_host_address(text: str) -> None:
 
 
 def _check_beside(port: PortConfig, there: PortConfig) -> None:
-    """Check two PROXY protocol ports that map to the same listener in the task, one of 4,096 (proxy_protocol.py)."""
+    """Check that two PROXY protocol ports can share a listener in the task (proxy_protocol.py).
+
+    Ports share a listener if their target ports are equal modulo 4096.
+    """
     if there.target_port != port.target_port:
         allowed = "with PROXY protocol, two of a service must not differ by a multiple of 4096"
         raise SpecError.of("target_port", "target port", port.target_port, allowed)

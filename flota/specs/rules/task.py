@@ -131,8 +131,8 @@ def check_restart(restart: RestartPolicy) -> None:
     check_duration("window", "restart window", restart.window)
 
 
-# Accepted from stacks written for Docker, but ignored, as tasks are spread evenly over nodes anyway
-# (scheduler/placement.py).
+# Spread preferences with these keys are accepted for compatibility with Docker stacks. They are ignored, because tasks
+# are spread evenly over nodes anyway (scheduler/placement.py).
 OVER_NODES = ("node.id", "node.hostname")
 
 

@@ -40,7 +40,7 @@ def check_template(path: str | Path, field: str, text: str, *, reads_secrets: bo
 
 
 def is_foreign_template(text: str) -> bool:
-    """Whether the text is an invalid template that does not look like a mistyped flota template."""
+    """Whether the text seems to be a template for another program, rather than a valid or mistyped flota template."""
     try:
         check_template("", "", text, reads_secrets=True)
     except SpecError:

@@ -14,7 +14,10 @@ def replicas_of(service: Service) -> int:
 
 
 def tasks_to_run(service: Service, status: ServiceStatus) -> int:
-    """Return the number of tasks that should run now. Except in a job, replicas that completed for good are omitted."""
+    """Return the number of tasks that should be running now.
+
+    Unless the service is a job, this excludes replicas that have completed and will not be restarted.
+    """
     return status.desired_tasks if is_job(service) else max(0, status.desired_tasks - status.completed_tasks)
 
 

@@ -111,7 +111,10 @@ def becomes_job(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def is_scheduled(service: Service) -> bool:
-    """Whether only a schedule or `service run` starts the service's tasks. swarm-cronjob labels allow any mode."""
+    """Whether only a schedule or `service run` starts the service's tasks.
+
+    A service that is scheduled by swarm-cronjob's labels need not have a job mode.
+    """
     return service.HasField("schedule_status")
 
 
@@ -183,13 +186,16 @@ def _age(task: Task) -> tuple[int, int, int]:
 
 
 def is_to_restart(task: Task) -> bool:
-    """Whether the task is a pending restart of a terminated task, in any state of preparation."""
+    """Whether the task replaces a terminated task and is waiting to start, whether or not it is prepared yet."""
     is_held = task.desired_state == TaskState.TASK_STATE_READY
     return is_held and task.restarts.attempts > 0 and not task.moves and not task.standby
 
 
 def awaits_restart(task: Task) -> bool:
-    """Whether the task is prepared and waiting to restart a terminated task. READY is not healthy here."""
+    """Whether the task replaces a terminated task, is prepared, and is waiting to start.
+
+    The state READY means "prepared", not "healthy".
+    """
     return is_to_restart(task) and task.status.state == TaskState.TASK_STATE_READY
 
 

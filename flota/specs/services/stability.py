@@ -68,7 +68,7 @@ class Stability:
 
     @property
     def counting_down(self) -> bool:
-        """Whether a service is ready, but not stable yet."""
+        """Whether any service has all its tasks ready, but is still within its monitor time."""
         return any(map(self._seconds_left, self.progress))
 
     @property

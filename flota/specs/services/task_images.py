@@ -12,12 +12,12 @@ from flota.v1.types_pb2 import Mount
 
 
 def images_of(spec: TaskSpec) -> list[str]:
-    """Return the images of the container, its mounts and its steps, plus their variants for other architectures."""
+    """Return the images of the container, its mounts and its `pre_start` steps, with all architecture variants."""
     return [*_named(spec), *map(reference_of, variants_of(spec))]
 
 
 def images_on(spec: TaskSpec, node: Node | None) -> list[str]:
-    """Return the images of the container, its mounts and its steps, using the variants for the node's architecture."""
+    """Return the images of the container, its mounts and its `pre_start` steps, for the node's architecture."""
     own = _replacements(spec, node)
     return [own.get(image, image) for image in _named(spec)]
 

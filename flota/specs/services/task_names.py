@@ -21,7 +21,7 @@ from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_ready, is_replica, is_running, slot_name
 from flota.v1.types_pb2 import NodeState, TaskState
 
-# Lists shorten ids to this length. A shorter prefix only ever means a task's id.
+# Lists shorten ids to this length. A shorter prefix is matched only against task ids, not container or service ids.
 _SHORT_ID = 12
 _LONGEST_NAME = 1024
 
@@ -76,7 +76,10 @@ class TaskResolver:
         return Match(self.by_preference(tasks), match.service, match.slot)
 
     def by_preference(self, tasks: Iterable[Task]) -> list[Task]:
-        """Sort one service's tasks: wanted, running, reachable, ready and current ones first, then by slot and age."""
+        """Sort one service's tasks, the preferred task first.
+
+        The criteria, in order: desired to run, running, on a reachable node, ready, up to date, lowest slot, newest.
+        """
         # Comparing specs is slow, so the result is cached by spec version.
         outdated: dict[int, bool] = {}
 

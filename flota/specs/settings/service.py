@@ -249,7 +249,10 @@ _TRAFFIC = (
 
 
 def _entries(field: str, flag: str, value: str, help: str, key: str, host_config: str = "") -> Setting:
-    """A list setting with structured entries. cli/service/lists.py applies the flag, stacks/translation/ the key."""
+    """Define a list setting with structured entries.
+
+    cli/service/lists.py applies its flag, and stacks/translation/ translates its Compose key.
+    """
     return Setting(field, flag, value, help, host_config=host_config, repeated=True, custom_flag=True, custom_key=key)
 
 

@@ -149,7 +149,7 @@ def syntax_of(setting: Setting) -> Syntax:
 
 
 def not_one_of(setting: Setting, value: object) -> str:
-    """The error text for a value that is not one of the setting's choices, for messages without the flag's name."""
+    """Return the error text for a value outside the setting's choices. The text includes the setting's name."""
     allowed = ", ".join(setting.choices)
     return f"the {setting.title or setting.name} {value!r} is not {'one of ' * (len(setting.choices) > 1)}{allowed}"
 

@@ -16,8 +16,8 @@ from flota.specs.syntax.pairs import read_pairs, split_fields
 from flota.specs.syntax.units import octal_mode, parse_size
 from flota.v1.types_pb2 import Mount
 
-# The values of bind-recursive, which controls the submounts of a bind's source. With `enabled` and `readonly`, they are
-# included and are read-only if the bind is.
+# The values of bind-recursive, which controls the submounts of a bind mount's source. With `enabled` and `readonly`,
+# submounts are included, and are read-only if the bind mount is read-only.
 RECURSIVE = ("enabled", "disabled", "writable", "readonly")
 _SYNONYMS = {
     "src": "source",
@@ -96,7 +96,7 @@ def _set(mount: Mount, key: str, value: str, whole: str) -> None:
 
 
 def _parsed(setting: Setting, value: str, whole: str) -> object:
-    """The value of one key. Errors quote the whole flag, except those about a duration or a size."""
+    """Parse the value of one `--mount` key. Errors quote the whole flag, or only the value for a duration or size."""
     if not setting.value:
         return truth(value, whole)
     if setting.choices:
@@ -110,10 +110,7 @@ def _parsed(setting: Setting, value: str, whole: str) -> object:
 
 
 def check_mount(mount: Mount, whole: object) -> None:
-    """Apply the rules of mounts, with errors in terms of the short form; `whole` is the text that the error shows.
-
-    Raises BadValue.
-    """
+    """Validate a parsed mount. Raises BadValue, which quotes the user's input `whole`."""
     if not mount.target:
         raise BadValue(whole, "target=PATH is missing")
     if mount.type == Mount.TYPE_BIND and not mount.source:
@@ -125,13 +122,13 @@ def check_mount(mount: Mount, whole: object) -> None:
             ABSOLUTE_TARGET: f"the target {mount.target!r} must be an absolute path in the container",
             ABSOLUTE_SOURCE: f"the source {mount.source!r} of a bind mount must be an absolute path",
         }
-        # For a long form, show only the relevant part.
+        # Name the invalid value, unless the quoted input already contains it.
         value = f"{error.value!r}: " if isinstance(error.value, str) and error.value not in str(whole) else ""
         raise BadValue(whole, said.get(error.allowed, value + (error.allowed or str(error)))) from None
 
 
 def set_recursive(mount: Mount, word: str) -> None:
-    """`word` is one of RECURSIVE."""
+    """Set the mount's fields for a value of bind-recursive. `word` is one of RECURSIVE."""
     mount.bind_nonrecursive = word == "disabled"
     mount.bind_writable_below = word == "writable"
 
@@ -180,7 +177,7 @@ def _short_option(mount: Mount, option: str) -> bool:
 
 
 def parse_short_tmpfs(text: str) -> tuple[Mount, list[str]]:
-    """Compose's `PATH[:OPTIONS]`, and the options that a task's tmpfs does not support. Raises BadValue."""
+    """Parse Compose's `PATH[:OPTIONS]`. Return the mount and the ignored, unsupported options. Raises BadValue."""
     target, _, options = text.partition(":")
     mount = Mount(type=Mount.TYPE_TMPFS, target=target)
     ignored = []

@@ -1,7 +1,7 @@
 """Converts the routers in a service's Traefik labels to routes of flota's reverse proxy. Pure.
 
-An unsupported router becomes a closed route, so that its requests do not fall through to another route. Middlewares and
-entry points are only recorded by name here. The managers resolve them (flota.specs.routing).
+An unsupported router becomes a closed route, which answers 403, so that its requests do not fall through to another
+route. Middlewares and entry points are only recorded by name here. The managers resolve them (flota.specs.routing).
 """
 
 from __future__ import annotations
@@ -96,9 +96,10 @@ def left_to(name: str) -> str:
 
 
 def follow_labels(asked: ServiceSpec, stored: ServiceSpec, proxy: str = "") -> list[str]:
-    """If the labels changed, replace the routes that came from them. Returns warnings for the user.
+    """Regenerate the routes of `asked` that came from Traefik labels, if its labels differ from those of `stored`.
 
-    `asked` has the routes of `stored`, or newer ones. `proxy` is a service that publishes port 80 or 443.
+    `asked` must already have the routes of `stored`, or newer ones. `proxy` names a service that publishes port 80 or
+    443, if there is one. Return warnings for the user.
     """
     if traefik_labels(asked) == traefik_labels(stored):
         return []
@@ -155,7 +156,8 @@ def read_labels(labels: Mapping[str, str], usual_port: int = 0) -> Labels:
     if not is_enabled(labels):
         return found
     ignored = [key for key in sorted(labels) if not _NO_EFFECT.fullmatch(key) and not _SECTION.fullmatch(key)]
-    # One unknown label closes all routers, as Traefik drops them too. It may be a mistyped access control.
+    # One unknown label makes all of the service's routers answer 403, because the label may be a mistyped access
+    # control. Traefik also drops the routers in that case.
     unknown = next(_unknown(labels), "")
     routes: list[HttpRoute] = []
     for protocol in ("http", "tcp"):
@@ -274,8 +276,8 @@ def _alternatives(base: HttpRoute, rule: str, labels: Mapping[str, str], warning
         elif route.host or route.router.closed == base.router.closed:
             yield route
         else:
-            # Restrict the closed route to this service's hosts. Without its unsupported matcher, it would close the
-            # hosts of all services.
+            # The route names no host, and its unsupported matcher was dropped. Restrict it to this service's hosts, or
+            # it would answer 403 for the hosts of all services.
             hosts = _hosts_in(labels.values())
             warnings += [] if hosts else [f"router {name} gives no route: {route.router.closed}"]
             narrowed = (_route(base, (host, *alternative)) for host in hosts)

@@ -24,7 +24,7 @@ def mount_of(plan: BackupPlan, spec: ServiceSpec) -> Mount | None:
 
 
 def are_one_set(plan: BackupPlan, other: BackupPlan) -> bool:
-    """Whether two backup plans of a service form one set, whose volumes are saved during the same freeze."""
+    """Whether two backup plans of a service run together, so that their volumes are saved in one pause of the task."""
     is_same = (plan.to, plan.schedule, plan.time_zone) == (other.to, other.schedule, other.time_zone)
     return is_same and not plan.live and not other.live
 

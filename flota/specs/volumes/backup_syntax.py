@@ -22,7 +22,7 @@ def parse_backup(text: str) -> BackupPlan:
 
 
 def plan_of(pairs: Iterable[tuple[str, str]], whole: object) -> BackupPlan:
-    """A plan from keys, with - or _, and their values. Raises BadValue, which shows `whole`."""
+    """Build a plan from key-value pairs. Keys may use - or _. Raises BadValue, which quotes the input `whole`."""
     plan = BackupPlan()
     for key, value in pairs:
         field = key.replace("-", "_")

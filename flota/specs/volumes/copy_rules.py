@@ -51,7 +51,10 @@ def _contradiction(mount: Mount) -> str:
 
 
 def check_copied_volumes(spec: ServiceSpec) -> None:
-    """Check that a service's mounts are consistent: its volumes are copied in one cycle and promoted together."""
+    """Check that a service's mounts have compatible copy settings. Raises SpecError.
+
+    A service's copied volumes are synced in one cycle and fail over together.
+    """
     mounts = spec.task.container.mounts
     first = next(filter(is_copied, mounts), None)
     for index, mount in enumerate(mounts):

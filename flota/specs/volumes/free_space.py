@@ -1,4 +1,4 @@
-"""Compares the disk space that work on a volume needs with the space that it may use. Pure."""
+"""Checks whether a volume operation has enough free disk space and inodes. Pure."""
 
 from typing import NamedTuple
 

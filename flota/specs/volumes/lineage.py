@@ -1,4 +1,7 @@
-"""Compares the lineages of volumes, for managers and workers alike. Pure."""
+"""Compares the lineages of volumes. Shared by managers and workers. Pure.
+
+In a lineage, the creation time identifies the volume, and the epoch and generation order the states of its data.
+"""
 
 from collections.abc import Iterable
 from contextlib import suppress

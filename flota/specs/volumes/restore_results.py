@@ -11,9 +11,10 @@ def clears(passed: RestoreTestResult, failure: RestoreTestResult) -> bool:
         return True
     is_other_backup = passed.backup_id != failure.backup_id
     if failure.custom:
-        # Different commands cannot be compared. A mistyped command never passes, so a match is not required.
+        # The failed test ran custom commands, which may have been mistyped and would then never pass. Any test of a
+        # different backup that ran commands therefore clears the failure.
         return is_other_backup and bool(passed.commands)
-    # The plan defines the test, and its commands may have been changed or removed since.
+    # The failed test ran the backup plan's commands, which may have been changed or removed since.
     return not passed.custom and (is_other_backup or bool(passed.commands))
 
 

@@ -88,7 +88,7 @@ def is_written_storage(mount: Mount) -> bool:
 
 
 def may_be_local(options: Mapping[str, str]) -> bool:
-    """Whether the device is a path or a disk. For those, it is unknown whether other nodes see the same data."""
+    """Whether the volume's `device` option is a path or a disk, so that other nodes may not see the same data."""
     device = options.get("device", "")
     return device.startswith(("/", "UUID=", "LABEL=")) and not device.startswith("//")
 
