@@ -102,6 +102,7 @@ async def _done_before(stopping: asyncio.Event, work: Coroutine[Any, Any, None])
 
 
 if __name__ == "__main__":
-    # The daemon does this before it forks a manager. Doing it after the fork would copy their shared memory pages.
+    # Only a directly started manager calls this. The daemon calls it before it forks a manager, because a call after
+    # the fork would copy the memory pages that the two processes share.
     settle_enums()
     sys.exit(main())

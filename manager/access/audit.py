@@ -1,9 +1,12 @@
 """The audit log: which user changed what, from where, and the result. The leader writes it, and all managers store it.
 
-A change made by `operations/` writes its record in the same transaction, as a separate small page, so that concurrent
-changes do not conflict. The interceptor (rpc/interceptor.py) reports all other calls, and refusals. A loop writes those
-records in batches, and merges the small pages. A leader that loses power loses its unwritten batch. A leader that only
-loses leadership writes the batch when it leads again. An update that changes nothing has no record.
+Records are stored in pages of up to PAGE records. A change made by `operations/` writes its record in the same
+transaction, as a separate small page, so that concurrent changes do not conflict. An update that changes nothing has no
+record.
+
+The interceptor (rpc/interceptor.py) reports all other calls, and refusals. A loop writes those records in batches, and
+merges the small pages. A leader that loses power loses its unwritten batch. A leader that only loses leadership writes
+the batch when it leads again.
 """
 
 import asyncio
@@ -110,7 +113,7 @@ class Audit(audit_pb2_grpc.AuditServicer):
         record = self._record(caller, Action(call.call, self._subject(request)))
 
         def end(error: str) -> None:
-            # Each connection through a forwarded port is a call.
+            # Each connection through a forwarded port is a separate call, so record identical calls only once a minute.
             if call.call == "Forward" and not self._admits((record.who, record.address, record.subject, error), 1):
                 return
             if error or not call.recorded:
@@ -215,7 +218,7 @@ class Audit(audit_pb2_grpc.AuditServicer):
         if ids := getattr(request, "node_ids", None):
             nodes = ((id, self._store.nodes.get(id)) for id in ids[:PAGE])
             return ", ".join(one.description.hostname if one is not None else id for id, one in nodes)
-        # If the request also has a name, the node is only the object's location.
+        # If the request also has a name, that name is the subject, and the node only says where the object is.
         if (id := getattr(request, "node_id", "")) and not getattr(request, "name", ""):
             node = self._store.nodes.get(id)
             return str(node.description.hostname if node is not None else id)
@@ -265,9 +268,10 @@ def write(tx: Transaction, records: Iterable[AuditRecord]) -> bool:
 
 
 def _indexed(page: AuditPage) -> Iterator[AuditRecord]:
-    """Yield the page's records, each with an index.
+    """Yield the page's records, each with a Raft index.
 
-    Records of earlier releases and of the leader itself have none, and get the index just before the page's write.
+    Records from earlier releases and from `write_own` are stored without an index. They get the index just before the
+    one at which the page was written.
     """
     for stored in page.records:
         record = stored

@@ -27,7 +27,7 @@ MORE = "…"
 MAX_BYTES = 800
 _MAX_TEXT = 160
 
-# The fields that users change, by kind. A later group counts only if the earlier ones are unchanged.
+# The audited fields of each object kind, in space-separated groups. Only the first group with a change is recorded.
 _AUDITED: Mapping[str, Sequence[str]] = {
     "service": ("spec", "update_status.state update_status.paused_by_user"),
     "secret": ("spec",),
@@ -106,7 +106,8 @@ def _of_write(write: Write) -> Iterator[AuditChange]:
             *parents, name = path.split(".")
             for parent in parents:
                 old, new = getattr(old, parent), getattr(new, parent)
-            # Other labels may hold credentials, such as the password hashes in Traefik's.
+            # Show label values only for nodes. Other objects' labels may hold credentials, such as Traefik's password
+            # hashes.
             differ = _Differ(shows_labels=word == "node")
             for field, before, after in differ.field(path, new.DESCRIPTOR.fields_by_name[name], old, new):
                 is_changed = True

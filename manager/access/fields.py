@@ -1,7 +1,7 @@
 """Decides who may set each field of a spec, by the field's options in its .proto file (auth.proto).
 
-Each field below ROOTS has either `(hold)`, which reserves it for admins, or an `(access)` class. A field with neither
-is for admins only, and fails a test.
+Each field of the specs in ROOTS, at any depth, has one of two options: `(hold)`, which reserves the field for admins,
+or an `(access)` class. A field with neither option is treated as admin-only, and makes a test fail.
 """
 
 from collections.abc import Iterator
@@ -49,7 +49,10 @@ def admin_fields(spec: Message) -> Iterator[str]:
 
 
 def first_difference(spec: ServiceSpec, other: ServiceSpec) -> str:
-    """The path of a field that is not ACCESS_OPERATING and differs between two specs; empty when there is none."""
+    """Return the path of the first field that differs between two specs, or "".
+
+    Fields of the class ACCESS_OPERATING, such as the replica count, are ignored.
+    """
     ours, theirs = dict(_values(spec, "")), dict(_values(other, ""))
     for path in (*ours, *theirs):
         if ours.get(path) != theirs.get(path):
@@ -73,7 +76,10 @@ def _admin_fields(message: Message) -> Iterator[str]:
 
 
 def _values(message: Message, prefix: str) -> Iterator[tuple[str, object]]:
-    """Paths and values, without empty messages: clients differ in whether they send those."""
+    """Yield the path and value of each set field that is not ACCESS_OPERATING.
+
+    Empty messages are skipped, because clients differ in whether they send them.
+    """
     for field, value in message.ListFields():
         if access_of(field) == ACCESS_OPERATING:
             continue

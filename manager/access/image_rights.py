@@ -32,9 +32,10 @@ def check_images(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Ser
 
 
 def limit_images(tx: Transaction, caller: Caller, service: Service, stored: Service | None, *, goes_back: bool) -> None:
-    """Set `service.image_limits`. Nodes check each resolved image against these limits.
+    """Set `service.image_limits`: for each image reference, the stacks whose built images it may resolve to.
 
-    An image set by a user who is not limited to stacks has no limit, unless a rollback merely restores it.
+    Nodes enforce these limits. An image has no limit if the user who set it is not limited to stacks. A rollback by
+    such a user keeps the image's existing limit.
     """
     limits = {image: set(stacks.split(",")) for image, stacks in service.image_limits.items()}
     for image in _new_images(service.spec, stored.spec if stored is not None else None):

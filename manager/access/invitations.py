@@ -1,7 +1,8 @@
 """Invitations: short-lived, single-use secrets with which a new user registers.
 
 An invitation has the format of a join token and is proven in the TLS handshake in the same way (rpc/auth/tokens.py).
-Its holder may call only AcceptInvitation. The store keeps the secret's hash and the public part of its authority.
+Its holder may call only AcceptInvitation. The store keeps the secret's hash, and the certificate of the CA that is
+derived from the secret.
 """
 
 import hashlib
@@ -14,7 +15,7 @@ from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import User
 
 DEFAULT_LIFE, MAX_LIFE = 3600.0, 7 * 86400.0
-# The limit on open invitations. Managers list each invitation's authority in every TLS handshake.
+# The limit on open invitations. Managers list each invitation's CA in every TLS handshake.
 MAX_INVITATIONS = 100
 
 

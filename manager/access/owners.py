@@ -15,7 +15,7 @@ def owner_of(caller: Caller) -> Owner:
 
 
 def caller_of(owner: Owner, address: str = "") -> Caller:
-    """The caller for `Operations.begin`. It has no role until `current_rights` looks that up."""
+    """Return `owner` as a caller for `Operations.begin`. The caller has no role until `current_rights` adds it."""
     if not owner.user:
         return Caller(Kind.CALLER_LOCAL, address=address)
     return Caller(Kind.CALLER_USER, address=address, user=owner.user, serial=owner.serial)

@@ -78,7 +78,7 @@ def is_for_managers(annotations: Annotations) -> bool:
 def may_read_secret(caller: Caller, secret: Secret) -> bool:
     """Whether the caller could read the secret by mounting it.
 
-    Other callers may not see its hash or compare with it.
+    Other callers may neither see the secret's hash nor compare a value with the secret.
     """
     annotations = secret.spec.annotations
     if is_for_managers(annotations):
@@ -100,7 +100,7 @@ def stack_by_prefix(name: str, stacks: Iterable[str]) -> str:
 
 
 def own_stack_for(caller: Caller, word: str, name: str) -> str:
-    """The stack of a new object without a stack's label. Raises PermissionDenied when that is ambiguous."""
+    """Choose which of the caller's stacks owns a new, unlabelled object. Raises PermissionDenied if ambiguous."""
     stack = next(iter(caller.stacks)) if len(caller.stacks) == 1 else stack_by_prefix(name, caller.stacks)
     if not stack:
         raise PermissionDenied(

@@ -43,9 +43,9 @@ def check_routes(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Ser
 
 
 def _prefix(route: HttpRoute) -> str:
-    """Return the prefix of every matching path, with a slash appended to the path.
+    """Return the prefix that `path + "/"` has for every request path that the route matches.
 
-    PathPrefix(`/a`) also matches /ab.
+    The prefix has no trailing slash for a rule such as PathPrefix(`/a`), which also matches /ab.
     """
     path = normal_path(route.path)
     is_open_ended = any(
@@ -73,7 +73,10 @@ def _displaces(route: HttpRoute, granted: int, other: HttpRoute) -> bool:
 
 
 def _shares_host(host: str, other: str) -> bool:
-    """Whether a route for `host` can get requests for `other`. A route without a host owns no name."""
+    """Whether a route for `host` can get requests that belong to a route for the host `other`.
+
+    An empty `host` overlaps every host. An empty `other` does not reserve any named host.
+    """
     if not host or not other:
         return not host
     return host == other or _covers(host, other) or _covers(other, host)
@@ -84,10 +87,10 @@ def _covers(wildcard: str, host: str) -> bool:
 
 
 def check_guards(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """Check that forward auth and user lists name only objects that the caller owns, or that are shared or offered.
+    """Check that the caller may use each forward auth service and user list that the spec adds.
 
-    The reverse proxy calls an auth service without applying that service's own authentication, and passes its refusals
-    to the client. Raises PermissionDenied.
+    The object must be the caller's own, be shared, or have the route @auth. The check is needed because the reverse
+    proxy bypasses an auth service's own authentication, and passes its refusals to the client. Raises PermissionDenied.
     """
     kept = set(_guards(before)) if before is not None else set()
     stack = stack_of(spec.annotations)
@@ -166,7 +169,7 @@ def _user_list(tx: Transaction, stack: str, name: str) -> list[Annotations]:
 
 
 def _asked(tx: Transaction, spec: ServiceSpec, host: str) -> list[Annotations]:
-    """Return the services that `host` resolves to (Catalog.service_called) and that are not offered for forward auth.
+    """Return the services that `host` resolves to (Catalog.service_called), except those with the route @auth.
 
     Services of other stacks with this alias are ignored: the stack's own service of that name may be deployed next.
     """

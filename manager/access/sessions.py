@@ -75,7 +75,8 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
             if not current_rights(tx, caller).user:
                 raise FailedPrecondition("a link is for a user, not for root: flota user invite NAME --role admin")
             if (user := cluster.users[caller.user]).subject:
-                # The link's session could obtain the next certificate, so the provider would never be consulted again.
+                # Otherwise the user could alternate links and new certificates forever, without the provider checking
+                # the user again.
                 raise FailedPrecondition(f"user {user.name} logs in by single sign-on: open https://{host_of(cluster)}")
             link = self._add(cluster, token, user, _LINK, is_link=True)
             tx.update(cluster)
@@ -250,13 +251,14 @@ def follow_provider(cluster: Cluster, forget_groups: bool) -> None:
 def _follow_groups(cluster: Cluster, user: User) -> None:
     """Set a user's role and stacks from the user's groups.
 
-    A user left without a role becomes a viewer, because webhooks and followed stacks act without a session.
+    A user whose groups grant no role is demoted to viewer. Ending the user's sessions is not enough, because the user's
+    webhooks and followed stacks act without a session.
     """
     role, stacks = rights_of(cluster.spec.dashboard.sign_on, user.groups)
     if (role, stacks) != (user.role, list(user.stacks)):
         end_sessions(cluster, [user.name])
     user.role, user.stacks[:] = role or UserRole.USER_ROLE_VIEWER, stacks
-    # A leader of an older release would never clear this flag.
+    # Set this flag only if the cluster supports it, because a leader of an older release would never clear it.
     user.locked_out = not role and features.supports(cluster, features.SIGN_ON_CERTIFICATES)
 
 

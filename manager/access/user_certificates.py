@@ -2,7 +2,7 @@
 
 A user is identified by name and serial, which all of the user's certificates share. Rights, schedules and webhooks
 therefore survive a renewal. The user's public keys are recorded. After a root rotation, a certificate of the former
-root is accepted only with a recorded key, so the former root's key is useless.
+root is accepted only with a recorded key, so the former root's key cannot be used to impersonate a user.
 """
 
 import datetime
@@ -32,7 +32,10 @@ def issue(cluster: Cluster, user: User, csr: bytes, now: float, life: datetime.t
 
 
 def issue_after_sign_on(cluster: Cluster, user: User, csr: bytes, now: float, end: float) -> bytes:
-    """Issue a certificate valid until `end`, but at least an hour. Its expiry is routine, so it is not recorded."""
+    """Issue a single sign-on certificate that is valid until `end`, but for at least an hour.
+
+    Such certificates are meant to expire, so `user.expires_at` is not updated.
+    """
     return _sign(cluster, user, csr, now, datetime.timedelta(seconds=end - now))[0]
 
 
@@ -63,7 +66,8 @@ def is_of_newest_root(cluster: Cluster, certificate: x509.Certificate) -> bool:
 def is_due(cluster: Cluster, user: User, certificate: x509.Certificate, now: float) -> bool:
     """Whether a certificate should be renewed.
 
-    Renewal is due after a third of the lifetime, which allows for a long absence, and at once after a root rotation.
+    Renewal is due at once after a root rotation, and otherwise after a third of the lifetime. Renewing that early lets
+    a user stay away for a long time without the certificate expiring.
     """
     begin, end = lifetime(certificate)
     begin += BACKDATE

@@ -168,5 +168,5 @@ def admit_volume(tx: Transaction, caller: Caller, request: CreateVolumeRequest) 
 
 
 def stack_of_volume(volume: Volume, stacks: frozenset[str]) -> str:
-    """The stack whose operators may remove the volume; `stacks` are all known ones."""
+    """Return the stack whose operators may remove the volume. `stacks` has the names of all known stacks."""
     return volume.labels.get(STACK) or stack_by_prefix(volume.name, stacks)

@@ -1,6 +1,6 @@
 """Dashboard webhooks, stored as configs.
 
-Each has its creator's rights, and is removed with that user or its service.
+A webhook acts with its creator's rights. It is removed when its creator or its service is removed.
 """
 
 from flota.manager.access.permissions import check_stack, stack_of

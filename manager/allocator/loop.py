@@ -39,7 +39,8 @@ class Allocator(WatchLoop):
 
     def __init__(self, store: Store, clock: Clock) -> None:
         super().__init__(store, clock)
-        # The kind of each object by id, oldest first. Dirty objects are due now, and blocked ones wait for a release.
+        # Both map object ids to kinds, oldest first. Dirty objects are due for allocation. Blocked objects wait until a
+        # resource, such as an address, is freed.
         self._dirty: dict[str, str] = {}
         self._blocked: dict[str, str] = {}
         # The reason for each service whose allocation failed.
@@ -197,7 +198,7 @@ class Allocator(WatchLoop):
         return None if made is None else Group(object_id, update=[made])
 
     def _grow(self, full: Full, object_id: str, kind: str) -> Group | None:
-        """Add a subnet to a full network. The object that needs an address waits for that subnet, or for a release."""
+        """Add a subnet to a full network. The object that needs an address waits for that subnet or a freed address."""
         try:
             grown = (
                 None if self._allocation.is_growing(full.network_id) else self._allocation.grow_network(full.network_id)
