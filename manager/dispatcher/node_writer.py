@@ -71,9 +71,14 @@ class NodeWriter:
         self._wake = asyncio.Event()
 
     def want(self, node_id: str, change: StatusChange) -> None:
-        """Queue a change for the node, replacing any pending change."""
+        """Queue a change for the node. A pending address or description is kept unless `change` has a new one."""
         if change.description is not None:
             change = replace(change, description=sanitizing.described(change.description))
+        if (pending := self._changes.get(node_id)) is not None:
+            if change.description is None:
+                change = replace(change, description=pending.description)
+            if change.address is None:
+                change = replace(change, address=pending.address)
         self._changes[node_id] = change
         self._wake.set()
 

@@ -158,3 +158,12 @@ async def test_checking_a_claim_does_not_scan_all_nodes(monkeypatch: pytest.Monk
         monkeypatch.setattr(Table, "__iter__", iterate_unless_nodes)
         assert (await swarm.says("one", "10.0.0.1", key(b"a"))).data_path_address == "10.0.0.1"
         assert not (await swarm.says("two", "10.0.0.1", key(b"a"), seen="10.0.0.2")).tunnel_keys
+
+
+async def test_a_state_change_keeps_the_pending_address_and_description() -> None:
+    async with Swarm("n1") as swarm:
+        swarm.writer.want("n1", StatusChange(READY, "", NodeDescription(hostname="new"), "192.0.2.1"))
+        swarm.writer.want("n1", StatusChange(DOWN, "no heartbeats"))
+        await asyncio.wait_for(swarm.writer.written("n1"), 60)
+        node = swarm.store.nodes.get("n1")
+        assert (node.status.state, node.status.address, node.description.hostname) == (DOWN, "192.0.2.1", "new")
