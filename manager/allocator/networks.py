@@ -253,7 +253,9 @@ class Networks:
     def _next_subnet_of(self, length: int) -> _Network:
         """Return a free IPv4 subnet of this prefix length, or else the largest free one down to the default size."""
         for shorter in range(length, self._lengths[4]):
-            subnet = first_free(self._pools[4], shorter, (*self._used(), INGRESS_SUBNET, *self._avoided))
+            subnet = first_free(
+                self._pools[4], shorter, (*self._used(), *self._bridges, INGRESS_SUBNET, *self._avoided)
+            )
             if subnet is not None:
                 return subnet
         return self._next_subnet(4, max(length, self._lengths[4]))

@@ -16,3 +16,12 @@ def test_a_bridges_subnet_is_not_allocated_even_if_the_pool_is_exhausted() -> No
     assert networks.allocate(Network(id="first")).ipam[0].subnet == "10.200.0.0/24"
     with pytest.raises(Exhausted, match="no free subnet"):
         networks.allocate(Network(id="second"))
+
+
+def test_a_growing_network_avoids_a_bridges_subnet() -> None:
+    networks = Networks()
+    networks.choose_from(Pools((ip_network("10.200.0.0/16"),)), (), [ip_network("10.200.3.0/24")])
+    network = networks.allocate(Network(id="first"))
+    for _ in range(2):
+        networks.restore(network := networks.grow(network))
+    assert [one.subnet for one in network.ipam] == ["10.200.0.0/24", "10.200.1.0/24", "10.200.4.0/23"]
