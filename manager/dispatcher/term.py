@@ -375,7 +375,10 @@ class Term:
             session.notify()
 
     def _note_node(self, node: Node, event: Event) -> None:
+        if event.kind == StoreAction.KIND_REMOVE or node.role != NodeRole.NODE_ROLE_MANAGER:
+            self._moved_at.pop(node.id, None)
         if event.kind == StoreAction.KIND_REMOVE:
+            self.images.holders.remove(node.id)
             self._clones.forget(node.id)
             self.usage.pop(node.id, None)
             session = self._presence.forget(node.id)

@@ -50,7 +50,7 @@ class ImageHolders:
         self.keeping: dict[str, str] = {}
         # Counts the (node, base image) pairs of running builds from Git.
         self._bases = Counter[tuple[str, str]]()
-        # Number of reports so far.
+        # Number of reports and node removals so far.
         self.changes = 0
         self._claims = LayerClaims()
 
@@ -70,6 +70,11 @@ class ImageHolders:
                 self._copies.setdefault(image.id, set()).add(node_id)
             for index, name in self._names(image):
                 index.setdefault(name, {}).setdefault(image.id, set()).add(node_id)
+
+    def remove(self, node_id: str) -> None:
+        """Drop the images of a node that has left the cluster."""
+        self._forget(node_id)
+        self.changes += 1
 
     @contextmanager
     def building_on(self, node_id: str, references: Iterable[str]) -> Iterator[None]:

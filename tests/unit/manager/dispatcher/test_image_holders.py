@@ -119,3 +119,15 @@ def test_an_image_is_lost_only_when_every_node_has_reported() -> None:
     holders.put("serves none", HeldImages())
     assert holders.is_lost(ID, ["lacks"])
     assert not any(holders.is_lost(ID, ["lacks", other]) for other in ("has", "serves none", "not heard from"))
+
+
+async def test_a_tag_does_not_resolve_to_the_image_of_a_removed_node(swarm: Swarm) -> None:
+    await swarm.change("c1", lambda cluster: setattr(cluster, "feature_level", features.IMAGE_IDS.level), "clusters")
+    for name, image_id, created in (("n1", ID, 10), ("n2", "newer", 20)):
+        agent = await swarm.node(name)
+        await agent.join()
+        held = HeldImages(port=7946, images=[HeldImage(id=image_id, tags=[NAME], created_at={"seconds": created})])
+        await agent.stub.Heartbeat(HeartbeatRequest(session_id=agent.session_id, images=held))
+    await swarm.remove("n2", "nodes")
+    swarm.identity("n3", MANAGER)
+    assert (await ask(swarm.agent("n3"), NAME)).id == ID

@@ -5,6 +5,7 @@ import time
 import pytest
 
 from flota.v1.objects_pb2 import Node, NodeDescription
+from flota.v1.types_pb2 import NodeRole
 from tests.unit.manager.dispatcher.swarm import DOWN, MANAGER, Swarm
 
 
@@ -26,3 +27,19 @@ async def test_a_manager_that_advertises_a_hostname_has_an_ip_address_in_its_sta
     await swarm.create(node)
     await swarm.agent("n1").connect(NodeDescription(data_path_address="192.0.2.1"))
     assert swarm.store.nodes.get("n1").status.address == "192.0.2.1"
+
+
+@pytest.mark.parametrize("removed", [True, False])
+async def test_a_former_manager_that_has_not_moved_does_not_prevent_the_delay(swarm: Swarm, removed: bool) -> None:
+    now = int(time.time())
+    await swarm.create(Node(id="n0", role=MANAGER), Node(id="n1", role=MANAGER))
+    await swarm.agent("n0").connect(NodeDescription())
+    if removed:
+        await swarm.remove("n0", "nodes")
+    else:
+        await swarm.change("n0", lambda node: setattr(node, "role", NodeRole.NODE_ROLE_WORKER), "nodes")
+    await swarm.agent("n1").connect(NodeDescription(moved_at=now))
+    await swarm.change("c1", lambda cluster: cluster.spec.dispatcher.heartbeat_period.FromMilliseconds(20), "clusters")
+    await swarm.create(Node(id="w1"))
+    await swarm.until(lambda: swarm.state("w1") == DOWN)
+    assert swarm.store.nodes.get("w1").status.replace_after.seconds > now + 290
