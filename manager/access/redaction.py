@@ -47,13 +47,14 @@ def shown_task(task: Task) -> Task:
 
 def shown_service(service: Service) -> Service:
     """Return the service without registry credentials and without the serial number of its owner's certificate."""
-    serial = service.followed_image.owner.serial
+    serial = service.followed_image.owner.serial or service.schedule_status.owner.serial
     if not serial and not any(spec.task.container.registry_auth for spec in _specs_of(service)):
         return service
     copy = Service()
     copy.CopyFrom(service)
-    if serial:
-        copy.followed_image.owner.serial = ""
+    for owner in (copy.followed_image.owner, copy.schedule_status.owner):
+        if owner.serial:
+            owner.serial = ""
     for spec in _specs_of(copy):
         if spec.task.container.registry_auth:
             spec.task.container.registry_auth = ""
