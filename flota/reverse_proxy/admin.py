@@ -30,7 +30,7 @@ async def ask(socket: Path, command: str) -> str:
             finally:
                 writer.close()
     except (OSError, TimeoutError) as error:
-        raise HAProxyError(f"haproxy does not answer: {error or 'no answer in time'}") from None
+        raise HAProxyError(f"haproxy does not answer: {str(error) or 'no answer in time'}") from None
 
 
 async def process_id(socket: Path) -> int:
@@ -82,7 +82,7 @@ class AdminConnection:
                 self._writer.write(f"{command}\n".encode())
                 answer = await self._reader.readuntil(self._PROMPT)
         except (OSError, EOFError, asyncio.LimitOverrunError, TimeoutError) as error:
-            raise HAProxyError(f"haproxy does not answer: {error or 'no answer in time'}") from None
+            raise HAProxyError(f"haproxy does not answer: {str(error) or 'no answer in time'}") from None
         return answer.removesuffix(self._PROMPT).decode(errors="replace").strip()
 
     def close(self) -> None:

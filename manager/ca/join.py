@@ -97,7 +97,8 @@ def probe(address: str, token: JoinToken, certificate_pem: bytes, key_pem: bytes
         try:
             with_deadline(connection, raw, connection.do_handshake, deadline)
         except (SSL.Error, OSError) as error:
-            raise Unavailable(f"{address} does not speak TLS like a manager: {error or type(error).__name__}") from None
+            reason = str(error) or type(error).__name__
+            raise Unavailable(f"{address} does not speak TLS like a manager: {reason}") from None
         chain = [x.to_cryptography().public_bytes(Encoding.PEM) for x in connection.get_peer_cert_chain() or []]
         root = next((pem for pem in chain if root_digest(pem) == token.digest), None)
         if root is None:

@@ -1,12 +1,13 @@
 """Updates of HAProxy's program, with fake processes."""
 
+import asyncio
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from flota.base.conditions import Conditions
-from flota.reverse_proxy import haproxy
+from flota.reverse_proxy import admin, haproxy
 
 
 async def test_a_hung_update_condition_is_cleared_once_the_new_haproxy_runs(
@@ -33,3 +34,13 @@ async def test_a_hung_update_condition_is_cleared_once_the_new_haproxy_runs(
     await proxy._start(wanted)
     await proxy.apply(wanted)
     assert not found.listed()
+
+
+async def test_a_hung_haproxy_is_reported_with_a_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    streams = asyncio.StreamReader(), Mock()
+    monkeypatch.setattr(asyncio, "open_unix_connection", AsyncMock(return_value=streams))
+    monkeypatch.setattr(admin, "_LIMIT", 0)
+    with pytest.raises(admin.HAProxyError, match="no answer in time"):
+        await admin.ask(tmp_path / "admin", "show info")
+    with pytest.raises(admin.HAProxyError, match="no answer in time"):
+        await admin.AdminConnection(*streams).ask("show info")
