@@ -54,11 +54,11 @@ def apply(instructions: Iterable[str], before: Config | None = None) -> Config:
 
 
 def _cmd(config: Config, text: str) -> None:
-    config["Cmd"] = _json_list(text) or [*_SHELL, text]
+    config["Cmd"] = _command(text)
 
 
 def _entrypoint(config: Config, text: str) -> None:
-    config["Entrypoint"] = _json_list(text) or [*_SHELL, text]
+    config["Entrypoint"] = _command(text)
 
 
 def _env(config: Config, text: str) -> None:
@@ -153,15 +153,20 @@ def _environment(config: Config) -> dict[str, str]:
     return dict(one.partition("=")[::2] for one in config.get("Env", ()))
 
 
-def _json_list(text: str) -> list[str]:
-    """Empty when the text is not a JSON list."""
+def _command(text: str) -> list[str]:
+    words = _json_list(text)
+    return [*_SHELL, text] if words is None else words
+
+
+def _json_list(text: str) -> list[str] | None:
+    """None when the text is not a JSON list."""
     if not text.startswith("["):
-        return []
+        return None
     try:
         found = from_json(text)
     except ValueError:
-        return []
-    return found if isinstance(found, list) and all(isinstance(one, str) for one in found) else []
+        return None
+    return found if isinstance(found, list) and all(isinstance(one, str) for one in found) else None
 
 
 def _pairs(text: str, variables: Mapping[str, str]) -> list[tuple[str, str]]:

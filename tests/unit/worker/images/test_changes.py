@@ -15,6 +15,7 @@ SECOND = 1_000_000_000
     [
         (["CMD /app --all"], {"Cmd": ["/bin/sh", "-c", "/app --all"]}),
         (['cmd ["/app", "a b"]'], {"Cmd": ["/app", "a b"]}),
+        (["CMD []", "ENTRYPOINT [ ]"], {"Cmd": [], "Entrypoint": []}),
         (["CMD [not json"], {"Cmd": ["/bin/sh", "-c", "[not json"]}),
         (['ENTRYPOINT ["/init"]', "CMD  x"], {"Entrypoint": ["/init"], "Cmd": ["/bin/sh", "-c", "x"]}),
         (["ENV A=1 B='two words' C=\"t$A\" D=a\\ b"], {"Env": ["A=1", "B=two words", "C=t", "D=a b"]}),
