@@ -57,9 +57,9 @@ def chosen(text: str, capabilities: Collection[str], architecture: str, kernel: 
 
 
 def _action(value: object) -> str:
-    if value not in _ACTIONS:
+    if not isinstance(value, str) or value not in _ACTIONS:
         raise BadProfile(f"invalid action {value!r}: one of {', '.join(sorted(_ACTIONS))}")
-    return str(value)
+    return value
 
 
 def _list(part: Mapping[str, Any], key: str) -> list[Any]:
@@ -67,6 +67,13 @@ def _list(part: Mapping[str, Any], key: str) -> list[Any]:
     if value is not None and not isinstance(value, list):
         raise BadProfile(f"invalid {key} {value!r}: a list is needed")
     return value or []
+
+
+def _caps(part: Mapping[str, Any]) -> set[str]:
+    names = _list(part, "caps")
+    if any(isinstance(one, list | dict) for one in names):
+        raise BadProfile(f"invalid caps {names!r}: a list of names is needed")
+    return set(names)
 
 
 def _architectures(given: Mapping[str, Any], name: str) -> list[str]:
@@ -80,14 +87,14 @@ def _counts(rule: Mapping[str, Any], capabilities: Collection[str], machine: str
     with_, without = (rule.get(key) or {} for key in ("includes", "excludes"))
     if not isinstance(with_, dict) or not isinstance(without, dict):
         raise BadProfile("invalid includes or excludes: objects are needed")
-    needed, arches = _list(with_, "caps"), _list(with_, "arches")
-    if not set(needed) <= set(capabilities) or (arches and machine not in arches):
+    needed, arches = _caps(with_), _list(with_, "arches")
+    if not needed <= set(capabilities) or (arches and machine not in arches):
         return False
     if _version(kernel) < _version(str(with_.get("minKernel") or "0")):
         return False
     newest = without.get("minKernel")
     return not (
-        set(_list(without, "caps")) & set(capabilities)
+        _caps(without) & set(capabilities)
         or machine in _list(without, "arches")
         or (newest and _version(kernel) >= _version(str(newest)))
     )

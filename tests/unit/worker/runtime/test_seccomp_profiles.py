@@ -47,6 +47,8 @@ def test_rules_apply_by_capability_architecture_and_kernel_version() -> None:
         ("{", "it is no JSON"),
         ("[" * 100_000, "it is no JSON"),
         ("[]", "an object with defaultAction"),
+        ('{"defaultAction": []}', r"invalid action \[\]"),
+        (json.dumps({"defaultAction": ERRNO, "syscalls": [{"name": "x", "action": {}}]}), "invalid action {}"),
         ("{}", "invalid action None: one of"),
         (json.dumps({"defaultAction": ERRNO, "syscalls": [{"names": ["x"], "action": "SCMP_ACT_NOTIFY"}]}), "NOTIFY"),
         (json.dumps({"defaultAction": ERRNO, "syscalls": {}}), "invalid syscalls {}: a list is needed"),
@@ -67,3 +69,10 @@ def test_a_container_can_have_custom_seccomp_and_apparmor_profiles() -> None:
     assert configuration(wanted, replace(MACHINE, apparmor=True))["process"]["apparmorProfile"] == "mine"
     with pytest.raises(BadContainer, match="the AppArmor profile mine is asked for, and this node has no AppArmor"):
         configuration(wanted)
+
+
+@pytest.mark.parametrize("key", ["includes", "excludes"])
+def test_a_nested_list_of_capabilities_is_refused(key: str) -> None:
+    rule = {"name": "x", "action": ALLOW, key: {"caps": [["CAP_KILL"]]}}
+    with pytest.raises(BadProfile, match="invalid caps"):
+        chosen(json.dumps({"defaultAction": ERRNO, "syscalls": [rule]}), (), "x86_64", "6.1.0")
