@@ -149,8 +149,8 @@ def _files(task: Task, parts: TaskDependencies) -> tuple[PlacedFile, ...]:
 
 def _order(task: Task, image_id: str, image: ImageConfig, host: str) -> Order | None:
     """The collector that the container's log is also sent to. Raises BadContainer."""
-    container = task.spec.container
-    command = [*(container.command or image.entrypoint), *(container.args or image.cmd)]
+    spec = task.spec.container
+    command = [*spec.command, *spec.args] if spec.command else [*image.entrypoint, *(spec.args or image.cmd)]
     try:
         return order_of(task, image_id, image.env, image.labels, " ".join(command), host)
     except ValueError as error:

@@ -14,7 +14,7 @@ from flota.v1.types_pb2 import FileTarget, HealthConfig, Mount
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import BadContainer, ContainerError, PlacedFile
 from flota.worker.tasks.health import Check
-from flota.worker.tasks.preparing import decide, prepare
+from flota.worker.tasks.preparing import _order, decide, prepare
 from flota.worker.tasks.template import as_it_runs, expanded, render_payload
 from tests.unit.worker.node import FakeImage, Node, task
 from tests.unit.worker.payloads import NODE, payloads
@@ -181,3 +181,11 @@ async def test_a_login_goes_only_to_the_registry_of_the_tasks_own_image() -> Non
         container.mounts.add(type=Mount.TYPE_IMAGE, source=source, target=f"/{index}")
     await prepare(one, node.parts())
     assert logins == {"example.com/app": "login", "example.com/tools": "login", "other.example.com/tools": ""}
+
+
+@pytest.mark.parametrize(("command", "logged"), [([], "init serve"), (["other"], "other")])
+def test_a_log_collector_gets_the_command_that_runs(command: list[str], logged: str) -> None:
+    one = service()
+    one.log_driver.name = "gelf"
+    one.spec.container.command[:] = command
+    assert _order(one, "sha256:1", ImageConfig(entrypoint=("init",), cmd=("serve",)), "host").command == logged
