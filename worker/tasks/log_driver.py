@@ -37,11 +37,12 @@ def log_of(driver: Driver) -> Log:
     else:
         size, files = _LOCAL if driver.name == log_drivers.LOCAL else _DEFAULT
         wanted, number = options.get("max-size", "").strip(), options.get("max-file", "").strip()
+    several = driver.name == log_drivers.LOCAL or driver.name in log_drivers.REMOTE
     if wanted:
         # As in Docker, keep one file unless `max-file` is given. Our default would multiply the size that the user set.
-        several = driver.name == log_drivers.LOCAL or driver.name in log_drivers.REMOTE
         size, files = log_drivers.size("max-size", wanted), files if several else 1
-        files = log_drivers.count("max-file", number) if number else files
+    if number and (wanted or several):
+        files = log_drivers.count("max-file", number)
     compress = log_drivers.switch("compress", options.get("compress", ""))
     # Without a size limit there is no rotation.
     files = files if size else 1

@@ -31,6 +31,8 @@ def test_max_size_is_parsed(text: str, size: int) -> None:
         ("syslog", {"cache-max-size": "1m"}, Log(1 << 20, files=5)),
         # As in Docker, `compress` is accepted with a single file, although there is nothing to compress.
         ("json-file", {"max-size": "1k", "compress": "true", "labels": "a,b", "mode": "non-blocking"}, Log(1024)),
+        ("syslog", {"cache-max-file": "2"}, Log(20 << 20, files=2)),
+        ("local", {"max-file": "3"}, Log(20 << 20, files=3)),
         ("local", {}, Log(20 << 20, files=5)),
         ("local", {"max-size": "1m"}, Log(1 << 20, files=5)),
         ("local", {"max-size": "1m", "max-file": "1"}, Log(1 << 20)),
