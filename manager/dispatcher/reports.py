@@ -48,10 +48,11 @@ class ReportStream:
         reading.add_done_callback(lambda _: self._news.set())
         try:
             while not reading.done() or self._answers:
-                while self._answers:
+                if self._answers:
                     yield self._answers.popleft()
-                await self._news.wait()
-                self._news.clear()
+                else:
+                    await self._news.wait()
+                    self._news.clear()
             reading.result()
         finally:
             running = [reading, *self._updating]

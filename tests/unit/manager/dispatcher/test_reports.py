@@ -1,9 +1,11 @@
 """Task status reports from workers, against a real server with mutual TLS."""
 
 import asyncio
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from flota.manager.dispatcher.reports import ReportStream
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unavailable, error_of
 from flota.v1.dispatcher_pb2 import HeartbeatRequest, UpdateTaskStatusRequest, WorkerReport
 from flota.v1.types_pb2 import TaskState
@@ -123,3 +125,12 @@ async def test_the_report_stream_answers_heartbeats_during_a_commit_and_survives
         assert answer.number == report.number
         assert isinstance(error_of(answer.code, answer.message), refusal)
     stream.cancel()
+
+
+async def test_the_report_stream_ends_if_the_reports_end_while_answers_are_queued() -> None:
+    async def reports():
+        yield WorkerReport(number=1, status={})
+
+    stream = ReportStream(Mock(), Mock(), AsyncMock())
+    async with asyncio.timeout(10):
+        assert [answer.number async for answer in stream.answers(reports())] == [1]
