@@ -44,13 +44,13 @@ def export(
     """Export a stack. `networks` holds all networks by ID, and `configs` holds the referenced configs by name."""
     specs = sorted(services, key=lambda spec: spec.annotations.name)
     exported = Exported()
-    network_keys = {id: _key_of(stack, network.spec.annotations.name) for id, network in networks.items()}
-    volume_keys = {mount.source: _key_of(stack, mount.source) for mount in mounts_of(specs)}
+    network_keys = _network_keys(stack, specs, networks)
+    volume_keys = _keys_of(stack, (mount.source for mount in mounts_of(specs)))
     volumes = {
         volume_keys[mount.source]: volume_tree(mount, volume_keys[mount.source], stack) for mount in mounts_of(specs)
     }
     made: Tree = {}
-    files = _Files(stack, configs, exported)
+    files = _Files(stack, specs, configs, exported)
     for spec in specs:
         name = short_name(stack, spec.annotations.name)
         tree = service_tree(spec, stack, network_keys, volume_keys)
@@ -67,6 +67,29 @@ def _key_of(stack: str, name: str) -> str:
     """Return an object's key in the Compose file: its name without the stack prefix and invalid characters."""
     key = short_name(stack, name)
     return key if _KEY.fullmatch(key) else re.sub(r"[^a-zA-Z0-9._-]+", "-", key).strip("-") or "unnamed"
+
+
+def _keys_of(stack: str, names: Iterable[str], reserved: Iterable[str] = ()) -> dict[str, str]:
+    """Map each name to a distinct key. In a collision, the name with the stack prefix keeps the unnumbered key."""
+    keys: dict[str, str] = {}
+    taken = set(reserved)
+    for name in sorted(set(names), key=lambda name: (not name.startswith(f"{stack}_"), name)):
+        key = plain = _key_of(stack, name)
+        number = 1
+        while key in taken:
+            number += 1
+            key = f"{plain}-{number}"
+        taken.add(key)
+        keys[name] = key
+    return keys
+
+
+def _network_keys(stack: str, specs: Iterable[ServiceSpec], networks: Mapping[str, Network]) -> dict[str, str]:
+    """Map the IDs of the networks in use to their keys."""
+    used = {attachment.target for spec in specs for attachment in spec.task.networks}
+    names = {id: networks[id].spec.annotations.name for id in used.difference(PREDEFINED) if id in networks}
+    keys = _keys_of(stack, names.values(), reserved=used.intersection(PREDEFINED))
+    return {id: keys[name] for id, name in names.items()}
 
 
 def _networks(
@@ -92,12 +115,19 @@ def _networks(
 class _Files:
     """The secrets and configs that services refer to."""
 
-    def __init__(self, stack: str, configs: Mapping[str, Config], exported: Exported) -> None:
+    def __init__(
+        self, stack: str, specs: Iterable[ServiceSpec], configs: Mapping[str, Config], exported: Exported
+    ) -> None:
         self._stack = stack
         self._configs = configs
         self._exported = exported
         # Maps each unversioned name to the version that is exported under that name.
         self._plain: dict[str, str] = {}
+        names: dict[str, list[str]] = {"secrets": [], "configs": []}
+        for spec in specs:
+            names["secrets"] += [self._name("secrets", each.secret_name) for each in spec.task.container.secrets]
+            names["configs"] += [self._name("configs", each.config_name) for each in spec.task.container.configs]
+        self._keys = {section: _keys_of(stack, used) for section, used in names.items()}
 
     def _name(self, section: str, name: str) -> str:
         """A version's name in the exported file: the unversioned name, unless another version has taken it."""
@@ -110,7 +140,7 @@ class _Files:
         for section in ("secrets", "configs"):
             for reference in service.get(section, ()):
                 name = reference["source"]
-                key = _key_of(self._stack, self._name(section, name))
+                key = self._keys[section][self._name(section, name)]
                 entries: Tree = self._exported.tree.setdefault(section, {})
                 if key not in entries:
                     entries[key] = self._entry(section, name, key)

@@ -159,3 +159,15 @@ def test_unset_variables_cause_an_export_warning() -> None:
     made = exported(wanted)
     assert made.tree["services"]["web"]["environment"] == {"A": "1"}
     assert made.warnings == ["service web: Compose cannot express this: it does not take TOKEN from its image"]
+
+
+@pytest.mark.parametrize("section", ["volumes", "networks", "secrets", "configs"])
+def test_an_own_and_an_external_object_get_distinct_keys(section: str) -> None:
+    uses = ["other:/a", "data:/b"] if section == "volumes" else ["other", "data"]
+    own = {"content": "x"} if section in ("secrets", "configs") else {}
+    objects = {"data": own, "other": {"external": True, "name": "data"}}
+    wanted = stack(to_yaml({"services": {"web": {"image": "x", section: uses}}, section: objects}))
+    tree = exported(wanted).tree
+    assert set(tree[section]) == {"data", "data-2"}
+    assert tree[section]["data-2"] == objects["other"]
+    assert with_defaults(stack(to_yaml(tree)).services[0]) == with_defaults(wanted.services[0])
