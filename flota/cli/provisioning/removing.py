@@ -137,9 +137,11 @@ async def _drain(session: Session, node: Node) -> None:
         spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
 
     click.echo(f"{name_of(node)}: draining")
+    # List the services first: `services_on` skips tasks that the drain has already told to stop.
+    service_ids = await until_answered(session, lambda: services_on(session, node))
     await until_answered(session, lambda: change(session, node.id, drain))
     if not absent(node):
-        await wait_until_empty(session, node, await services_on(session, node), None)
+        await wait_until_empty(session, node, service_ids, None)
 
 
 async def _remove(session: Session, node: Node) -> None:

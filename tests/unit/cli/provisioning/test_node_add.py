@@ -9,15 +9,19 @@ import time
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from flota.cli.provisioning import removing
 from flota.cli.provisioning.addresses import candidates
 from flota.cli.provisioning.facts import Facts, clock_offset
 from flota.cli.provisioning.ssh import connected
 from flota.client import contexts
 from flota.client.session import connect
 from flota.v1.local_pb2 import Image
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import NodeState
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 from tests.unit.debs import deb
@@ -287,3 +291,13 @@ def test_invalid_arguments_are_a_one_line_error(machine, flota: Flota, words: li
 
 def test_a_slow_connection_does_not_count_as_clock_offset() -> None:
     assert [clock_offset(theirs, 100.5, 130.0) for theirs in (100, 130, 200, 39)] == [0, 0, 70, -60.5]
+
+
+async def test_uninstall_follows_services_that_the_drain_stops_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    session, node, change, wait = MagicMock(), Node(id="w1"), AsyncMock(), AsyncMock()
+    node.status.state = NodeState.NODE_STATE_READY
+    monkeypatch.setattr(removing, "change", change)
+    monkeypatch.setattr(removing, "services_on", AsyncMock(side_effect=lambda *_: set() if change.called else {"web"}))
+    monkeypatch.setattr(removing, "wait_until_empty", wait)
+    await removing._drain(session, node)
+    wait.assert_awaited_once_with(session, node, {"web"}, None)
