@@ -10,6 +10,7 @@ import base64
 import json
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -121,15 +122,18 @@ def _read() -> dict[str, Any]:
 def _write(config: dict[str, Any]) -> None:
     """Write the file atomically, readable only by its owner."""
     path = _file()
-    new = path.with_name(f"{path.name}.new-{os.getpid()}")
+    # The file may be a symbolic link. Write beside its target, because a rename cannot cross file systems.
+    target = path.resolve()
+    new = target.with_name(f"{target.name}.new-{os.getpid()}")
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(descriptor, "w") as file:
             json.dump(config, file, indent="\t")
-        # The file may be a symbolic link: replace its target.
-        new.replace(path.resolve())
+        new.replace(target)
     except OSError as error:
+        with suppress(OSError):
+            new.unlink()
         raise ClientError(f"cannot write {path}: {error.strerror}") from None
 
 

@@ -1,6 +1,7 @@
 """The user's registry credentials are read from Docker's configuration and sent only on request."""
 
 import base64
+import errno
 import json
 import os
 from pathlib import Path
@@ -10,7 +11,7 @@ import pytest
 
 from flota.cli.session import warn
 from flota.client.errors import ClientError
-from flota.client.registry_auth import credentials_for, registry_of
+from flota.client.registry_auth import credentials_for, registry_of, store
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -134,3 +135,28 @@ def test_credentials_are_sent_only_with_the_with_registry_auth_flag(swarm: Daemo
     flota("service", "update", "-d", "--env-add", "A=1", "with")
     assert swarm.cluster.service("with").spec.task.container.registry_auth == sent["with"]
     assert sent["with"] not in flota("service", "inspect", "with").out
+
+
+def test_login_writes_through_a_link_to_another_file_system(
+    config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def replace(source: Path, target: Path) -> None:
+        if source.parent != target.parent:
+            raise OSError(errno.EXDEV, "Invalid cross-device link")
+        source.rename(target)
+
+    config.symlink_to(tmp_path / "linked.json")
+    monkeypatch.setattr(Path, "replace", replace)
+    store("registry.example", "ann", "pw")
+    assert config.is_symlink()
+    assert json.loads(config.read_text()) == {"auths": {"registry.example": basic("ann", "pw")}}
+
+
+def test_a_failed_write_leaves_no_credentials_behind(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def replace(source: Path, target: Path) -> None:
+        raise OSError(errno.EBUSY, "Device or resource busy")
+
+    monkeypatch.setattr(Path, "replace", replace)
+    with pytest.raises(ClientError, match="cannot write"):
+        store("registry.example", "ann", "pw")
+    assert list(config.parent.iterdir()) == []
