@@ -12,7 +12,7 @@ import re
 from collections import ChainMap
 from collections.abc import Mapping
 
-from flota.stacks.compose.confidential import derived
+from flota.stacks.compose.confidential import Confidential, derived
 from flota.stacks.compose.interpolation import BadTemplate, Variables
 from flota.stacks.compose.tree import Place
 from flota.stacks.compose.value_warnings import note, note_quotes
@@ -58,7 +58,7 @@ def read_raw(text: str, file: str) -> dict[str, str | None]:
         if line and not line.startswith("#"):
             key, equals, value = line.partition("=")
             if not key.strip() or any(character.isspace() for character in key.strip()):
-                raise ComposeError(f"{line!r} is not KEY=VALUE", file, number)
+                raise ComposeError(f"{_shown(repr(line), text)} is not KEY=VALUE", file, number)
             values[key.strip()] = derived(value, text) if equals else None
     return values
 
@@ -115,7 +115,7 @@ class _Reader:
         line = self._line
         match = _KEY.match(self._text, self._at)
         if match is None:
-            raise ComposeError(f"{self._skip_line()!r} is not KEY=VALUE", self._file, line)
+            raise ComposeError(f"{_shown(repr(self._skip_line()), self._text)} is not KEY=VALUE", self._file, line)
         key, self._at = match[1], match.end()
         following = self._text[self._at : self._at + 1]
         if following in ("", "\n", "\r", "#"):
@@ -123,7 +123,8 @@ class _Reader:
             self._put(key, self._known.get(key))
             return
         if following not in "=:":
-            raise ComposeError(f"{key} {self._skip_line()!r} is not KEY=VALUE", self._file, line)
+            shown = _shown(f"{key} {self._skip_line()!r}", self._text)
+            raise ComposeError(f"{shown} is not KEY=VALUE", self._file, line)
         self._at += 1
         start = self._at
         self._skip_blank()
@@ -139,7 +140,10 @@ class _Reader:
         try:
             self._put(key, self._variables.expand(raw, Place(self._file, line)))
         except BadTemplate as error:
-            raise ComposeError(str(error), self._file, line, key) from None
+            why = _shown(
+                str(error), self._text, "a ${…} is invalid or needs a variable that is not set ($$ is a dollar)"
+            )
+            raise ComposeError(why, self._file, line, key) from None
 
     def _unquoted(self, text: str, place: Place) -> str:
         value, comment, rest = text.partition(" #")
@@ -166,8 +170,13 @@ class _Reader:
         self._at = end + 1
         rest = self._skip_line().strip()
         if rest and not rest.startswith("#"):
-            raise ComposeError(f"{rest!r} follows the closing quote", self._file, line)
+            raise ComposeError(f"{_shown(repr(rest), self._text)} follows the closing quote", self._file, line)
         return self._text[start:end]
+
+
+def _shown(excerpt: str, source: str, instead: str = "encrypted text") -> str:
+    """Return `excerpt` for an error message, unless its source was encrypted: errors are logged and stored."""
+    return instead if isinstance(source, Confidential) else excerpt
 
 
 def _escaped(match: re.Match[str]) -> str:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import read_raw, read_variables
 from flota.stacks.compose.tree import Place
 from flota.stacks.compose.value_warnings import collecting
@@ -85,3 +86,17 @@ def test_likely_mistakes_in_values_cause_a_note(text: str, value: str, noted: st
     with collecting() as notes:
         assert read_variables(text, "f.env", {}) == {"K": value}
     assert list(notes) == ([f"f.env:1: {noted}"] if noted else [])
+
+
+@pytest.mark.parametrize("line", ["!hunter2", "K hunter2", "hunter2+x", "K='a'hunter2", "K=${hunter2", "K=${hunter2!}"])
+def test_errors_do_not_quote_decrypted_text(line: str) -> None:
+    with pytest.raises(ComposeError) as caught:
+        read_variables(Confidential(f"A=1\n{line}"), ".env", {})
+    assert "hunter2" not in str(caught.value)
+    assert caught.value.line == 2
+
+
+def test_errors_do_not_quote_decrypted_text_in_the_raw_format() -> None:
+    with pytest.raises(ComposeError) as caught:
+        read_raw(Confidential("K hunter2"), ".env")
+    assert "hunter2" not in str(caught.value)
