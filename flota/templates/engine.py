@@ -347,8 +347,9 @@ def _truncate(text: object, length: int) -> str:
     return to_text(text)[:length]
 
 
-def _slice(value: Any, *bounds: int) -> object:
-    return value[slice(*bounds)] if bounds else value
+def _slice(value: Any, start: int | None = None, end: int | None = None, _capacity: int | None = None) -> object:
+    # Go's third index sets the capacity, which does not affect the elements.
+    return value if start is None and end is None else value[start:end]
 
 
 def _printf(form: str, *arguments: object) -> str:

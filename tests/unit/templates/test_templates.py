@@ -63,6 +63,7 @@ DATA = {
         ("no action", "no action"),
         ("{{.Spec.Nope}}", "<no value>"),
         ("{{slice .Name 1 2}}", "e"),
+        ("{{slice .Name}} {{slice .Name 1}} {{slice .List 0 2 2}}", "web eb [a b]"),
     ],
 )  # fmt: skip
 def test_output_matches_go(template: str, text: str) -> None:
