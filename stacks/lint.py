@@ -134,7 +134,7 @@ def _local_paths(tree: Map) -> Iterator[tuple[Spot, str]]:
         mounts: Items = service.get("volumes", Items(spot.place))
         for index, mount in enumerate(mounts):
             source = mount.get("source", "")
-            everywhere = source == "/" or source.startswith(_ON_EVERY_NODE)
+            everywhere = source == "/" or any(f"{source}/".startswith(f"{path}/") for path in _ON_EVERY_NODE)
             here = spot.of(service, "volumes").of(mounts, index)
             if mount["type"] != "bind" or source.startswith("{{"):
                 continue

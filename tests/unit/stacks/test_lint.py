@@ -82,3 +82,8 @@ def test_each_rule_is_named_in_the_documentation() -> None:
     text = (Path(__file__).parents[3] / "docs/reference/compose.md").read_text()
     for rule in RULES:
         assert f"`{rule}`" in text
+
+
+@pytest.mark.parametrize(("path", "count"), [("/etcd-data", 1), ("/runner", 1), ("/etc", 0), ("/run/x", 0)])
+def test_system_paths_match_by_whole_components(path: str, count: int) -> None:
+    assert len(found(GOOD.replace("/etc/localtime", path))) == count
