@@ -97,10 +97,11 @@ def _advice_on_password(key: str, value: str) -> str:
 
 def _unused(tree: Map) -> Iterator[tuple[Spot, str]]:
     services = tree["services"].values()
+    builds = [service["build"] for service in services if service.get("build")]
     used = {
         "networks": {name for service in services for name in service.get("networks", ())},
         "volumes": {mount.get("source") for service in services for mount in service.get("volumes", ())},
-        "secrets": {entry["source"] for service in services for entry in service.get("secrets", ())},
+        "secrets": {entry["source"] for owner in (*services, *builds) for entry in owner.get("secrets", ())},
         "configs": {entry["source"] for service in services for entry in service.get("configs", ())},
     }
     for section, names in used.items():

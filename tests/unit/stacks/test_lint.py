@@ -87,3 +87,7 @@ def test_each_rule_is_named_in_the_documentation() -> None:
 @pytest.mark.parametrize(("path", "count"), [("/etcd-data", 1), ("/runner", 1), ("/etc", 0), ("/run/x", 0)])
 def test_system_paths_match_by_whole_components(path: str, count: int) -> None:
     assert len(found(GOOD.replace("/etc/localtime", path))) == count
+
+
+def test_a_build_secret_counts_as_used() -> None:
+    assert found(GOOD.replace("secrets: [{source: p, mode: 0440}]", "build: {secrets: [p]}")) == []
