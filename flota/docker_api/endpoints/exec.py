@@ -1,6 +1,7 @@
 """/containers/{id}/exec and /exec/{id}/…: runs commands in containers, over a hijacked connection.
 
 An exec instance stays in memory for an hour after it exits, so that `docker exec` can still read its exit status.
+One that is never started stays for a day.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from flota.v1.tasks_pb2 import (
 )
 
 _REMEMBERED = 3600.0
+_REMEMBERED_UNSTARTED = 24 * 3600.0
 _HEARTBEAT = 30.0
 _CALL = "/flota.v1.Containers/ExecIn"
 
@@ -44,6 +46,7 @@ class Exec:
     stdout: bool
     stderr: bool
     keys: Detaching
+    created_at: float
     requests: asyncio.Queue[Any] = field(default_factory=asyncio.Queue)
     running: bool = False
     exit_code: int | None = None
@@ -53,6 +56,12 @@ class Exec:
     def started(self, pid: int) -> None:
         """Record the process id of the started command."""
         self.pid = pid
+
+    def is_expired(self, now: float) -> bool:
+        """Whether the instance may be evicted."""
+        if self.ended_at:
+            return now - self.ended_at > _REMEMBERED
+        return not self.running and now - self.created_at > _REMEMBERED_UNSTARTED
 
 
 _execs: dict[str, Exec] = {}
@@ -90,12 +99,12 @@ async def create(call: Call) -> web.StreamResponse:
     )
     _set_size(start, given)
     now = time.monotonic()
-    for old in [one.id for one in _execs.values() if one.ended_at and now - one.ended_at > _REMEMBERED]:
+    for old in [one.id for one in _execs.values() if one.is_expired(now)]:
         del _execs[old]
     start.id = secrets.token_hex(32)
     keys = detaching(given.text("DetachKeys"), tty=start.tty)
     made = Exec(
-        start.id, container.container_id(task), start, given.flag("AttachStdout"), given.flag("AttachStderr"), keys
+        start.id, container.container_id(task), start, given.flag("AttachStdout"), given.flag("AttachStderr"), keys, now
     )
     _execs[made.id] = made
     return answer({"Id": made.id}, 201)
