@@ -87,7 +87,7 @@ def _expression(pattern: str) -> re.Pattern[str]:
     """Raises ValueError."""
     if pattern.startswith("**") and not _SPECIAL.search(pattern, 2) and pattern[2:3] != "/":
         # ** matches part of a name only at the start of an otherwise literal pattern, such as **.log
-        return re.compile(".*" + re.escape(pattern[2:]))
+        return re.compile(".*" + re.escape(pattern[2:]), re.DOTALL)
     words = []
     place = 0
     while place < len(pattern):

@@ -23,6 +23,7 @@ from tests.unit.cli.daemon import Daemon
         (["a?c", "[x-z]1", r"\*"], ["abc", "y1", "*"], ["ac", "a/c", "a1"]),
         (["docs/**", "!docs/**/README.md"], ["docs/a", "docs/b/c"], ["docs/b/README.md", "docs/README.md"]),
         ([".", "", " "], [], ["a"]),
+        (["**.log"], ["a\nb.log", "a\nb/c.log"], ["a.log\n"]),
         (["a**z", "**.log", "**/x*"], ["a/b/z", "ab/z", "b.log", "b/c.log", "b/x1"], ["abz", "ax"]),
         ([r"[\]^\-]", "v[^1-3]", "a.|)$(+{b"], ["]", "^", "v4", "a.|)$(+{b"], ["v2", "a1b"]),
         ([" ! kept ", "*", "! /kept/ "], ["a"], ["kept", "kept/b"]),
