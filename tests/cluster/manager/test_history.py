@@ -147,7 +147,11 @@ async def live_through(lab: Lab, small: str, seconds: float) -> None:
             await storm.rage(seconds)
             for writer in writers:
                 writer.cancel()
-        states = [await settled(clients, name) for name in lab.nodes]
+        # Each writer's cancelled write may still commit between two of these reads, and so spoil one comparison.
+        for _ in range(WRITERS + 1):
+            states = [await settled(clients, name) for name in lab.nodes]
+            if states[0] == states[1] == states[2]:
+                break
     finally:
         await clients.close()
     print(*storm.told, *(f"{count:6} {answer}" for answer, count in clients.answers.most_common()), sep="\n")
