@@ -110,7 +110,7 @@ def until_answered(address: str, host: str) -> None:
 
 @contextmanager
 def processor_time(lab: Lab) -> Iterator[dict[str, float]]:
-    """Yield a dict that, after the block, holds the CPU seconds that each of the nodes' programs used in it."""
+    """Measure the CPU seconds that each of the nodes' programs uses in the block. The dict is filled on exit."""
     used: dict[str, float] = {}
     before = seconds_by_program(lab)
     yield used

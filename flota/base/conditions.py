@@ -102,8 +102,8 @@ class Conditions:
         """Record a failure. The condition is listed `after` seconds from the first report, unless it is cleared first.
 
         A caller that cannot observe recovery passes `ttl`. The condition then expires `ttl` seconds after the last
-        report. It is listed only if it is reported again at least `after` seconds after the first report. NodeCondition
-        explains `degraded` and `service_id`.
+        report. With `ttl`, it is listed only if the failure recurs at least `after` seconds after the first report.
+        NodeCondition explains `degraded` and `service_id`.
         """
         now = self._clock()
         with self._lock:

@@ -247,7 +247,7 @@ def _rule(action: str, *conditions: str) -> str:
 
 
 def _sample(condition: RouteCondition) -> str:
-    """Return the HAProxy sample that a condition tests. Header and parameter names are single words."""
+    """Return the HAProxy sample fetch for a condition. Header and parameter names are words that need no quoting."""
     if condition.kind in _PATHS:
         return "var(txn.path)"
     if condition.kind in _QUERIES:

@@ -244,7 +244,10 @@ class Allocator(WatchLoop):
         return self._allocation.allocate_task(task, service, self._clock.now())
 
     def _block(self, object_id: str, kind: str, reason: str, tell: bool) -> Group | None:
-        """Block the object until a resource is released. For a task, return a write that records the reason."""
+        """Postpone the object's allocation until a change may let it succeed.
+
+        For a task, return a write that records the reason.
+        """
         self._blocked[object_id] = kind
         if tell:
             _log.warning("cannot allocate", kind=kind, id=object_id, reason=reason)

@@ -53,7 +53,10 @@ def trial_networks(
 def as_seen_by(
     node: Node, request: HoldTrialRequest, nodes: Sequence[Node], tunnels: NodeTunnels.ValueType
 ) -> HoldTrialRequest:
-    """Return the request for one node. As on real networks, it gets no unencrypted peers that it is isolated from."""
+    """Return the request for `node`.
+
+    As on real networks, a peer without tunnel keys is omitted if the two nodes need a tunnel but cannot have one.
+    """
     apart = {one.id for one in nodes if are_apart(node, one, tunnels)}
     peers = [peer for peer in request.peers if peer.tunnel_keys or peer.node_id not in apart]
     return HoldTrialRequest(networks=request.networks, peers=peers)

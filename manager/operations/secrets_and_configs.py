@@ -148,7 +148,10 @@ def relabel_file(
 
 
 def remove_file(tx: Transaction, op: Operation, kind: Kind[M], reference: str, force: bool = False) -> None:
-    """Remove an unused secret or config. Raises NotFound, PermissionDenied, FailedPrecondition (names its users)."""
+    """Remove a secret or config. Raises NotFound, PermissionDenied, FailedPrecondition (names its users).
+
+    One that is in use is removed only with `force`, and only if every use can be overridden (`Use.yields`).
+    """
     found: M = find(kind.view(tx), kind.word, reference)
     name = found.spec.annotations.name
     op.record(f"Remove{kind.word.title()}", name)

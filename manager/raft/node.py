@@ -251,8 +251,8 @@ class RaftNode:
     @property
     def leaderless_seconds(self) -> float:
         """On a leader, how many seconds before its election no other leader could have served a linearizable read."""
-        # Subtract one tick, since the first may have come at once. Also subtract the lease, during which the previous
-        # leader answered reads without a quorum.
+        # N ticks guarantee only N - 1 full intervals. Also subtract the lease, during which the previous leader
+        # answered reads without a quorum.
         ticks = self.raft.leaderless_ticks - 1
         return max(0.0, ticks * self.config.tick - (MAX_LEASE if self.config.lease else 0.0))
 

@@ -153,8 +153,8 @@ def _router_rules(network: Network) -> Iterator[bytes]:
     subnets = [*(ipam.subnet for ipam in network.ipam), *network.retired.in_use, "fe80::/10"]
     yield from (match + _ACCEPT for match in _sent_from(auxiliary))
     yield from (match + _DROP for match in _sent_from(subnets))
-    # Only foreign source addresses remain. Drop them toward the gateway, where they could impersonate machines or other
-    # networks' tasks.
+    # The remaining packets have sources outside this network. Drop those sent to the gateway: they could impersonate a
+    # machine or another network's task.
     yield nft.link_field_is(0, NODE_MAC_PREFIX) + _DROP
     yield from (kind + _ACCEPT for kind in (_IPV4, _ARP))
     if network.spec.ipv6_enabled:

@@ -42,7 +42,7 @@ def rules(lists: AllowLists) -> str:
 
 
 def _key(port: NodePort) -> str:
-    """Return the packet's fields that correspond to the parts of `port`."""
+    """Return the nftables map key for `port`: protocol, destination port and, if `port` has one, address."""
     address = f" . {'ip' if version_of(port[2]) == 4 else 'ip6'} daddr" if len(port) == 3 else ""
     return f"meta l4proto . th dport{address}"
 

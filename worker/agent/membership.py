@@ -278,8 +278,7 @@ class Membership:
             self._logged_kind = ""
             self._resume = message.session_id
             self._managers.succeeded(self._address)
-            # A leader of an older release sends no ID. The session ID identifies it too, because no other leader can
-            # resume the session.
+            # Older leaders send no `leader_id`. Use the session ID instead, since a session belongs to only one leader.
             self._timeout.opened(message.leader_id or message.session_id)
             metrics.SESSION.set(1)
             _log.info("session", session=message.session_id, manager=self._address)

@@ -27,7 +27,8 @@ _COMPLETE = TaskState.TASK_STATE_COMPLETE
 _POLL_INTERVAL = 1.0
 # Seconds for which a task may lack a node, or a critical problem may be open, before the command fails.
 _GRACE = 30.0
-# Problem codes that affect only future backups. The outage itself, or a lost target, causes them.
+# Problems that do not fail a recovery. They are expected after downtime or the loss of a backup target, and affect only
+# future backups.
 _ABOUT_NEXT_BACKUPS = ("backup-failed", "backup-overdue")
 # Code prefixes of the problems that a drill cannot resolve.
 _UNSOLVABLE_IN_DRILLS = ("backup-", "certificate-", "floating-address-", "reboot-")

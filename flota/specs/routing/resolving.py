@@ -279,7 +279,7 @@ class _Resolver:
 
 
 class _Closed(BadValue):
-    """An error that closes the route. Its message is complete, without a value prefix."""
+    """An error that makes the route refuse requests. Its message does not start with the invalid value."""
 
     def __init__(self, why: str) -> None:
         super().__init__("", why)

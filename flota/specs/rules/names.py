@@ -1,6 +1,6 @@
 """Validation of names, labels, addresses and durations.
 
-Syntax of names: SwarmKit's manager/controlapi (services, secrets, configs) and Docker's for networks and volumes.
+Service, secret and config names follow SwarmKit (manager/controlapi). Network and volume names follow Docker.
 """
 
 import ipaddress

@@ -21,7 +21,7 @@ ALLOW_FORM = "an address, or a network without host bits such as 10.0.5.0/24, is
 
 
 def parse_port(text: str) -> list[PortConfig]:
-    """The ports of a short or long form. Raises BadValue."""
+    """Parse published ports in short (`8080:80`) or long (`published=8080,target=80`) syntax. Raises BadValue."""
     return _long(text) if "=" in text else _short(text)
 
 

@@ -378,7 +378,10 @@ def _newest_clean(service: Service, slot: Slot, world: World) -> Task | None:
 
 
 def _drop_doubles(service: Service, slots: list[Slot], world: World, decision: Decision) -> None:
-    """Keep only the most advanced of several up-to-date tasks in a slot. Retrying a commit can create duplicates."""
+    """If a slot has up-to-date tasks, keep the most advanced one, and shut down the slot's other live tasks.
+
+    Retrying a commit can create such duplicates.
+    """
     for slot in slots:
         clean = _newest_clean(service, slot, world)
         if clean is not None:

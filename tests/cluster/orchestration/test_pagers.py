@@ -14,8 +14,8 @@ from flota.manager.controllers.notifications.outbox import HEARTBEAT_RETRY
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
-# The server speaks GoAlert's generic API, which allows a custom address in the URL. It refuses heartbeats to /busy, so
-# the leader retries them more often than once a minute.
+# A fake GoAlert server, since a goalert:// URL can name any host. It refuses heartbeats to /busy, so the leader retries
+# them before the usual minute has passed.
 _SERVER = """
 import http.server, json, os, sys, threading
 class Handler(http.server.BaseHTTPRequestHandler):

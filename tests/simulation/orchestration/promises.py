@@ -13,6 +13,9 @@
 
 6. No decision waits for an event that never arrives.
 
+Guarantee 1 excludes autoscaling, sleeping services and volume moves. 2 and 3 exclude start-first services and moved
+tasks. Draining an unreachable node waives `lost-after`.
+
 Methods named `check_…` run after every transaction, and `watch_…` twice a second. `started` and `stopped` are called
 for every program. rules.py checks resources and addresses, and update_rules.py checks updates.
 """

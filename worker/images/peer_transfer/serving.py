@@ -73,7 +73,7 @@ class SharedImages:
 
     async def stop(self) -> None:
         """Wait until no layer is being read."""
-        # A thread in the middle of a layer needs the event loop to finish.
+        # Do not block the event loop: threads that are still reading a layer cannot finish without it.
         await asyncio.get_running_loop().run_in_executor(None, self._threads.shutdown)
 
     def held(self) -> list[HeldImage]:
