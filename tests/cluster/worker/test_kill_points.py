@@ -101,7 +101,10 @@ async def scene(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple
                 watchdog.networks.append(NetworkAttachment(network_id="n1".ljust(25, "0"), addresses=["10.77.0.9/24"]))
                 await swarm.create(watchdog)
                 await made.until(watchdog, RUNNING)
-                await through(made, task_with_everything(made))
+                warm_up = task_with_everything(made)
+                await through(made, warm_up)
+                # The kernel deletes the interfaces of a removed namespace asynchronously.
+                await eventually(lambda: warm_up.id[:12] not in str(left(made)["interfaces"]))
                 before = left(made)
                 await machine.kill()
                 yield made, before
