@@ -14,7 +14,7 @@ import re
 import shutil
 import signal
 import threading
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -27,6 +27,8 @@ from flota.worker.runtime.machine import RuntimeUnavailable, hybrid_cgroups
 from flota.worker.runtime.processes import Completed
 
 _SEALS = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_WRITE
+# The suffix of a start FIFO that has its byte, until the container's process has been continued.
+_WRITTEN = ".written"
 _HYBRID = (
     "crun refuses this machine's control groups: cgroup v1 with a cgroup2 mounted beside it (/sys/fs/cgroup/unified). "
     "Unmount it where the daemon is started (unshare -m, then umount /sys/fs/cgroup/unified), or boot with cgroup v2 "
@@ -113,9 +115,10 @@ class Program:
         """The global options, which precede the subcommand."""
         return ["--root", str(self.state_root)]
 
-    async def start(self, container_id: str) -> None:
-        """Start the program of a created container. Raises ContainerError."""
-        if self.name == "crun" and self._start_by_fifo(container_id):
+    async def start(self, container_id: str, send_signal: Callable[[int], None]) -> None:
+        """Start a created container's program. `send_signal` signals its first process. Raises ContainerError."""
+        if self.name == "crun" and not self.started(container_id):
+            self._start_by_fifo(container_id, send_signal)
             return
         done = await processes.run(self.arguments("start", container_id))
         if done.code != 0:
@@ -132,21 +135,29 @@ class Program:
         if done.code != 0:
             raise ContainerError(f"{self.name} could not update container {container_id}: {done.output}")
 
-    def _start_by_fifo(self, container_id: str) -> bool:
+    def _start_by_fifo(self, container_id: str, send_signal: Callable[[int], None]) -> None:
+        """Write the byte that crun waits for. If the worker is killed at any line, the next worker can finish.
+
+        The container's process is stopped meanwhile: once a writer has closed the FIFO without writing, crun reads in a
+        busy loop, and exits if it finds the FIFO open again but still empty.
+        """
         fifo = self._fifo(container_id)
+        send_signal(signal.SIGSTOP)
         try:
-            descriptor = os.open(fifo, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            with open(os.open(fifo, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC), "wb", buffering=0) as pipe:
+                pipe.write(b"\0")
+            os.rename(fifo, fifo + _WRITTEN)
         except OSError as error:
-            if error.errno == errno.ENXIO:
+            if error.errno in (errno.ENXIO, errno.EPIPE):
                 raise ContainerError("the container ended before it was started") from None
-            return False
-        try:
-            os.unlink(fifo)
-            return os.write(descriptor, b"\0") == 1
-        except BrokenPipeError:
-            raise ContainerError("the container ended before it was started") from None
-        finally:
-            os.close(descriptor)
+            raise ContainerError(f"the container could not be started: {error}") from None
+        self.finish_start(container_id, send_signal)
+
+    def finish_start(self, container_id: str, send_signal: Callable[[int], None]) -> None:
+        """Continue the container's process if `start` has left it stopped, perhaps in a worker that was killed."""
+        if os.path.exists(marker := self._fifo(container_id) + _WRITTEN):
+            send_signal(signal.SIGCONT)
+            os.unlink(marker)
 
     async def execute(self, container_id: str, process: dict[str, Any], scratch: Path, limit: float) -> Completed:
         """Run `process` (as in config.json) in a running container. `scratch` is a directory for temporary files.

@@ -347,7 +347,7 @@ class Runtime:
         """Start a created container's program. Raises ContainerError."""
         await self._freezer.rested(container_id)
         one = self._containers.require(container_id)
-        await self._program.start(container_id)
+        await self._program.start(container_id, one.signal)
         return Running(one.record.pid, container_id)
 
     def runs(self, container_id: str) -> bool:
@@ -528,6 +528,7 @@ class Runtime:
             if one.has_ended:
                 result[container_id] = ContainerState(Phase.ENDED, exit=one.exit.result())
             else:
+                self._program.finish_start(container_id, one.signal)
                 phase = Phase.RUNNING if self._program.started(container_id) else Phase.CREATED
                 result[container_id] = ContainerState(phase, pid=record.pid)
         for container_id in result:

@@ -1,6 +1,7 @@
 """A worker that kills itself with SIGKILL at a chosen point: `python -m tests.cluster.worker.dying`.
 
-DIE_AT is `module:name:before` or `:after`, optionally followed by `:N` to die at the Nth call.
+DIE_AT is `module:name:before` or `:after`, optionally followed by `:N` to die at the Nth call. With `:lines:N`, the
+worker dies before the Nth line that the function executes, or when it returns.
 """
 
 import functools
@@ -51,7 +52,17 @@ def prepare(place: str) -> None:
             die()
         return result
 
-    setattr(owner, last, slowly if inspect.iscoroutinefunction(original) else at_once)
+    def on_line(frame: Any, event: str, _: object) -> Any:
+        if event == "return" or (event == "line" and counts()):
+            die()
+        return on_line
+
+    def line_by_line(*args: Any) -> None:
+        sys.settrace(lambda frame, *_: on_line if frame.f_code is original.__code__ else None)
+        original(*args)
+
+    whole = slowly if inspect.iscoroutinefunction(original) else at_once
+    setattr(owner, last, line_by_line if when == "lines" else whole)
 
 
 if __name__ == "__main__":

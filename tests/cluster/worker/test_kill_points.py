@@ -58,6 +58,7 @@ _POINTS = [
     "flota.worker.logs.chain:arrange:after",
     # While the container starts and runs.
     "flota.worker.runtime.oci:Program.start:before",
+    *(f"flota.worker.runtime.oci:Program._start_by_fifo:lines:{number}" for number in range(4, 9)),
     "flota.worker.runtime.oci:Program.execute:before",
     "flota.worker.runtime.oci:Program.execute:after",
     # While the container stops and is removed.

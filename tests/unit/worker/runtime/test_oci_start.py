@@ -1,6 +1,7 @@
 """Starting a container that crun has created: its first process waits for a byte in a FIFO."""
 
 import os
+import signal
 from pathlib import Path
 
 import pytest
@@ -20,21 +21,31 @@ def program(tmp_path: Path) -> Program:
 
 async def test_start_writes_one_byte_to_the_fifo(program: Program) -> None:
     waits = os.open(program.state_root / "c/exec.fifo", os.O_RDONLY | os.O_NONBLOCK)
-    await program.start("c")
+    signals = []
+    await program.start("c", signals.append)
+    program.finish_start("c", signals.append)
+    assert (signals, program.started("c")) == ([signal.SIGSTOP, signal.SIGCONT], True)
     assert os.read(waits, 9) == b"\0"
     os.close(waits)
 
 
 async def test_start_fails_if_the_process_has_already_exited(program: Program) -> None:
     with pytest.raises(ContainerError, match="ended before it was started"):
-        await program.start("c")
+        await program.start("c", [].append)
 
 
 async def test_start_fails_if_the_process_exits_just_before_the_write(
     program: Program, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits = os.open(program.state_root / "c/exec.fifo", os.O_RDONLY | os.O_NONBLOCK)
-    unlink = os.unlink
-    monkeypatch.setattr(os, "unlink", lambda path: (unlink(path), os.close(waits)))
+    real_open = os.open
+
+    def open_then_exit(*arguments):
+        monkeypatch.undo()
+        descriptor = real_open(*arguments)
+        os.close(waits)
+        return descriptor
+
+    monkeypatch.setattr(os, "open", open_then_exit)
     with pytest.raises(ContainerError, match="ended before it was started"):
-        await program.start("c")
+        await program.start("c", [].append)
