@@ -17,7 +17,6 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from flota.base.background import to_the_end
-from flota.worker.images.errors import FULL
 from flota.worker.images.unpack import total_size
 from flota.worker.runtime import mounts
 
@@ -115,20 +114,13 @@ class CacheMounts:
         return bool(self._users[name] or self._pinned[name.rpartition("-")[0]])
 
     async def _remove(self, name: str) -> int:
-        place = self._directory / name
+        # Rename first, so that no build finds a half-deleted mount. Renaming normally needs no free disk block.
+        aside = (self._directory / name).rename(self._aside())
+        self._users[aside.name] += 1
         try:
-            # Rename first, so that no build finds a half-deleted mount.
-            place = place.rename(self._aside())
-        except OSError as error:
-            # A new name may need a disk block. Without one, delete in place while the lock keeps builds out.
-            if error.errno not in FULL:
-                raise
-        self._users[place.name] += 1
-        try:
-            async with self._locks.setdefault(place.name, asyncio.Lock()):
-                return await to_the_end(asyncio.to_thread(_delete, place))
+            return await to_the_end(asyncio.to_thread(_delete, aside))
         finally:
-            self._users -= Counter([place.name])
+            del self._users[aside.name]
 
 
 def _delete(directory: Path) -> int:
