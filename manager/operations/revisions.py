@@ -90,11 +90,10 @@ def _version_before(revisions: Sequence[ServiceRevision], spec: ServiceSpec) -> 
 
 def rollback_warnings(tables: ReadTables, service: Service) -> list[str]:
     """Return a warning if the service's rollback has stopped it, or only reverted a change of the replica count."""
-    if not service.HasField("previous_spec"):
-        return []
+    # The rollback of a failed update leaves no previous spec, which reads as not stopped.
     if service.spec.stopped and not service.previous_spec.stopped:
-        warning = "this rollback stops the service (undo that with flota service start)"
-    elif is_scaling(service.previous_spec, service.spec):
+        warning = "this rollback leaves the service stopped (flota service start starts it)"
+    elif service.HasField("previous_spec") and is_scaling(service.previous_spec, service.spec):
         counts = f"{service.previous_spec.replicated.replicas} to {service.spec.replicated.replicas} replicas"
         warning = f"this rollback only undoes a scaling (back from {counts})"
     else:
@@ -102,6 +101,7 @@ def rollback_warnings(tables: ReadTables, service: Service) -> list[str]:
     history = tables.histories.get(service.id)
     revisions = history.revisions if history is not None else ()
     earlier = [each for each in revisions if each.spec_version.index < service.spec_version.index]
+    earlier = [each for each in earlier if not each.spec.stopped]
     if number := _version_before(earlier, service.spec):
         return [
             f"{warning}; for the version before: flota service rollback --to {number} {service.spec.annotations.name}"

@@ -257,12 +257,24 @@ def test_abort_during_a_rollback_does_not_advise_going_back_again(swarm: Daemon,
     assert (done.status, "rollback --to N web" in done.err) == (1, True)
 
 
-def test_a_rollback_that_undoes_service_start_warns_and_names_the_good_revision(working, flota) -> None:
+@pytest.mark.parametrize(
+    ("commands", "pauses"),
+    [
+        (["update --update-monitor=60s --image=crash", "stop -d"], False),
+        (["stop", "update -d --image=crash"], False),
+        (["stop", "update -d --image=crash"], True),
+    ],
+)
+def test_a_rollback_that_undoes_service_start_warns_and_names_the_good_revision(
+    working, flota, commands, pauses
+) -> None:
     create(flota, "--name", "web", "busybox:1")
-    for command in ("update --update-monitor=60s --image=crash", "stop -d", "start -d"):
+    for command in (*commands, "start -d"):
         flota("service", *command.split(), "web")
+    if pauses:
+        merge_into_web(working, update_status={"state": "STATE_PAUSED"})
     warning, _, advice = flota("service", "rollback", "web").err.partition("for the version before: flota ")
-    assert "this rollback stops the service" in warning
+    assert "this rollback leaves the service stopped" in warning
     assert flota(*advice.split()).status == 0
     assert flota("service", "ls", "--format={{.Replicas}} {{.Image}}").out == "1/1 busybox:1\n"
 
