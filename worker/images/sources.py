@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 # Timeout in seconds for asking a registry for an image, when other nodes have one of that name.
 REGISTRY_LIMIT = 4.0
+# Seconds that another node has to report a new image to the leader.
+_REPORT_DELAY = 1.0
 
 
 class Sources:
@@ -48,6 +50,17 @@ class Sources:
 
     async def fetch(self, reference: str, auth: str) -> StoredImage:
         """Get a task's image from other nodes or from its registry. Raises the errors of `pull`."""
+        try:
+            return await self._from_nodes_or_registry(reference, auth)
+        except (RegistryUnavailable, PullRefused, ImageNotFound):
+            if self.nodes is not None and parse_name(reference).digest:
+                # A deploy right after a build can overtake the heartbeat that reports the built image.
+                await asyncio.sleep(_REPORT_DELAY)
+                if (copied := await self._from_nodes(reference, auth)) is not None:
+                    return copied
+            raise
+
+    async def _from_nodes_or_registry(self, reference: str, auth: str) -> StoredImage:
         copied = await self._from_nodes(reference, auth)
         if copied is not None:
             return copied

@@ -65,6 +65,15 @@ async def test_a_node_gets_an_image_from_another_one(cluster: Cluster) -> None:
         await three.find(APP.id)
 
 
+async def test_a_task_gets_a_new_image_that_the_leader_learns_of_late(cluster: Cluster, monkeypatch) -> None:
+    one, two = await cluster.node("n1", "127.0.0.11"), await cluster.node("n2", "127.0.0.12")
+    await one.load(parts(docker_save([(APP, ["app:latest"])])))
+    # The node asks once before it tries the registry, and once right after.
+    find, too_early = cluster.leader.find, [GetImageHoldersResponse()] * 2
+    monkeypatch.setattr(cluster.leader, "find", lambda *asked: too_early.pop() if too_early else find(*asked))
+    assert (await two.provide(f"127.0.0.1:1/{PINNED}")).id == APP.id
+
+
 async def test_the_image_server_presents_a_renewed_certificate(cluster: Cluster) -> None:
     one = await cluster.node("n1", "127.0.0.11")
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
