@@ -3,9 +3,9 @@
 The runtime's `exec` stays the command's parent and collects its exit code. The command has started once the runtime has
 written the PID file. Without a terminal, the command inherits three pipes from the worker.
 
-With a terminal there are two PTYs: the worker's, and an inner one that the runtime creates in the container. The
-runtime copies data between them, so the worker's PTY is in raw mode from the start. crun does not forward resizes
-(1.8.1 ignores SIGWINCH), so the worker resizes the inner PTY through a temporary duplicate of crun's descriptor.
+With a terminal, crun sends the container's PTY to the worker (console_socket.py). runc does that only if it detaches.
+For runc, and for commands whose output is discarded, there are therefore two PTYs, and the runtime copies data between
+them. The worker's PTY is then in raw mode, and the inner one is resized through a copy of the runtime's descriptor.
 
 There is backpressure: if the caller reads slowly, the command blocks in its writes.
 """
@@ -18,6 +18,7 @@ import json
 import os
 import pty
 import signal
+import socket
 import struct
 import subprocess
 import termios
@@ -33,7 +34,7 @@ from flota.base import programs
 from flota.base.background import cancel, to_the_end
 from flota.base.backoff import Backoff
 from flota.base.pipe import Pipe
-from flota.worker.runtime import process_tree, processes
+from flota.worker.runtime import console_socket, process_tree, processes
 from flota.worker.runtime.container import ContainerError
 
 STDOUT, STDERR = 1, 2
@@ -133,6 +134,12 @@ class Command:
             self.pid = files.pid()
         if not self.pid:
             raise CannotRun(files.reason())
+
+    def use_terminal(self, descriptor: int) -> None:
+        """Read and write the container's PTY instead of the worker's. `close` closes the descriptor."""
+        self.close()
+        os.set_blocking(descriptor, False)
+        self._stdin, self._outputs = descriptor, {descriptor: STDOUT}
 
     async def output(self) -> AsyncGenerator[tuple[int, bytes], None]:
         """Yields the output until the command ends: STDOUT or STDERR, and bytes."""
@@ -274,11 +281,19 @@ class Command:
 
 
 async def run(
-    command: Sequence[str], files: Files, *, terminal: bool, stdin: bool, quiet: bool, size: Size | None
+    command: Sequence[str],
+    files: Files,
+    *,
+    terminal: bool,
+    stdin: bool,
+    quiet: bool,
+    size: Size | None,
+    console: socket.socket | None,
 ) -> Command:
     """Start the runtime's `command`, and wait until it has started the program in the container.
 
-    `quiet`: discard the output. Raises CannotRun, ContainerError.
+    `quiet`: discard the output. `console`: the socket to which the runtime sends the terminal.
+    Raises CannotRun, ContainerError.
     """
     try:
         made = _with_terminal(command, size) if terminal else _with_pipes(command, stdin, quiet)
@@ -286,6 +301,8 @@ async def run(
         raise ContainerError(f"the command could not be started: {error}") from None
     try:
         await made.started(files)
+        if console is not None:
+            made.use_terminal(console_socket.receive(console))
         if size is not None:
             # The program may have started before the size was set: set it again to notify it.
             made.resize(size)

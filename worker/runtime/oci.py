@@ -15,12 +15,12 @@ import shutil
 import signal
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from flota.base import file_versions
-from flota.worker.runtime import exec, process_tree, processes
+from flota.worker.runtime import console_socket, exec, process_tree, processes
 from flota.worker.runtime.container import BadContainer, BadProgram, ContainerError, NotStarted
 from flota.worker.runtime.exec import Command, Files, Size
 from flota.worker.runtime.machine import RuntimeUnavailable, hybrid_cgroups
@@ -192,10 +192,14 @@ class Program:
         self._executed += 1
         files = Files.within(scratch, self._executed)
         size = process.get("consoleSize")
-        try:
+        with ExitStack() as starting:
+            starting.callback(files.remove)
             files.process.write_text(json.dumps(process))
             logging = ("--log", f"{'file:' if self.name == 'crun' else ''}{files.log}", "--log-format", "json")
-            options = ("--process", str(files.process), "--pid-file", str(files.pid_file))
+            options, console = ["--process", str(files.process), "--pid-file", str(files.pid_file)], None
+            if process["terminal"] and self.name == "crun" and not quiet:
+                console = starting.enter_context(console_socket.listening(files.log.with_suffix(".sock")))
+                options += ["--console-socket", console.getsockname()]
             command = await exec.run(
                 _scored([self.path, *self.options, *logging, "exec", *options, container_id], process),
                 files,
@@ -203,9 +207,8 @@ class Program:
                 stdin=stdin,
                 quiet=quiet,
                 size=Size(size["height"], size["width"]) if size else None,
+                console=console,
             )
-        finally:
-            files.remove()
         try:
             yield command
         finally:

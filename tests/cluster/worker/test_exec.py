@@ -203,6 +203,19 @@ async def test_exec_with_a_tty_handles_resizes_and_ctrl_c(one: tuple[Cluster, Ta
     assert said.exit == ExecExit(code=5)
 
 
+async def test_a_terminal_delivers_the_last_output_of_a_command(one: tuple[Cluster, Task]) -> None:
+    expected = "".join(f"{number}\r\n" for number in range(1, 30_001)).encode()
+    for _ in range(20):
+        said = await Person(one[0]).run("web", "seq", "30000", tty=True)
+        assert (said.length, said.out == expected) == (len(expected), True)
+
+
+@pytest.mark.parametrize(("program", "code"), [("nosuch", 127), ("/etc/hostname", 126)])
+async def test_a_command_that_cannot_run_is_reported_with_a_terminal_too(one, program: str, code: int) -> None:
+    said = await Person(one[0]).run("web", program, tty=True)
+    assert said.exit.code == code, (said.exit, said.out)
+
+
 async def test_a_signal_reaches_the_command(one: tuple[Cluster, Task]) -> None:
     cluster, _ = one
     line = "trap 'echo heard; exit 3' USR1; echo ready; while true; do sleep 0.01; done"
