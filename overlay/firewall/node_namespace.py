@@ -105,7 +105,9 @@ class NodeNamespace:
     def _load(self) -> None:
         listening = "" if self._underlay.is_translated else self._underlay.address
         self._tunnelled = frozenset()
-        self._load_peers(firewall.node_rules(self._underlay.port, listening))
+        rules = firewall.node_rules(self._underlay.port, listening)
+        _, peers = self._known
+        self._load_peers(rules if any(map(is_tunnel_address, peers)) else rules + firewall.no_checksum_removal())
 
     def _load_peers(self, rules: str = "") -> None:
         """Load `rules`, and in the same transaction everything that depends on the peers."""

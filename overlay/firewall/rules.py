@@ -168,6 +168,11 @@ add rule inet flota checksums iifname "{WAN_PREFIX}*" meta nfproto ipv4 udp dpor
 """
 
 
+def no_checksum_removal() -> str:
+    """Return commands that delete the chain of `checksum_removal` if it exists. Release 0.3.0 had it on every node."""
+    return "".join(f"{verb} chain inet flota checksums\n" for verb in ("add", "flush", "delete"))
+
+
 def known_peers(identifiers: Iterable[int], peers: Iterable[str]) -> str:
     """Return commands that accept frames with these VXLAN identifiers only from `peers`."""
     addresses = sorted(peers)

@@ -212,6 +212,7 @@ def test_an_upgraded_worker_adopts_its_tasks_and_its_reverse_proxy(mixed):
         mixed.add_route(CURRENT, "later.lan")
         mixed.wait_for_route("later.lan")
     assert visitor.lost == []
+    assert "chain checksums" not in mixed.w1.exec(["nft", "list", "table", "inet", "flota"]).stdout
     mixed.wait_for_route("guarded.lan", "eve:sesame")
     assert routed(mixed.w1.address, "guarded.lan", str(mixed.folder / "root.pem"), login="ann:wrong") != PAGE
     assert processes(mixed.w1, "password_checker") == checker
