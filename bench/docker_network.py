@@ -1,6 +1,6 @@
 """Network paths through a real Docker Swarm of two nodes. Uses the programs that `make setup` fetches.
 
-Docker's virtual addresses and routing mesh need a kernel with IPVS, so vagrant/load_balancing.py compares those.
+Docker's virtual addresses and routing mesh need a kernel with IPVS, so tests/vm/load_balancing.py compares those.
 """
 
 import os

@@ -1,6 +1,6 @@
 """A manager writes until its machine loses power, and lists the writes that it finds after the next boot.
 
-vagrant/machine-test cuts the power, and compares the list with the acknowledged writes.
+tests/vm/qemu_stories.py cuts the power, and compares the list with the acknowledged writes.
 """
 
 import asyncio

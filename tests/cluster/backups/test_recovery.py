@@ -8,7 +8,7 @@ import pytest
 
 from tests.cluster.backups.servers import PASSWORD, target
 from tests.cluster.waiting import wait_until
-from vagrant.documents import steps
+from tests.vm.documents import steps
 
 pytestmark = pytest.mark.needs("restic")
 GUIDE = Path(__file__).parents[3] / "docs/guides/recovery.md"

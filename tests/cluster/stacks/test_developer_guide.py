@@ -18,7 +18,7 @@ from tests.cluster.stacks import secret_search
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.storm import image
-from vagrant.documents import steps
+from tests.vm.documents import steps
 
 GUIDE = Path(__file__).parents[3] / "docs/guides/develop.md"
 GIVEN, DECRYPTED, WRITTEN = "marked-by-flag-51c7", "marked-by-sops-93ad", "marked-in-the-file-07be"

@@ -13,11 +13,11 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from debian import ROOT, Transcript, package, run
-from machines import IN_NETWORK, Machines
-from stock import form, prepare, step
-from stock_checks import until
-from stock_machines import StockMachine, booted, make_disks, stock_tree
+from tests.vm.debian import ROOT, Transcript, package, run
+from tests.vm.machines import IN_NETWORK, Machines
+from tests.vm.stock import form, prepare, step
+from tests.vm.stock_checks import until
+from tests.vm.stock_machines import StockMachine, booted, make_disks, stock_tree
 
 ROUNDS, SECONDS = 7, 1
 TRAFFIC = ROOT / "bench/traffic.py"

@@ -5,7 +5,7 @@ import re
 import shutil
 from pathlib import Path
 
-from debian import run
+from tests.vm.debian import run
 
 INITIAL = """#!/bin/busybox sh
 /bin/busybox mount -t devtmpfs dev /dev

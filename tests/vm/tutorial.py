@@ -8,10 +8,10 @@ PostgreSQL and busybox.
 import re
 from pathlib import Path
 
-from adding import expect, laptop_with_key, with_user
-from debian import ROOT, debian_tree, run
-from documents import steps
-from machines import Machine, Machines, Typing
+from tests.vm.adding import expect, laptop_with_key, with_user
+from tests.vm.debian import ROOT, debian_tree, run
+from tests.vm.documents import steps
+from tests.vm.machines import Machine, Machines, Typing
 
 # The part of the official PostgreSQL image's entrypoint that the tutorial needs.
 ENTRYPOINT = """

@@ -10,7 +10,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from debian import CACHE, ROOT, Transcript, Wrong, need, run
+from tests.vm.debian import CACHE, ROOT, Transcript, Wrong, need, run
 
 APPLETS = ("cat", "echo", "grep", "head", "kill", "ln", "mkdir", "mount", "poweroff", "sed", "sh", "sleep")
 FIRST = """#!/bin/sh

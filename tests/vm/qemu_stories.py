@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """`make machine-test`: tests that need a machine with its own kernel (QEMU with Debian's kernel).
 
-    vagrant/machine-test [STORY …] [--transcript build/machine-test.txt]
+    python3 -m tests.vm.qemu_stories [STORY …] [--transcript build/machine-test.txt]
 
 A story is one test scenario. These run in QEMU, from tests/machine:
 
@@ -46,17 +45,24 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from debian import CACHE, ROOT, Transcript, Wrong, debian_tree, need, package, run
-from apparmor import apparmor
-from arm64 import arm64
-from initrd import make_initial
-from load_balancing import load_balancing
-from machines import overlay
-from neighbours import firewalld, neighbours
-from selections import selections
-from stock import debian_12, readme, routes, seeded_bug, shares, stock, upgrade
+from tests.vm.apparmor import apparmor
+from tests.vm.arm64 import arm64
+from tests.vm.debian import CACHE, ROOT, Transcript, Wrong, debian_tree, need, package, run
+from tests.vm.initrd import make_initial
+from tests.vm.load_balancing import load_balancing
+from tests.vm.machines import overlay
+from tests.vm.neighbours import firewalld, neighbours
+from tests.vm.selections import selections
+from tests.vm.stock import debian_12, readme, routes, seeded_bug, shares, stock, upgrade
 
-STORIES = {"limits": "limits", "systemd": "limits", "overlay": "overlay", "lan": "lan", "disk": "disk", "power": "power"}
+STORIES = {
+    "limits": "limits",
+    "systemd": "limits",
+    "overlay": "overlay",
+    "lan": "lan",
+    "disk": "disk",
+    "power": "power",
+}
 # The stories that create their own machines.
 WHOLE = {
     "selections": selections, "stock": stock, "neighbours": neighbours, "firewalld": firewalld, "apparmor": apparmor,
@@ -99,7 +105,7 @@ def image() -> tuple[Path, Path, Path]:
     base, made = debian_tree("machine", PACKAGES), package()
     [kernel] = base.glob("boot/vmlinuz-*")
     digest = hashlib.sha256((CACHE / "machine.packages").read_bytes() + Path(__file__).read_bytes())
-    for file in (made, ROOT / "vagrant/provision.sh", ROOT / "vagrant/initrd.py"):
+    for file in (made, ROOT / "vagrant/provision.sh", ROOT / "tests/vm/initrd.py"):
         digest.update(file.name.encode() + file.read_bytes())
     disk, initial = (CACHE / f"machine-{digest.hexdigest()[:16]}.{kind}" for kind in ("ext4", "initrd"))
     if not disk.exists():
@@ -266,7 +272,9 @@ def main() -> int:
         transcript.say(f"\nmachine-test: {wrong}")
         return 1
     finally:
-        transcript.say(f"machine-test: took {time.monotonic() - start:.0f} s, and {sum(os.times()[:4]):.0f} s of CPU time")
+        transcript.say(
+            f"machine-test: took {time.monotonic() - start:.0f} s, and {sum(os.times()[:4]):.0f} s of CPU time"
+        )
     return 0
 
 

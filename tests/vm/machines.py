@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
-from debian import CACHE, ROOT, Transcript, Wrong, need, run, wait
+from tests.vm.debian import CACHE, ROOT, Transcript, Wrong, need, run, wait
 
 # The machines' bridge is in a network namespace, out of reach of this machine's firewall. Each checkout has its own
 # namespace, as it has its own lock.

@@ -3,9 +3,9 @@
 import re
 import subprocess
 
-from adding import CONTAINERS, expect, laptop_with_key, with_user
-from debian import NEXT, Wrong, debian_tree, wait
-from machines import IMAGE, NODES, SERVICE, Machine, Machines, Typing, asked, runs
+from tests.vm.adding import CONTAINERS, expect, laptop_with_key, with_user
+from tests.vm.debian import NEXT, Wrong, debian_tree, wait
+from tests.vm.machines import IMAGE, NODES, SERVICE, Machine, Machines, Typing, asked, runs
 
 PACKAGE = "dpkg-query --show --showformat='${Version} ${Status}' flota"
 

@@ -7,8 +7,8 @@ port across firewall reloads and a planned reboot. The swarm's other machine has
 from collections.abc import Iterable
 from functools import partial
 
-from debian import Transcript, Wrong, debian_tree, package
-from machines import IMAGE, INSTALL, Machine, Machines, Typing, reboot, runs
+from tests.vm.debian import Transcript, Wrong, debian_tree, package
+from tests.vm.machines import IMAGE, INSTALL, Machine, Machines, Typing, reboot, runs
 
 PACKAGES = ("docker.io", "iptables", "ufw")
 # A common configuration, which forwards only explicitly allowed traffic.

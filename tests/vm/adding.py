@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from debian import (
+from tests.vm.debian import (
     LAPTOP,
     NEXT,
     ROOT,
@@ -16,7 +16,7 @@ from debian import (
     sources_in_git,
     wait,
 )
-from machines import IMAGE, NODES, Machine, Machines, Typing, asked
+from tests.vm.machines import IMAGE, NODES, Machine, Machines, Typing, asked
 
 COMMANDS = 3
 URL = "file:///srv/flota"

@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from stock_checks import GROUP_OF, MIB, SERVER_PID, Swarm, same, until
+from tests.vm.stock_checks import GROUP_OF, MIB, SERVER_PID, Swarm, same, until
 
 TOPS = ("flota", "flota-stack-monitors")
 SECONDS = 15

@@ -8,14 +8,14 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-import stock_checks as checks
-import stock_shares
-from adding import bare_laptop, expect, readme_commands
-from debian import LATEST, ROOT, Transcript, Wrong, need, package, released_package, run
-from machines import NODES, Machines, Typing
-from selections import selections
-from stock_checks import Swarm, fetch, until
-from stock_machines import StockMachine, booted, make_disks, stock_tree
+from tests.vm import stock_checks as checks
+from tests.vm import stock_shares
+from tests.vm.adding import bare_laptop, expect, readme_commands
+from tests.vm.debian import LATEST, ROOT, Transcript, Wrong, need, package, released_package, run
+from tests.vm.machines import NODES, Machines, Typing
+from tests.vm.selections import selections
+from tests.vm.stock_checks import Swarm, fetch, until
+from tests.vm.stock_machines import StockMachine, booted, make_disks, stock_tree
 
 # A plausible unit hardening that keeps the daemon from loading an AppArmor profile. Labs have no units or AppArmor.
 BUG = {"etc/systemd/system/flota.service.d/bug.conf": "[Service]\nCapabilityBoundingSet=~CAP_MAC_ADMIN\n"}

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 CACHE = ROOT / ".cache/vm"
 CACHE.mkdir(parents=True, exist_ok=True)
 # Preinstalled packages. Together with flota's dependencies, they let flota be installed without a network.

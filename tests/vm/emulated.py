@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from debian import debian_tree, need, run, unpacked_tree
-from initrd import make_initial
-from machines import IN_NETWORK, Client, disk, tap
+from tests.vm.debian import debian_tree, need, run, unpacked_tree
+from tests.vm.initrd import make_initial
+from tests.vm.machines import IN_NETWORK, Client, disk, tap
 
 # Without udev, systemd-networkd configures no device.
 NETWORK = """[Service]

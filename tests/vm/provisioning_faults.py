@@ -4,9 +4,9 @@ import re
 import subprocess
 from pathlib import Path
 
-from adding import expect, files_of, laptop_with_key, with_user
-from debian import NEXT, Wrong, debian_tree, package, run, wait
-from machines import NODES, Machine, Machines, Typing
+from tests.vm.adding import expect, files_of, laptop_with_key, with_user
+from tests.vm.debian import NEXT, Wrong, debian_tree, package, run, wait
+from tests.vm.machines import NODES, Machine, Machines, Typing
 
 
 def bad_packages(folder: Path) -> None:

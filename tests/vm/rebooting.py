@@ -3,9 +3,9 @@
 import re
 import subprocess
 
-from adding import expect, laptop_with_key, with_user
-from debian import Wrong, debian_tree, wait
-from machines import IMAGE, NODES, SERVICE, Machine, Machines, Typing, asked, runs
+from tests.vm.adding import expect, laptop_with_key, with_user
+from tests.vm.debian import Wrong, debian_tree, wait
+from tests.vm.machines import IMAGE, NODES, SERVICE, Machine, Machines, Typing, asked, runs
 
 # The machines in reboot order. m1 is last, because the laptop's commands go to it.
 NAMES = ("w1", "w2", "m2", "m3", "m1")

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """`make vm-test`: tests the package on machines with their own systemd (systemd-nspawn, built from Debian packages).
 
-    vagrant/vm-test [--story STORY] [--transcript build/vm-test.txt]
+    python3 -m tests.vm.nspawn_stories [--story STORY] [--transcript build/vm-test.txt]
 
 A story is one test scenario:
 
@@ -32,14 +31,24 @@ import sys
 import tempfile
 from pathlib import Path
 
-import adding
-import features
-import provisioning_faults
-import rebooting
-import recovery
-import tutorial
-from debian import CACHE, NEXT, ROOT, Transcript, Wrong, debian_tree, need, package, released, released_package, run, wait, wheel, wheels
-from machines import IMAGE, INSTALL, NODES, SERVICE, Machine, Machines, Typing, asked, reboot, runs
+from tests.vm import adding, features, provisioning_faults, rebooting, recovery, tutorial
+from tests.vm.debian import (
+    CACHE,
+    NEXT,
+    ROOT,
+    Transcript,
+    Wrong,
+    debian_tree,
+    need,
+    package,
+    released,
+    released_package,
+    run,
+    wait,
+    wheel,
+    wheels,
+)
+from tests.vm.machines import IMAGE, INSTALL, NODES, SERVICE, Machine, Machines, Typing, asked, reboot, runs
 
 COMMANDS = 5
 # As the changelog advises: a leader of 0.1.0 gives a daemon three heartbeats to restart.
@@ -208,7 +217,7 @@ def pip(typed: Typing, machines: Machines) -> None:
     typed(machine, "python3 -m venv /srv/flota")
     typed(machine, "/srv/flota/bin/pip install --quiet --no-index --find-links /wheels /wheel/flota-*.whl")
     typed(machine, "flota setup")
-    typed(machine, f"flota swarm init >/dev/null")
+    typed(machine, "flota swarm init >/dev/null")
     machine.inside("sh", "-c", IMAGE.format("flota"))
     typed(machine, SERVICE)
     provision = "/vagrant/provision.sh --deb /pool/flota_*.deb"

@@ -8,10 +8,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from adding import expect
-from debian import Transcript, Wrong, package, run, wait
-from machines import IN_NETWORK, Client
-from stock_machines import LIMIT, REPLACEABLE, StockMachine
+from tests.vm.adding import expect
+from tests.vm.debian import Transcript, Wrong, package, run, wait
+from tests.vm.machines import IN_NETWORK, Client
+from tests.vm.stock_machines import LIMIT, REPLACEABLE, StockMachine
 
 HOST = "web.example.test"
 MIB = 1 << 20

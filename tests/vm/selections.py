@@ -7,7 +7,7 @@ import re
 import tempfile
 from pathlib import Path
 
-from debian import CACHE, Transcript, Wrong, package, run
+from tests.vm.debian import CACHE, Transcript, Wrong, package, run
 
 BASE = "?essential ?priority(required) ?priority(important) openssh-server"
 INSTALLER = f"{BASE} ?priority(standard) linux-image-amd64 busybox console-setup"

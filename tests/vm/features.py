@@ -8,9 +8,9 @@ import shlex
 from dataclasses import dataclass
 from pathlib import Path
 
-from adding import PRIVATE, expect, laptop_with_key, with_user
-from debian import Wrong, dependencies, minimal_tree, pool_hooks, run, wait
-from machines import IMAGE, Machine, Machines, Typing, has_sys_resource, reboot, runs
+from tests.vm.adding import PRIVATE, expect, laptop_with_key, with_user
+from tests.vm.debian import Wrong, dependencies, minimal_tree, pool_hooks, run, wait
+from tests.vm.machines import IMAGE, Machine, Machines, Typing, has_sys_resource, reboot, runs
 
 # The packages of a freshly provisioned server. The scenario itself needs procps and iproute2. For runc, see
 # machines.py.

@@ -13,10 +13,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from adding import expect, laptop_with_key, with_user
-from debian import Transcript, Wrong, debian_tree, need, run, wait
-from emulated import arm64_files, emulated
-from machines import SUBNET, Client, Machine, Machines, Typing
+from tests.vm.adding import expect, laptop_with_key, with_user
+from tests.vm.debian import Transcript, Wrong, debian_tree, need, run, wait
+from tests.vm.emulated import arm64_files, emulated
+from tests.vm.machines import SUBNET, Client, Machine, Machines, Typing
 
 ARM = f"{SUBNET}.64"
 REGISTRY, REPOSITORY = f"{Client.address}:5000", f"git://{Client.address}/site"

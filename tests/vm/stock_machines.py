@@ -14,8 +14,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from debian import ROOT, Wrong, dependencies, minimal_tree, pool_hooks, run, wait
-from machines import IN_NETWORK, SUBNET, Client, overlay, tap
+from tests.vm.debian import ROOT, Wrong, dependencies, minimal_tree, pool_hooks, run, wait
+from tests.vm.machines import IN_NETWORK, SUBNET, Client, overlay, tap
 
 # The timeout in seconds for any operation on an emulated machine, also on a busy host.
 LIMIT = 600
