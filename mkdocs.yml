@@ -115,6 +115,7 @@ nav:
           - reference/installation.md
           - reference/upgrades.md
           - reference/failures.md
+          - reference/deadlines.md
           - reference/addresses.md
           - reference/security.md
           - reference/roles.md
