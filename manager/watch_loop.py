@@ -51,40 +51,40 @@ class WatchLoop(ABC):
         """Note the events that arrived while the store was being read, one transaction at a time."""
         while len(past := changes.take()) > 1:
             for events in past:
-                self._note(events())
+                self._on_events(events())
                 await asyncio.sleep(0)
         for events in past:
-            self._note(events())
+            self._on_events(events())
 
     def catch_up(self) -> bool:
         """Note all pending events on behalf of another loop. Returns False until this loop has read the store."""
         if self._changes is None:
             return False
         if events := self._changes.drain():
-            self._note(events)
+            self._on_events(events)
             self._changes.nudge()
         return True
 
     async def _follow(self, changes: Watcher) -> None:
         while True:
-            self._note(changes.drain())
+            self._on_events(changes.drain())
             if self._is_due():
-                await asyncio.sleep(await self._round())
+                await asyncio.sleep(await self._reconcile())
                 continue
             at = self._wake_at()
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if at is None else max(at - self._clock.now(), _SHORTEST_WAIT)):
-                    self._note(await changes.next())
+                    self._on_events(await changes.next())
 
     @abstractmethod
     def _begin(self) -> Iterator[None]:
         """Reset the loop's state and load it from the store, yielding after each step.
 
-        Events that arrive meanwhile are passed to `_note` afterwards.
+        Events that arrive meanwhile are passed to `_on_events` afterwards.
         """
 
     @abstractmethod
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         """Record which objects the events concern. Must be cheap."""
 
     @abstractmethod
@@ -92,7 +92,7 @@ class WatchLoop(ABC):
         """Whether any work is due now."""
 
     @abstractmethod
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         """Do some or all of the pending work. Returns the seconds to wait before the next call."""
 
     def _wake_at(self) -> float | None:

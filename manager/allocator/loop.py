@@ -54,7 +54,7 @@ class Allocator(WatchLoop):
         self._dirty |= {service.id: "service" for service in self._store.services}
         self._dirty |= {task.id: "task" for task in self._store.tasks.by("state", TaskState.TASK_STATE_NEW)}
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             removed = event.kind == StoreAction.KIND_REMOVE
             match event.object:
@@ -147,7 +147,7 @@ class Allocator(WatchLoop):
     def _is_due(self) -> bool:
         return bool(self._dirty)
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         """Allocate a batch of dirty objects and commit it."""
         dirty = self._take()
         groups: list[Group] = []

@@ -17,7 +17,7 @@ from flota.manager.clock import Clock
 from flota.manager.orchestrator.decision_log import ENFORCER
 from flota.manager.orchestrator.relocation_policy import has_limit_per_node
 from flota.manager.orchestrator.task_version import fits_its_node
-from flota.manager.orchestrator.tasks import is_news_for_tasks, serves, wanted
+from flota.manager.orchestrator.tasks import is_news_for_tasks, serves, with_desired_state
 from flota.manager.scheduler.demand import GenericPool
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.volumes.homes import read_elsewhere
@@ -72,7 +72,9 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
         if _can_move(task) and (home := read_elsewhere(task, tables)) is not None:
             groups += _evict(service, task, f"volume {home.name}, which it reads, is on {home.hostname}", now)
         elif task.evicted:
-            stays = wanted(task, task.desired_state, now, "stays: its node meets its requirements again", ENFORCER)
+            stays = with_desired_state(
+                task, task.desired_state, now, "stays: its node meets its requirements again", ENFORCER
+            )
             stays.evicted = stays.status.error = ""
             groups.append(Group(node.id, update=[stays]))
         cpu -= reserved.nano_cpus
@@ -92,7 +94,9 @@ def _evict(service: Service | None, task: Task, why: str, now: float) -> list[Gr
     moves = service is not None and mode_of(service.spec) == "replicated" and serves(task)
     if moves and task.evicted == why:
         return []
-    leaving = wanted(task, task.desired_state if moves else TaskState.TASK_STATE_SHUTDOWN, now, why, ENFORCER)
+    leaving = with_desired_state(
+        task, task.desired_state if moves else TaskState.TASK_STATE_SHUTDOWN, now, why, ENFORCER
+    )
     leaving.evicted = leaving.status.error = why
     return [Group(task.node_id, update=[leaving])]
 
@@ -111,7 +115,7 @@ class ConstraintEnforcer(WatchLoop):
         self._dirty = {node.id: None for node in self._store.nodes}
         yield
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             thing, old = event.object, event.old
             if event.kind == StoreAction.KIND_REMOVE:
@@ -128,7 +132,7 @@ class ConstraintEnforcer(WatchLoop):
     def _is_due(self) -> bool:
         return bool(self._dirty)
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         now = self._clock.now()
         groups: list[Group] = []
         checked_at = 0

@@ -206,26 +206,26 @@ class Orchestrator(WatchLoop):
         if self._began is None:
             self._began = asyncio.get_running_loop().time()
         for service in self._store.services:
-            self._touch(service.id)
+            self._enqueue(service.id)
             yield
         for task in self._store.tasks:
             yield
-            self._touch(task.service_id)
+            self._enqueue(task.service_id)
             if task.moves:
                 self._note_move(task)
 
-    def _touch(self, service_id: str) -> None:
+    def _enqueue(self, service_id: str) -> None:
         if service_id:
             self._dirty[service_id] = None
 
     def _is_due(self) -> bool:
-        self._ring()
+        self._fire_timers()
         return bool(self._dirty)
 
     def _wake_at(self) -> float | None:
         return self._alarms[0][0] if self._alarms else None
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         """Decide some of the dirty services and commit."""
         assert self._began is not None
         now = self._clock.now()
@@ -260,7 +260,7 @@ class Orchestrator(WatchLoop):
             self._set_waiting(service_id, decision.waits)
         refused, failed = await self._commit(groups)
         for service_id in sorted(refused | failed):
-            self._touch(service_id)
+            self._enqueue(service_id)
         return RETRY_DELAY if failed else 0.0
 
     def _tasks_to_read(self, service_id: str) -> int:
@@ -305,10 +305,10 @@ class Orchestrator(WatchLoop):
             for dependency in service.spec.depends_on:
                 self._waited_for.setdefault(dependency.service, set()).add(service_id)
 
-    def _touch_waiting(self, name: str) -> None:
+    def _enqueue_dependents(self, name: str) -> None:
         if self._waiting:
             for service_id in sorted(self._waited_for.get(name, ())):
-                self._touch(service_id)
+                self._enqueue(service_id)
 
     def _set_alarm(self, service_id: str, at: float) -> None:
         known = self._alarm_of.get(service_id)
@@ -316,21 +316,21 @@ class Orchestrator(WatchLoop):
             self._alarm_of[service_id] = at
             heapq.heappush(self._alarms, (at, service_id))
 
-    def _ring(self) -> None:
+    def _fire_timers(self) -> None:
         now = self._clock.now()
         while self._alarms and self._alarms[0][0] <= now:
             at, service_id = heapq.heappop(self._alarms)
             if self._alarm_of.get(service_id) == at:
                 del self._alarm_of[service_id]
-                self._touch(service_id)
+                self._enqueue(service_id)
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             if isinstance(event.object, Task):
                 self._note_task(event.object, event)
             elif isinstance(event.object, Service):
-                self._touch(event.object.id)
-                self._touch_waiting(event.object.spec.annotations.name)
+                self._enqueue(event.object.id)
+                self._enqueue_dependents(event.object.spec.annotations.name)
             elif isinstance(event.object, Node):
                 self._note_node(event.object, event)
             elif isinstance(event.object, Cluster) and isinstance(event.old, Cluster):
@@ -339,18 +339,18 @@ class Orchestrator(WatchLoop):
     def _note_cluster(self, cluster: Cluster, old: Cluster) -> None:
         if (cluster.spec.lost_after, cluster.spec.volume_on_loss) != (old.spec.lost_after, old.spec.volume_on_loss):
             for service in self._store.services:
-                self._touch(service.id)
+                self._enqueue(service.id)
 
     def _note_task(self, task: Task, event: Event) -> None:
         old = event.old
-        self._touch_waiting(task.service_annotations.name)
+        self._enqueue_dependents(task.service_annotations.name)
         if task.moves:
             self._note_move(task)
         if event.kind == StoreAction.KIND_REMOVE:
-            self._touch(task.service_id)
+            self._enqueue(task.service_id)
             return
         if not isinstance(old, Task):
-            self._touch(task.service_id)
+            self._enqueue(task.service_id)
             return
         moved = old.status.state != task.status.state
         ended = moved and is_terminal(task)
@@ -371,7 +371,7 @@ class Orchestrator(WatchLoop):
             old.desired_state != task.desired_state or old.evicted != task.evicted or old.on_trial != task.on_trial
         )
         if ended or awaited or contested or decided or not is_replica(task):
-            self._touch(task.service_id)
+            self._enqueue(task.service_id)
 
     def _note_move(self, task: Task) -> None:
         if task.node_id or is_terminal(task):
@@ -395,11 +395,11 @@ class Orchestrator(WatchLoop):
             # Moves, presumed-lost tasks and non-replica tasks depend on every change to their node, such as its
             # readiness.
             if matters or task.moves or is_presumed_lost(task) or not is_replica(task):
-                self._touch(task.service_id)
+                self._enqueue(task.service_id)
         if matters:
             # A dependency's slots on a node that is down or paused no longer hold up its dependents.
             for service_id in (*self._unplaced_moves.values(), *sorted(self._waiting)):
-                self._touch(service_id)
+                self._enqueue(service_id)
             for service in self._store.services:
                 if service.spec.WhichOneof("mode") in ("global", "global_job"):
-                    self._touch(service.id)
+                    self._enqueue(service.id)

@@ -117,7 +117,7 @@ class TaskReaper(WatchLoop):
             self._slots[slot_of(task)] = None
             yield
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             if isinstance(event.object, Task):
                 if event.kind == StoreAction.KIND_CREATE:
@@ -146,7 +146,7 @@ class TaskReaper(WatchLoop):
     def _is_due(self) -> bool:
         return bool(self._to_remove or self._slots)
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         """Delete the tasks that are no longer needed."""
         tables = self._store
         slots = list(islice(self._slots, _SLOTS_AT_ONCE))

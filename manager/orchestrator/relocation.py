@@ -25,17 +25,17 @@ from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.restart import (
     ended_by_itself,
+    link_replacement,
     ran_for,
     schedule,
     stopped_at,
-    succeed,
     waits,
     why_ended,
 )
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_ended, new_replacement_task
 from flota.manager.orchestrator.start_time import ran_since
 from flota.manager.orchestrator.task_version import awaits_gate
-from flota.manager.orchestrator.tasks import is_unschedulable, wanted
+from flota.manager.orchestrator.tasks import is_unschedulable, with_desired_state
 from flota.manager.orchestrator.update import standby
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import has_failed, is_paused, is_under_way
@@ -114,11 +114,15 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
 def begin(service: Service, old: Task, world: World, node_id: str, why: str) -> Group:
     """Create the replacement for `old` on `node_id`, or on any suitable node if `node_id` is empty."""
     new = new_replacement_task(service, old.slot, old, world, _READY, node_id, why, MOVE)
-    succeed(new, old)
+    link_replacement(new, old)
     new.moves = True
     new.on_trial = starts_first(service)
     new.standby = starts_first(service) or standby.is_known_to_all(world)
-    return Group(service.id, create=[new], update=[] if new.standby else [wanted(old, _SHUTDOWN, world.now, why, MOVE)])
+    return Group(
+        service.id,
+        create=[new],
+        update=[] if new.standby else [with_desired_state(old, _SHUTDOWN, world.now, why, MOVE)],
+    )
 
 
 def is_changing(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> bool:
@@ -201,13 +205,13 @@ def _continue(
     if not may_go or not standby.has_place(new):
         return []
     if new.on_trial and not new.room_after:
-        return [Group(service.id, update=[wanted(new, _RUNNING, world.now)])]
+        return [Group(service.id, update=[with_desired_state(new, _RUNNING, world.now)])]
     return [] if standby.awaits_images(new, [old]) and not _cannot_wait(old, world) else handed_over
 
 
 def _give_up(service: Service, slot: Slot, old: Task, new: Task, needed: bool, world: World) -> Group:
     why = f"the move failed: it {why_ended(new, world.node(new.node_id))}"
-    group = Group(service.id, update=[wanted(new, _SHUTDOWN, world.now, why, MOVE)])
+    group = Group(service.id, update=[with_desired_state(new, _SHUTDOWN, world.now, why, MOVE)])
     if needed:
         group.create += begin(service, old, world, "", f"again, as {short(new.id)} failed").create
         [again] = group.create

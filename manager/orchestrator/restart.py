@@ -96,7 +96,7 @@ def should_keep_running(task: Task) -> bool:
     return serves(task) or ended_early
 
 
-def succeed(successor: Task, task: Task) -> None:
+def link_replacement(successor: Task, task: Task) -> None:
     """Link `successor` to the task that it replaces, and copy the restart counters."""
     successor.replaces = task.id
     expect_ports(successor, task)
@@ -116,7 +116,7 @@ def schedule(successor: Task, task: Task, node: Node | None, now: float, slot: I
     The restart delay applies only to a task that terminated on its own, whereas SwarmKit applies it to every task. A
     task that was drained, evicted or lost is replaced immediately, unless that happens repeatedly.
     """
-    succeed(successor, task)
+    link_replacement(successor, task)
     successor.standby = task.standby
     # A move is complete only once a task has run on the new node.
     successor.moves = task.moves and not task.HasField("running_since") and ended_by_itself(task)

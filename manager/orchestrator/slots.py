@@ -41,8 +41,8 @@ from flota.manager.orchestrator.tasks import (
     must_leave,
     new_task,
     serves,
-    trusted,
-    wanted,
+    with_desired_state,
+    with_traffic,
 )
 from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.store import ReadTables
@@ -215,7 +215,7 @@ def end_trials(service: Service, slot: Slot, world: World, decision: Decision) -
     A start-first replacement is `on_trial`, and gets no traffic, until it takes over its slot.
     """
     alone = [task for task in slot.live if task.on_trial and not task.standby and not _serves_beside(slot, task, world)]
-    decision.groups += [Group(service.id, update=[trusted(task, world.now)]) for task in alone]
+    decision.groups += [Group(service.id, update=[with_traffic(task, world.now)]) for task in alone]
     if alone:
         # The predecessor may still need a replacement, and ending a trial does not trigger another decision.
         decision.wake(world.now)
@@ -256,7 +256,9 @@ def give_up(service: Service, tasks: Iterable[Task], world: World, decision: Dec
         if (at := _awaited_until(service, task, world)) > world.now:
             decision.wake(at)
             continue
-        stopped = wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, "its node is unreachable" if at else why)
+        stopped = with_desired_state(
+            task, TaskState.TASK_STATE_SHUTDOWN, world.now, "its node is unreachable" if at else why
+        )
         if at:
             replacing.set_aside(stopped, task)
         decision.groups.append(Group(service.id, update=[stopped]))
@@ -293,7 +295,7 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision) ->
             at = max(at, _stopped_by(service, in_slot, world))
             if at <= world.now:
                 busy = True
-                decision.groups.append(Group(service.id, update=[wanted(task, running, world.now)]))
+                decision.groups.append(Group(service.id, update=[with_desired_state(task, running, world.now)]))
             else:
                 decision.wake(at)
     return busy
@@ -325,7 +327,7 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
     restarts = not replaced_already and should_restart(service, task, slot.tasks)
     if not replaced_already and not restarts:
         told = f"{why}; {no_restart_in_words(service, task)}"
-    stopped = wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, told, RESTART)
+    stopped = with_desired_state(task, TaskState.TASK_STATE_SHUTDOWN, world.now, told, RESTART)
     stopped.failed_move = has_failed_move(service, task) and not restarts and not replaced_already
     if replacing.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world):
         replacing.set_aside(stopped, task)
@@ -360,10 +362,10 @@ def new_replacement_task(
     by: str = ORCHESTRATOR,
 ) -> Task:  # fmt: skip
     """Create a replacement for `task`. It keeps the old task's spec if an update has not reached the slot."""
-    return fresh(version_for(service, task, world.tables), key, world, desired, node_id, why, by)
+    return new_slot_task(version_for(service, task, world.tables), key, world, desired, node_id, why, by)
 
 
-def fresh(
+def new_slot_task(
     service: Service, key: Key, world: World, desired: Desired, node_id: str = "", why: str = "", by: str = ORCHESTRATOR
 ) -> Task:
     """Create a task for a slot. `why` is added to its decision log."""
@@ -381,7 +383,7 @@ def fill(service: Service, key: Key, world: World, node_id: str = "", why: str =
     at_once = service.spec.HasField("sleep_after") and not _writes_to_shared_files(service)
     before = [] if at_once else stopping("", world.in_slot(service.id, key), world.node)
     before += [one for one in world.in_slot(service.id, key) if _awaited_until(service, one, world) > world.now]
-    task = fresh(service, key, world, TaskState.TASK_STATE_READY if before else running, node_id, why)
+    task = new_slot_task(service, key, world, TaskState.TASK_STATE_READY if before else running, node_id, why)
     if before:
         task.replaces = before[-1].id
     last = max(world.in_slot(service.id, key), key=slot_order, default=None)
@@ -408,7 +410,7 @@ def drop(
 ) -> list[Group]:
     """Return one write per task that sets its desired state. SHUTDOWN keeps the task as history, REMOVE does not."""
     return [
-        Group(service.id, update=[wanted(task, desired, world.now, why, by)])
+        Group(service.id, update=[with_desired_state(task, desired, world.now, why, by)])
         for task in tasks
         if task.desired_state < desired
     ]

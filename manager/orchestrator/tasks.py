@@ -106,7 +106,7 @@ def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = Fa
         attachment.driver_options.pop(STABLE_ADDRESS_OPTION, None)
 
 
-def wanted(task: Task, desired: Desired, now: float, why: str = "", by: str = ORCHESTRATOR) -> Task:
+def with_desired_state(task: Task, desired: Desired, now: float, why: str = "", by: str = ORCHESTRATOR) -> Task:
     """Return a copy with a new desired state. `why` is added to the decision log.
 
     An unassigned task that becomes unwanted is marked SHUTDOWN immediately, because no worker would report it as
@@ -133,9 +133,9 @@ def wanted(task: Task, desired: Desired, now: float, why: str = "", by: str = OR
     return copy
 
 
-def trusted(task: Task, now: float) -> Task:
+def with_traffic(task: Task, now: float) -> Task:
     """Return a copy that is no longer on trial, and therefore receives traffic."""
-    copy = wanted(task, task.desired_state, now)
+    copy = with_desired_state(task, task.desired_state, now)
     copy.on_trial = False
     return copy
 

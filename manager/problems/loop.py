@@ -109,7 +109,7 @@ class Problems(WatchLoop):
         self._state, self._has_events = _State(self._store), True
         yield
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         events = list(events)
         self._state.evaluator.note(events)
         self._state.records_changed |= any(event.word == "problem" for event in events)
@@ -121,7 +121,7 @@ class Problems(WatchLoop):
     def _wake_at(self) -> float:
         return min(self._ran_at + SWEEP_INTERVAL, self._state.next_change)
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         self._has_events, self._ran_at = False, self._clock.now()
         await self._refresh()
         # Problems are stored only once all managers support them. Until then, start times are kept in memory.

@@ -114,7 +114,7 @@ class Scheduler(WatchLoop):
 
     # Events.
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             removed = event.kind == StoreAction.KIND_REMOVE
             if self._stuck and _may_change_bindings(event):
@@ -209,7 +209,7 @@ class Scheduler(WatchLoop):
             self._stuck.clear()
         return bool(self._waiting)
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         """Place the waiting tasks and commit the assignments."""
         began = time.perf_counter()
         now = self._clock.now()

@@ -145,7 +145,7 @@ class Homes(WatchLoop):
     def _touch_homes(self, index: str, key: str) -> None:
         self._homes |= {home.id: None for home in self._store.volume_homes.by(index, key)}
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             thing, old, removed = event.object, event.old, event.kind == StoreAction.KIND_REMOVE
             if isinstance(thing, Task) and thing.spec.container.mounts:
@@ -194,7 +194,7 @@ class Homes(WatchLoop):
     def _is_due(self) -> bool:
         return bool(self._tasks or self._homes)
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         dirty, change = (self._tasks, follow_writer) if self._tasks else (self._homes, tend)
         id = next(iter(dirty))
         del dirty[id]

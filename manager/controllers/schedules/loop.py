@@ -58,7 +58,7 @@ class Schedules(WatchLoop):
         if is_scheduled(service) or is_enabled_by_labels(service.spec) or service.id in self._alarm_of:
             self._dirty[service.id] = None
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         all_services = False
         for event in events:
             thing, old = event.object, event.old
@@ -89,7 +89,7 @@ class Schedules(WatchLoop):
     def _wake_at(self) -> float | None:
         return self._alarms[0][0] if self._alarms else None
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         now = self._clock.now()
         by_owner: dict[tuple[str, str], list[str]] = {}
         size = tasks = 0

@@ -86,7 +86,7 @@ class Orphans(WatchLoop):
         self._dirty = {task.node_id for task in self._store.tasks if task.node_id}
         yield
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             node, old = event.object, event.old
             if isinstance(node, Node) and (
@@ -104,7 +104,7 @@ class Orphans(WatchLoop):
     def _wake_at(self) -> float | None:
         return self._alarms[0][0] if self._alarms else None
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         """Orphan the tasks that are due."""
         dirty, self._dirty = self._dirty, set()
         now = self._clock.now()

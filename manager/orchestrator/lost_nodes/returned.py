@@ -14,7 +14,7 @@ from flota.manager.orchestrator.decision_log import short
 from flota.manager.orchestrator.lost_nodes.replacing import has_several_replicas
 from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.slots import Decision, World
-from flota.manager.orchestrator.tasks import is_gone, is_node_ready, must_leave, wanted
+from flota.manager.orchestrator.tasks import is_gone, is_node_ready, must_leave, with_desired_state
 from flota.specs.constraints import task_fits
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.specs.sort_keys import creation_order
@@ -58,7 +58,7 @@ def decide(service: Service, tasks: Iterable[Task], world: World) -> Decision:
 
 def _settle(service: Service, task: Task, world: World, decision: Decision) -> list[Task]:
     if is_idle(service):
-        released = wanted(task, _SHUTDOWN, world.now, "the service was stopped, or sleeps", STOP)
+        released = with_desired_state(task, _SHUTDOWN, world.now, "the service was stopped, or sleeps", STOP)
         released.ClearField("set_aside")
         return [released]
     node = world.node(task.node_id)
@@ -74,7 +74,7 @@ def _settle(service: Service, task: Task, world: World, decision: Decision) -> l
     if not _is_reported(task, node, world, decision):
         # Hold back replacements that are not assigned to a node yet, until the original task's state is known.
         return [
-            wanted(other, TaskState.TASK_STATE_READY, world.now)
+            with_desired_state(other, TaskState.TASK_STATE_READY, world.now)
             for other in others
             if other.status.state < TaskState.TASK_STATE_ASSIGNED and other.desired_state >= _RUNNING
         ]
@@ -91,7 +91,7 @@ def _waits_to_be_moved(service: Service, task: Task, others: list[Task], world: 
         return False
     if not starts_first(service) and any(other.status.state >= TaskState.TASK_STATE_ASSIGNED for other in others):
         return False
-    return is_moved(service, wanted(task, task.set_aside.desired_state, world.now), world.tables)
+    return is_moved(service, with_desired_state(task, task.set_aside.desired_state, world.now), world.tables)
 
 
 def _choose(
@@ -177,7 +177,7 @@ def _writes_to_its_node(task: Task) -> bool:
 
 
 def _resume(task: Task, others: list[Task], world: World, why: str) -> list[Task]:
-    resumed = wanted(task, task.set_aside.desired_state, world.now, why)
+    resumed = with_desired_state(task, task.set_aside.desired_state, world.now, why)
     resumed.ClearField("set_aside")
     resumed.on_trial = False
     world.make_newest(resumed, world.in_slot(task.service_id, place_of(task)))
@@ -187,11 +187,11 @@ def _resume(task: Task, others: list[Task], world: World, why: str) -> list[Task
 def _withdraw(replacement_task: Task, why: str, world: World) -> Task:
     """Stop a replacement task. If it never started, remove it instead of keeping it as history."""
     started = replacement_task.status.state >= TaskState.TASK_STATE_STARTING
-    return wanted(replacement_task, _SHUTDOWN if started else TaskState.TASK_STATE_REMOVE, world.now, why)
+    return with_desired_state(replacement_task, _SHUTDOWN if started else TaskState.TASK_STATE_REMOVE, world.now, why)
 
 
 def _release(task: Task, world: World, why: str) -> Task:
     """Return a copy that is no longer presumed lost, so that its worker stops it."""
-    released = wanted(task, _SHUTDOWN, world.now, why)
+    released = with_desired_state(task, _SHUTDOWN, world.now, why)
     released.ClearField("set_aside")
     return released

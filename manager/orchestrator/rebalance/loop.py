@@ -68,7 +68,7 @@ class Rebalancer(WatchLoop):
             self._arrivals.note(node, self._clock.now())
             yield
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             thing, old = event.object, event.old
             if isinstance(thing, Task):
@@ -90,7 +90,7 @@ class Rebalancer(WatchLoop):
         at = min(self._arrivals.due_at or math.inf, self._alarm)
         return None if at == math.inf else at
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         """Request rebalancing for newly arrived nodes, and start the requested moves."""
         self._dirty = False
         self._alarm = math.inf

@@ -15,8 +15,8 @@ from flota.manager.confirmations import is_asked
 from flota.manager.orchestrator.decision_log import UPDATE
 from flota.manager.orchestrator.restart import ended_by_itself, why_ended
 from flota.manager.orchestrator.rollout import gate_status
-from flota.manager.orchestrator.slots import Decision, World, drop, fresh, has_ended
-from flota.manager.orchestrator.tasks import expect_ports, is_node_ready, serves, trusted
+from flota.manager.orchestrator.slots import Decision, World, drop, has_ended, new_slot_task
+from flota.manager.orchestrator.tasks import expect_ports, is_node_ready, serves, with_traffic
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
@@ -94,7 +94,7 @@ def _start(service: Service, live: list[Task], needed: int, world: World, decisi
     """Create the missing canaries, and route requests to the canaries that have started."""
     free = (slot for slot in count(CANARY_SLOTS + 1) if not world.in_slot(service.id, slot))
     for slot in islice(free, max(0, needed - len(live))):
-        task = fresh(service, slot, world, TaskState.TASK_STATE_RUNNING, why="tries the new version", by=UPDATE)
+        task = new_slot_task(service, slot, world, TaskState.TASK_STATE_RUNNING, why="tries the new version", by=UPDATE)
         task.gate_attempt, task.on_trial, task.measured = service.gate.attempt, True, False
         if replica := next(filter(serves, of_kinds(world.tables.tasks.by("service", service.id), REPLICAS)), None):
             expect_ports(task, replica)
@@ -103,7 +103,7 @@ def _start(service: Service, live: list[Task], needed: int, world: World, decisi
         if task.node_id and not is_node_ready(world.node(task.node_id)):
             decision.wake(world.now + _RECHECK_INTERVAL)
         if task.on_trial and decision.has_started(task, Plan.of(service).trial, world):
-            decision.groups.append(Group(service.id, update=[trusted(task, world.now)]))
+            decision.groups.append(Group(service.id, update=[with_traffic(task, world.now)]))
 
 
 def _wait_for_tasks(service: Service, starting: list[Task], world: World, decision: Decision) -> Service:

@@ -10,7 +10,7 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import UPDATE
 from flota.manager.orchestrator.restart import why_ended
 from flota.manager.orchestrator.rollout import gate_status
-from flota.manager.orchestrator.slots import Decision, World, drop, fresh
+from flota.manager.orchestrator.slots import Decision, World, drop, new_slot_task
 from flota.manager.orchestrator.tasks import is_node_ready, make_command, may_run
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
@@ -106,7 +106,7 @@ def _timeout(service: Service) -> float:
 
 
 def _new_task(service: Service, world: World) -> Task:
-    task = fresh(service, RELEASE_SLOT, world, _COMPLETE, why="runs the release command", by=UPDATE)
+    task = new_slot_task(service, RELEASE_SLOT, world, _COMPLETE, why="runs the release command", by=UPDATE)
     task.gate_attempt = service.gate.attempt
     make_command(task, service.spec.release.command)
     return task

@@ -64,11 +64,11 @@ class RolloutRecorder(WatchLoop):
         self._written_at: dict[str, float] = {}
 
     def _begin(self) -> Iterator[None]:
-        for thing in (*self._store.services, *self._store.rollouts):
-            self._touch(thing.id)
+        for obj in (*self._store.services, *self._store.rollouts):
+            self._enqueue(obj.id)
             yield
 
-    def _touch(self, service_id: str, delay: float | None = None) -> None:
+    def _enqueue(self, service_id: str, delay: float | None = None) -> None:
         if not service_id or not features.supports(self._store.cluster, features.ROLLOUTS):
             return
         if delay is None:
@@ -78,29 +78,25 @@ class RolloutRecorder(WatchLoop):
             self._due[service_id] = at
             heapq.heappush(self._heap, (at, service_id))
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         ids: dict[str, None] = {}
         has_node_news = False
         for event in events:
-            thing, old = event.object, event.old
-            if isinstance(thing, Task):
-                ids[thing.service_id] = None
-            elif isinstance(thing, Service):
-                ids[thing.id] = None
-            elif isinstance(thing, Node):
-                if (
-                    not isinstance(old, Node)
-                    or self._store.nodes.get(thing.id) is None
-                    or is_news_for_tasks(old, thing)
-                ):
-                    ids |= {task.service_id: None for task in self._store.tasks.by("node", thing.id)}
+            obj, old = event.object, event.old
+            if isinstance(obj, Task):
+                ids[obj.service_id] = None
+            elif isinstance(obj, Service):
+                ids[obj.id] = None
+            elif isinstance(obj, Node):
+                if not isinstance(old, Node) or self._store.nodes.get(obj.id) is None or is_news_for_tasks(old, obj):
+                    ids |= {task.service_id: None for task in self._store.tasks.by("node", obj.id)}
                     has_node_news = True
-            elif isinstance(thing, Cluster) and isinstance(old, Cluster) and old.feature_level != thing.feature_level:
+            elif isinstance(obj, Cluster) and isinstance(old, Cluster) and old.feature_level != obj.feature_level:
                 ids |= {service.id: None for service in self._store.services}
         if has_node_news:
             ids |= {service.id: None for service in self._store.services if is_global(service)}
         for id in ids:
-            self._touch(id)
+            self._enqueue(id)
 
     def _is_due(self) -> bool:
         return bool(self._heap) and self._heap[0][0] <= _time()
@@ -108,7 +104,7 @@ class RolloutRecorder(WatchLoop):
     def _wake_at(self) -> float | None:
         return self._clock.now() + self._heap[0][0] - _time() if self._heap else None
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         changes: dict[str, Rollout | None] = {}
         tasks = 0
         while self._is_due() and tasks < _TASKS_AT_ONCE and len(changes) < MAX_CHANGES_PER_TRANSACTION:
@@ -122,7 +118,7 @@ class RolloutRecorder(WatchLoop):
                 await self._store.update(partial(_write, changes=changes))
         except (StoreError, FlotaError):
             for id in changes:
-                self._touch(id, RETRY_DELAY)
+                self._enqueue(id, RETRY_DELAY)
         # Pause briefly, so that changes which become due in the meantime share one transaction.
         return _GATHER if changes and not self._is_due() else 0.0
 
@@ -137,14 +133,14 @@ class RolloutRecorder(WatchLoop):
         evaluation = await result_of(evaluation_steps(self._store, service, now))
         rollout = evaluation.rollout
         if evaluation.next_check is not None:
-            self._touch(id, max(evaluation.next_check - now, _GATHER))
+            self._enqueue(id, max(evaluation.next_check - now, _GATHER))
         if stored is not None:
             rollout.meta.CopyFrom(stored.meta)
             if rollout == stored:
                 return
             rest = self._written_at.get(id, -_WRITE_INTERVAL) + _WRITE_INTERVAL - _time()
             if rest > 0 and is_about(stored, service) and _outline(rollout) == _outline(stored):
-                self._touch(id, rest)
+                self._enqueue(id, rest)
                 return
         changes[id], self._written_at[id] = rollout, _time()
 

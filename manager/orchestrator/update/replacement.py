@@ -3,10 +3,10 @@
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import UPDATE, short
-from flota.manager.orchestrator.restart import stopped_at, succeed
-from flota.manager.orchestrator.slots import Decision, Slot, World, drop, fresh
+from flota.manager.orchestrator.restart import link_replacement, stopped_at
+from flota.manager.orchestrator.slots import Decision, Slot, World, drop, new_slot_task
 from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import is_gone, is_unschedulable, serves, wanted
+from flota.manager.orchestrator.tasks import is_gone, is_unschedulable, serves, with_desired_state
 from flota.manager.orchestrator.update import standby
 from flota.manager.orchestrator.update.plan import Plan
 from flota.specs.services.restart_policy import STABLE_AFTER
@@ -64,10 +64,10 @@ def fall_back_to_stop_first(service: Service, slot: Slot, clean: Task, world: Wo
     name = node.description.hostname if node is not None else old.node_id
     why = f"stops first, as only {name} can take {short(clean.id)}, and not beside it: {clean.status.error}"
     first = f"stops {short(old.id)} first: only {name} can run the new task, and not beside the old one"
-    waiting = wanted(clean, clean.desired_state, world.now, first, UPDATE)
+    waiting = with_desired_state(clean, clean.desired_state, world.now, first, UPDATE)
     waiting.on_trial = False
     waiting.released_at.CopyFrom(timestamp(world.now))
-    return [Group(service.id, update=[wanted(old, _SHUTDOWN, world.now, why, UPDATE), waiting])]
+    return [Group(service.id, update=[with_desired_state(old, _SHUTDOWN, world.now, why, UPDATE), waiting])]
 
 
 def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
@@ -77,8 +77,8 @@ def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
     order = "start-first" if plan.start_first else "stop-first"
     versions = f"spec version {old.spec_version.index} → {service.spec_version.index}"
     why = f"replaces {short(old.id)}: {versions}, {order}"
-    new = fresh(service, slot.key, world, _RUNNING if plan.start_first else _READY, node_id, why, UPDATE)
-    succeed(new, old)
+    new = new_slot_task(service, slot.key, world, _RUNNING if plan.start_first else _READY, node_id, why, UPDATE)
+    link_replacement(new, old)
     new.replaces_running &= _is_still_expected_to_run(service, old, world)
     # Keep the old task during the replacement only if it is running or about to run.
     restarts = old.desired_state == _READY and not old.standby and not is_terminal(old)
@@ -88,7 +88,7 @@ def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
     kept = old if new.standby or (plan.start_first and worth_keeping) else None
     group = Group(service.id, create=[new])
     group.update += [
-        wanted(task, _SHUTDOWN, world.now, f"replaced by {short(new.id)}: {versions}", UPDATE)
+        with_desired_state(task, _SHUTDOWN, world.now, f"replaced by {short(new.id)}: {versions}", UPDATE)
         for task in slot.live
         if task.desired_state < _SHUTDOWN and task is not kept
     ]

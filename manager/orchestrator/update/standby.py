@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.slots import World
-from flota.manager.orchestrator.tasks import wanted
+from flota.manager.orchestrator.tasks import with_desired_state
 from flota.manager.store import ReadTables
 from flota.specs.services.task_images import images_of
 from flota.v1 import features
@@ -63,13 +63,13 @@ def tries_volumes(new: Task, others: Iterable[Task]) -> bool:
 
 def hand_over(service: Service, new: Task, others: Iterable[Task], world: World, why: str, by: str) -> Group:
     """Shut down `others` and let `new` take over, in one transaction so that traffic switches atomically."""
-    released = wanted(new, new.desired_state, world.now)
+    released = with_desired_state(new, new.desired_state, world.now)
     if new.standby:
         released.released_at.CopyFrom(timestamp(world.now))
     released.standby = released.on_trial = False
     group = Group(service.id, update=[released] if released != new else [])
     group.update += [
-        wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, why, by)
+        with_desired_state(task, TaskState.TASK_STATE_SHUTDOWN, world.now, why, by)
         for task in others
         if task.desired_state < TaskState.TASK_STATE_SHUTDOWN
     ]

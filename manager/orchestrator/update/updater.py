@@ -31,7 +31,7 @@ from flota.manager.orchestrator.restart import stopped_at
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
 from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import is_gone, is_unschedulable, serves, wanted
+from flota.manager.orchestrator.tasks import is_gone, is_unschedulable, serves, with_desired_state
 from flota.manager.orchestrator.update import replacement, standby, update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.prefetch import Prefetch
@@ -288,7 +288,7 @@ class _Step:
             if task.id in written:
                 self.decision.wake(self.world.now)
                 continue
-            proven = wanted(task, task.desired_state, self.world.now)
+            proven = with_desired_state(task, task.desired_state, self.world.now)
             proven.proven = True
             self.decision.groups.append(Group(self.service.id, update=[proven]))
 

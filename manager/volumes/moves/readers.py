@@ -7,7 +7,7 @@ promotion. When the volume moves to or from their node, they still have the old 
 from collections.abc import Collection
 
 from flota.manager.orchestrator.decision_log import MOVE
-from flota.manager.orchestrator.tasks import wanted
+from flota.manager.orchestrator.tasks import with_desired_state
 from flota.manager.store import ReadTables, Transaction
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.writers import lasting_volumes
@@ -30,4 +30,4 @@ def replace_readers(tx: Transaction, node_id: str, names: Collection[str], why: 
     for task in list(tx.tasks.by("node", node_id)):
         is_live = task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task)
         if is_live and is_global_reader(task, names, tx):
-            tx.update(wanted(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))
+            tx.update(with_desired_state(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))

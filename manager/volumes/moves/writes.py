@@ -9,7 +9,7 @@ from flota.manager.orchestrator.decision_log import MOVE, note, short
 from flota.manager.orchestrator.restart import schedule
 from flota.manager.orchestrator.slots import World, new_replacement_task
 from flota.manager.orchestrator.task_version import awaits_gate
-from flota.manager.orchestrator.tasks import serves, wanted
+from flota.manager.orchestrator.tasks import serves, with_desired_state
 from flota.manager.store import Transaction
 from flota.manager.volumes.copies.plan import is_wanted_copied
 from flota.manager.volumes.moves import readiness
@@ -82,7 +82,7 @@ def replace_tasks(
     replaced_slots = {(task.service_id, task.slot) for task in group.tasks if is_wanted(task) and not task.node_id}
     for task in (*filter(is_wanted, group.placed), *failed):
         if task.desired_state < TaskState.TASK_STATE_SHUTDOWN:
-            tx.update(wanted(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))
+            tx.update(with_desired_state(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))
         service = tx.services.get(task.service_id)
         # The job orchestrator creates a job's replacement tasks itself.
         if service is None or task.HasField("job_iteration") or (task.service_id, task.slot) in replaced_slots:

@@ -100,14 +100,18 @@ def is_wanted(task: Task) -> bool:
     return task.desired_state <= TaskState.TASK_STATE_RUNNING
 
 
+def is_unhealthy(task: Task) -> bool:
+    """Whether the task's health check fails, whichever action follows from that."""
+    return task.status.container.unhealthy or task.status.unready
+
+
 def is_ready(task: Task) -> bool:
     """Whether the task receives traffic for its service's name.
 
     A task is not ready if it is unhealthy, on trial, or ordered to stop, even before its worker sends the signal. The
     desired state COMPLETE, which a job's task has from the start, is not an order to stop.
     """
-    status = task.status
-    runs = status.state == TaskState.TASK_STATE_RUNNING and not status.container.unhealthy
+    runs = task.status.state == TaskState.TASK_STATE_RUNNING and not is_unhealthy(task)
     return runs and task.desired_state <= TaskState.TASK_STATE_COMPLETE and not task.on_trial
 
 

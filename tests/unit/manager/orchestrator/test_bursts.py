@@ -202,5 +202,5 @@ def test_only_a_down_node_triggers_decisions_for_its_services(state: "NodeState.
         entry.actions.add(kind=StoreAction.KIND_CREATE, object=wrap(thing))
     store.apply(1, entry.SerializeToString())
     orchestrator = Orchestrator(store, SystemClock(), Random(1))
-    orchestrator._note([Event("node", StoreAction.KIND_UPDATE, now, there, 2, Timestamp())])
+    orchestrator._on_events([Event("node", StoreAction.KIND_UPDATE, now, there, 2, Timestamp())])
     assert orchestrator._is_due() == decided

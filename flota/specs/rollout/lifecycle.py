@@ -1,0 +1,82 @@
+"""Classifies a task. Every rule that depends on how a task is doing matches on the result. Pure.
+
+A task's phase follows from its stored fields and from its node. The first row of `_RULES` that applies decides, as in
+Nomad's scheduler/reconciler/filters.go.
+"""
+
+from collections.abc import Callable
+from enum import Enum, auto
+
+from flota.v1 import task_states
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.task_states import is_presumed_lost, is_terminal
+from flota.v1.types_pb2 import NodeState, TaskState
+
+_ASSIGNED = TaskState.TASK_STATE_ASSIGNED
+_RUNNING = TaskState.TASK_STATE_RUNNING
+_COMPLETE = TaskState.TASK_STATE_COMPLETE
+_EXITED = (_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
+
+
+class Phase(Enum):
+    """Where a task is in its life cycle."""
+
+    # The scheduler has not looked at the task yet.
+    PENDING = auto()
+    # The scheduler or the allocator has tried to place the task, and failed.
+    UNSCHEDULABLE = auto()
+    # The task has a node, and is held back while the task that it replaces still runs.
+    STANDBY = auto()
+    # The task is being prepared, waits for its restart delay, or does not answer yet.
+    STARTING = auto()
+    # The task runs beside the task that it replaces, and gets no traffic.
+    ON_TRIAL = auto()
+    # The task gets traffic. No other phase does.
+    READY = auto()
+    UNHEALTHY = auto()
+    # The task may still run, but its node cannot say so.
+    UNREACHABLE = auto()
+    STOPPING = auto()
+    # The task has ended because it was told to.
+    STOPPED = auto()
+    # The program has exited by itself with status 0.
+    COMPLETED = auto()
+    # The program has crashed, has failed its health check, or could not be started.
+    FAILED = auto()
+    # The task has ended with its machine, which says nothing about its program.
+    LOST = auto()
+
+
+_RULES: tuple[tuple[Phase, Callable[[Task, Node | None], bool]], ...] = (
+    (Phase.READY, lambda task, node: task_states.is_ready(task) and not is_down(node)),
+    (Phase.LOST, lambda task, _: is_terminal(task) and task.status.lost),
+    (Phase.LOST, lambda task, _: task.status.state == TaskState.TASK_STATE_ORPHANED),
+    (Phase.STOPPED, lambda task, _: is_terminal(task) and (task.interrupted or task.status.state not in _EXITED)),
+    (Phase.COMPLETED, lambda task, _: task.status.state == _COMPLETE),
+    (Phase.FAILED, lambda task, _: is_terminal(task)),
+    (Phase.UNREACHABLE, lambda task, node: is_down(node) or is_presumed_lost(task)),
+    (Phase.STOPPING, lambda task, _: task.desired_state > _COMPLETE),
+    (Phase.UNSCHEDULABLE, lambda task, _: task.status.state < _ASSIGNED and bool(task.status.error)),
+    (Phase.PENDING, lambda task, _: task.status.state < _ASSIGNED),
+    (Phase.STANDBY, lambda task, _: task.standby),
+    (Phase.STARTING, lambda task, _: task.status.state < _RUNNING),
+    (Phase.UNHEALTHY, lambda task, _: task_states.is_unhealthy(task)),
+)
+
+
+def classify(task: Task, node: Node | None = None) -> Phase:
+    """Return the task's phase. Without its node, the task's last report is taken as current."""
+    for phase, applies in _RULES:
+        if applies(task, node):
+            return phase
+    return Phase.ON_TRIAL
+
+
+def is_ready(task: Task, node: Node | None) -> bool:
+    """Whether the task gets traffic."""
+    return classify(task, node) is Phase.READY
+
+
+def is_down(node: Node | None) -> bool:
+    """Whether the node is unreachable, in which case the stored states of its tasks may be stale."""
+    return node is not None and node.status.state == NodeState.NODE_STATE_DOWN
