@@ -396,6 +396,26 @@ class NetworkPeer(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class TargetPortsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NETWORK_ID_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
     TASK_NAME_FIELD_NUMBER: _builtins.int
@@ -413,6 +433,7 @@ class NetworkPeer(_message.Message):
     CANARY_FIELD_NUMBER: _builtins.int
     STACK_FIELD_NUMBER: _builtins.int
     NODE_MAC_SUFFIX_FIELD_NUMBER: _builtins.int
+    TARGET_PORTS_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     task_id: _builtins.str
     """Identifies the peer within its network. For a node peer, this is the node id."""
@@ -449,6 +470,10 @@ class NetworkPeer(_message.Message):
     def tunnel_keys(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.TunnelKey]:
         """On an encrypted network: the keys of its node's WireGuard endpoint."""
 
+    @_builtins.property
+    def target_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """On the ingress network: as in Task. They take precedence over the ports in NetworkService. Unset before 0.5.0."""
+
     def __init__(
         self,
         *,
@@ -469,10 +494,11 @@ class NetworkPeer(_message.Message):
         canary: _builtins.bool = ...,
         stack: _builtins.str = ...,
         node_mac_suffix: _builtins.int = ...,
+        target_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "canary", b"canary", "hostname", b"hostname", "network_id", b"network_id", "node_id", b"node_id", "node_mac_suffix", b"node_mac_suffix", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "stack", b"stack", "starting", b"starting", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "canary", b"canary", "hostname", b"hostname", "network_id", b"network_id", "node_id", b"node_id", "node_mac_suffix", b"node_mac_suffix", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "stack", b"stack", "starting", b"starting", "target_ports", b"target_ports", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -524,6 +550,7 @@ class NetworkService(_message.Message):
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
     NAME_CLAIMS_FIELD_NUMBER: _builtins.int
     SINGLE_REPLICA_FIELD_NUMBER: _builtins.int
+    HOLDS_CONNECTIONS_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     service_id: _builtins.str
     service_name: _builtins.str
@@ -542,6 +569,8 @@ class NetworkService(_message.Message):
     """As in NetworkPeer."""
     single_replica: _builtins.bool
     """The service has at most one replica, which therefore resolves the service's names to itself. Unset before 0.4.0."""
+    holds_connections: _builtins.bool
+    """A planned change has left the service without a ready task, so new connections wait. Unset before 0.5.0."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -597,10 +626,11 @@ class NetworkService(_message.Message):
         allow_from: _abc.Iterable[_builtins.str] | None = ...,
         name_claims: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         single_replica: _builtins.bool = ...,
+        holds_connections: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sleep_after", b"sleep_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "answers_probes", b"answers_probes", "balance", b"balance", "canary_percent", b"canary_percent", "measured", b"measured", "mode", b"mode", "name_claims", b"name_claims", "network_id", b"network_id", "ports", b"ports", "routed_ports", b"routed_ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "single_replica", b"single_replica", "sleep_after", b"sleep_after", "stack", b"stack", "trusted_proxies", b"trusted_proxies", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "answers_probes", b"answers_probes", "balance", b"balance", "canary_percent", b"canary_percent", "holds_connections", b"holds_connections", "measured", b"measured", "mode", b"mode", "name_claims", b"name_claims", "network_id", b"network_id", "ports", b"ports", "routed_ports", b"routed_ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "single_replica", b"single_replica", "sleep_after", b"sleep_after", "stack", b"stack", "trusted_proxies", b"trusted_proxies", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -919,18 +949,24 @@ class ConfirmAssignmentsRequest(_message.Message):
 
     SESSION_ID_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    CACHED_TASK_IDS_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     sequence: _builtins.int
     """The results_in of the newest message that the worker has applied."""
+    @_builtins.property
+    def cached_task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The withdrawn tasks whose addresses clients on this node may still have in their DNS caches. Unset before 0.5.0."""
+
     def __init__(
         self,
         *,
         session_id: _builtins.str = ...,
         sequence: _builtins.int = ...,
+        cached_task_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["sequence", b"sequence", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cached_task_ids", b"cached_task_ids", "sequence", b"sequence", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1453,6 +1453,26 @@ class Task(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class TargetPortsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -1501,6 +1521,9 @@ class Task(_message.Message):
     HEALTH_HOST_FIELD_NUMBER: _builtins.int
     PREDECESSOR_PORTS_FIELD_NUMBER: _builtins.int
     ROUTED_PORTS_FIELD_NUMBER: _builtins.int
+    AWAITED_PORTS_FIELD_NUMBER: _builtins.int
+    MUST_LISTEN_FIELD_NUMBER: _builtins.int
+    TARGET_PORTS_FIELD_NUMBER: _builtins.int
     RUNS_SERVICE_STEPS_FIELD_NUMBER: _builtins.int
     RUNS_ONLY_STEPS_FIELD_NUMBER: _builtins.int
     ONE_OFF_FIELD_NUMBER: _builtins.int
@@ -1554,6 +1577,10 @@ class Task(_message.Message):
     """
     health_host: _builtins.str
     """The Host header of the HTTP health check, taken from one of the service's routes. Empty = the task's address."""
+    must_listen: _builtins.bool
+    """The task replaces another version. It stays STARTING for as long as it listens on none of the published or routed
+    ports among `awaited_ports`.
+    """
     runs_service_steps: _builtins.bool
     """The task also runs the pre_start steps that run once per service."""
     runs_only_steps: _builtins.bool
@@ -1670,11 +1697,19 @@ class Task(_message.Message):
 
     @_builtins.property
     def predecessor_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The TCP ports on which the task that it replaces listened. Without a health check it is STARTING until it listens too."""
+        """The TCP ports on which its service's earlier tasks listened. Without a health check it is STARTING until it listens too."""
 
     @_builtins.property
     def routed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The ports to which its service's routes led when it was created."""
+
+    @_builtins.property
+    def awaited_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The TCP ports that the task must open before it is RUNNING. Empty with `predecessor_ports`: any port will do."""
+
+    @_builtins.property
+    def target_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The port of this task's version for each route and published port. target_ports.py defines the keys."""
 
     @_builtins.property
     def one_off(self) -> Global___OneOff:
@@ -1731,6 +1766,9 @@ class Task(_message.Message):
         health_host: _builtins.str = ...,
         predecessor_ports: _abc.Iterable[_builtins.int] | None = ...,
         routed_ports: _abc.Iterable[_builtins.int] | None = ...,
+        awaited_ports: _abc.Iterable[_builtins.int] | None = ...,
+        must_listen: _builtins.bool = ...,
+        target_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         runs_service_steps: _builtins.bool = ...,
         runs_only_steps: _builtins.bool = ...,
         one_off: Global___OneOff | None = ...,
@@ -1741,7 +1779,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_stack_cgroup", b"in_stack_cgroup", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "kind", b"kind", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_stack_cgroup", b"in_stack_cgroup", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "kind", b"kind", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2067,6 +2067,7 @@ class ContainerStatus(_message.Message):
     HEALTH_START_PERIOD_FIELD_NUMBER: _builtins.int
     HIDDEN_VOLUMES_FIELD_NUMBER: _builtins.int
     LISTENING_PORTS_FIELD_NUMBER: _builtins.int
+    LISTEN_TIMED_OUT_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
@@ -2082,6 +2083,8 @@ class ContainerStatus(_message.Message):
     """The container has a health check, which has succeeded."""
     local_restarts: _builtins.int
     """How often the node has restarted the container in place, because it crashed while no manager was reachable."""
+    listen_timed_out: _builtins.bool
+    """The awaited ports did not open in time. A STARTING task has failed its update; a RUNNING one started with a warning."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp:
         """When the container's main process was started."""
@@ -2131,12 +2134,13 @@ class ContainerStatus(_message.Message):
         health_start_period: _duration_pb2.Duration | None = ...,
         hidden_volumes: _abc.Iterable[Global___HiddenVolume] | None = ...,
         listening_ports: _abc.Iterable[_builtins.int] | None = ...,
+        listen_timed_out: _builtins.bool = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listening_ports", b"listening_ports", "local_restarts", b"local_restarts", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "local_restarts", b"local_restarts", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "started_at", b"started_at", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

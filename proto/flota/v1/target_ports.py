@@ -1,0 +1,52 @@
+"""The ports on which a task receives the traffic of routes and published ports. Pure.
+
+A new version may listen on other ports than the tasks that it replaces. Each task therefore carries the ports of its
+own version (`Task.target_ports`), under keys that name the route or the published port.
+"""
+
+from flota.v1.dispatcher_pb2 import NetworkPeer
+from flota.v1.objects_pb2 import Task
+from flota.v1.reverse_proxy import BY_SERVER_NAME, USUAL_PORT, place_of
+from flota.v1.routes_pb2 import HttpRoute
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import PortConfig
+
+_PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", PortConfig.PROTOCOL_SCTP: "sctp"}
+
+
+def target_ports_of(spec: ServiceSpec) -> dict[str, int]:
+    """Return `Task.target_ports` for a task of this spec."""
+    routed = {_route_key(route): route.port or USUAL_PORT for route in spec.routes}
+    return routed | {_published_key(port): port.target_port for port in spec.endpoint.ports}
+
+
+def routed_port(peer: NetworkPeer, route: HttpRoute) -> int:
+    """The port on which a task receives the requests of a route."""
+    return peer.target_ports.get(_route_key(route)) or route.port or USUAL_PORT
+
+
+def target_port(peer: NetworkPeer, published: PortConfig) -> int:
+    """The port on which a task receives the connections of a published port."""
+    return peer.target_ports.get(_published_key(published)) or published.target_port
+
+
+def tcp_target_ports(task: Task) -> set[int]:
+    """The task's published and routed TCP ports."""
+    if task.target_ports:
+        return {port for key, port in task.target_ports.items() if key.startswith("tcp ")}
+    # Releases before 0.5.0 set no `target_ports`.
+    published = (port for port in task.endpoint.spec.ports if port.protocol == PortConfig.PROTOCOL_TCP)
+    return {*task.routed_ports, *(port.target_port for port in published)}
+
+
+def _route_key(route: HttpRoute) -> str:
+    kind = "sni" if route.protocol in BY_SERVER_NAME else "http"
+    return f"tcp {kind} {place_of(route)} {route.router.name}".rstrip()
+
+
+def _published_key(port: PortConfig) -> str:
+    protocol = _PROTOCOLS.get(port.protocol, "")
+    if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and port.published_port:
+        return f"{protocol} {port.published_port}"
+    # A host-mode port belongs to one task, and a dynamic port is allocated for its target.
+    return f"{protocol} to {port.target_port}"
