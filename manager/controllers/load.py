@@ -113,7 +113,7 @@ class LoadController(LoadServicer, WatchLoop):
             self._take_service(service)
             yield
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             if event.kind == StoreAction.KIND_REMOVE:
                 self._services.pop(event.object.id, None)
@@ -132,7 +132,7 @@ class LoadController(LoadServicer, WatchLoop):
     def _is_due(self) -> bool:
         return bool(self._services) and not 0 < self._next_poll - self._clock.now() <= _POLL_INTERVAL
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         self._next_poll = self._clock.now() + _POLL_INTERVAL
         fresh = self._clock.now() - _FRESH_FOR * self._interval
         self._cpus = {task_id: sample for task_id, sample in self._cpus.items() if sample[0] >= fresh}

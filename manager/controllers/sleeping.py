@@ -74,7 +74,7 @@ class SleepingServices(SleepingServicesServicer, WatchLoop):
             self._take(service, anew=True)
             yield
 
-    def _note(self, events: Iterable[Event]) -> None:
+    def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             if not isinstance(event.object, Service):
                 continue
@@ -107,7 +107,7 @@ class SleepingServices(SleepingServicesServicer, WatchLoop):
         at = self._wake_at()
         return at is not None and at <= self._clock.now()
 
-    async def _round(self) -> float:
+    async def _reconcile(self) -> float:
         now = self._clock.now()
         if any(node.status.state in _UNCERTAIN_STATES for node in self._store.nodes):
             self._not_before = now + _RECHECK_INTERVAL
