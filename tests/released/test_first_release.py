@@ -50,8 +50,10 @@ def test_services_run_again_on_the_stored_nodes(rel: Lab) -> None:
                 step=0.2,
             )
     wait_until(lambda: services(m1) == expected, "all services as they were", step=1)
-    status = rows(m1, "node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}")
-    assert sorted(line.split()[1:] for line in status) == [[], ["Leader"], ["Reachable"], ["Reachable"]]
+    # The stored tasks count as running as soon as two managers are up, so the third may still be starting.
+    statuses = ["Leader", "Reachable", "Reachable"]
+    listing = "node", "ls", "--format", "{{.ManagerStatus}}"
+    wait_until(lambda: sorted(m1.flota(*listing).split()) == statuses, "all managers are reachable")
     labels = m1.flota("node", "inspect", "w1", "m2", "--format", "{{json .Spec.Labels}}").splitlines()
     assert [json.loads(line) for line in labels] == [{"disk": "ssd", "zone": "a"}, {"zone": "b"}]
     for node in rel.nodes.values():
