@@ -1,4 +1,4 @@
-# flota. `make demo` shows it, `make check` and `make test` check it; each does its own set-up first.
+# flota. `make demo` shows it, and `make test` checks it; each does its own set-up first.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
@@ -14,19 +14,45 @@ SEEDS ?= 2000
 # Without cached bytecode, every process of a test run compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help python runtime setup packaging demo quick check test test-slow ci durations lint types bench soak storm storm-bugs fmt proto docs site deb repository deb-test vm-test stock-test machine-test man screenshots clean
+.PHONY: help python basics runtime setup packaging demo quick check test test-slow ci mutants durations lint types bench soak storm storm-bugs fmt proto docs site deb repository deb-test vm-test stock-test machine-test man screenshots clean
 
-help: ## this list
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
+help:
+	@sed -nE 's/^##@ (.*)/\n\1/p; s/^([a-z-]+):.*## /  \1\t/p' $(MAKEFILE_LIST) | expand -t 16
+
+##@ Every day
+
+demo: basics ## a swarm of five on this machine: deploy, scale, update, lose a worker (KEEP=1 leaves it running)
+	@tools/setup/packages.sh --optional tools/demo/debian-packages.txt
+	@tools/setup/environment.sh --runtime
+	@$(PYTHON) -m tools.demo $(if $(KEEP),--keep)
+
+test: basics ## unit tests, short simulations and journeys on one lab (TESTS=tests/cluster/mesh: all tests there)
+	@tools/setup/environment.sh
+	@$(RUNNER) --suite $(if $(filter tests/%,$(TESTS)),all,short) $(TESTS)
+
+quick: python ## ruff, mypy and the unit tests of the packages that differ from main (PKG=manager/raft)
+	@$(PYTHON) -m tests.runner.quick $(PKG)
+
+check: lint types ## ruff, mypy, and the tests of `test` that need no lab
+	@$(RUNNER) --suite short --no-cluster $(TESTS)
+
+fmt: python ## format and fix what ruff can fix
+	@.venv/bin/ruff check --fix --quiet . ; .venv/bin/ruff format --quiet .
+
+##@ Set-up, which every target does by itself
 
 python: ## the virtual environment, without root
 	@tools/setup/environment.sh
 
+# Without root this installs nothing, and the targets do what the machine allows.
+basics:
+	@tools/setup/packages.sh --optional flota/cli/machine/debian-packages.txt tools/setup/debian-packages-{python,lab,unit}.txt
+
 runtime:
-	@[ "$$(id -u)" = 0 ] || { echo "needs root, for containers and Debian packages (make check does not)" >&2; exit 1; }
+	@[ "$$(id -u)" = 0 ] || { echo "needs root, for containers and Debian packages (make test does not)" >&2; exit 1; }
 	@tools/setup/packages.sh flota/cli/machine/debian-packages.txt tools/setup/debian-packages-{python,lab}.txt
 
-setup: runtime ## everything: Debian packages, the tools that tests drive, the virtual environment
+setup: runtime basics ## everything: Debian packages, the tools that tests drive, the virtual environment
 	@tools/setup/packages.sh tools/setup/debian-packages-build.txt
 	@tools/setup/test-tools.sh
 	@tools/setup/environment.sh
@@ -35,25 +61,16 @@ setup: runtime ## everything: Debian packages, the tools that tests drive, the v
 packaging:
 	@tools/setup/packages.sh tools/setup/debian-packages-python.txt tools/setup/debian-packages-build.txt
 
-demo: runtime ## a swarm of five on this machine: deploy, scale, update, lose a worker (KEEP=1 leaves it running)
-	@tools/setup/packages.sh tools/demo/debian-packages.txt
-	@tools/setup/environment.sh --runtime
-	@$(PYTHON) -m tools.demo $(if $(KEEP),--keep)
+##@ More checks
 
-quick: python ## ruff, mypy and the unit tests of the packages that differ from main, without root (PKG=manager/raft)
-	@$(PYTHON) -m tests.runner.quick $(PKG)
+test-slow: setup ## all tests that `test` leaves out
+	@$(RUNNER) --suite slow $(TESTS)
 
-check: lint types ## ruff, mypy, unit tests and simulations, without root or Debian packages (TESTS=tests/unit/cli)
-	@$(RUNNER) --kind short --no-cluster $(TESTS)
+ci: ## .ci/run: `test`, lint, types, site, `test-slow` and `stock-test`
+	@.ci/run
 
-test: setup ## unit tests, simulations and the short tests with real daemons
-	@$(RUNNER) --kind short $(TESTS)
-
-test-slow: setup ## the long failure tests
-	@$(RUNNER) --kind slow $(TESTS)
-
-ci: setup ## all tests of `test` and `test-slow` in one run, with lint, types and site; then `stock-test`
-	@$(RUNNER) --beside "make --no-print-directory --keep-going lint types site" --after "make --no-print-directory stock-test"
+mutants: python ## mutation testing: make mutants PKG=manager/raft,manager/store SEED=1 COUNT=100
+	@$(PYTHON) -m tests.mutation $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT)) $(PKG) $(if $(TESTS),--tests $(TESTS))
 
 durations: python ## update the table that puts long tests first from the last run, and show where its CPU time went
 	@$(PYTHON) -m tests.runner.durations $(RECORD)
@@ -70,7 +87,7 @@ bench: setup ## the same workload on flota and on a real Docker Swarm, side by s
 	@$(PYTHON) -m bench.swarm
 
 soak: setup ## more seeds and repetitions of the same tests: make soak SEEDS=20000
-	@FLOTA_SEEDS=$(SEEDS) $(PYTHON) -m pytest -n 3 -m soak --timeout 0
+	@FLOTA_SEEDS=$(SEEDS) $(PYTHON) -m pytest -n 3 -m soak --timeout 0 tests
 
 storm: setup ## real programs on 3 + 3 nodes under a seeded series of faults: make storm SEED=7 MINUTES=20 PART=volumes
 	@$(if $(filter year,$(PART)),tools/setup/packages.sh tools/setup/debian-packages-year.txt)
@@ -80,6 +97,8 @@ storm-bugs: setup ## short storms with seeded bugs; prints which rows of the sto
 	@tools/setup/packages.sh tools/setup/debian-packages-year.txt
 	@failed=0; for name in releases failover outage alarms volumes week year; do $(PYTHON) -m tests.storm --bugs $$name || failed=1; done; \
 	  cat build/storm/bugs-*/caught; exit $$failed
+
+##@ The Debian package
 
 deb: ## flota as a package for Debian 12 and 13 and Ubuntu 24.04, in build/, without root (VERSION=1.2.0+1, ARCHITECTURE=arm64)
 	@tools/deb/build $(if $(VERSION),--version $(VERSION)) $(if $(ARCHITECTURE),--architecture $(ARCHITECTURE))
@@ -100,8 +119,7 @@ stock-test: runtime ## the package on two emulated machines as Debian's installe
 machine-test: setup ## `stock-test` and its longer stories; beside Docker, ufw and nftables; what needs a kernel of its own (emulated by QEMU); STORY=neighbours: one alone
 	@nice -n 5 python3 -m tests.vm.qemu_stories $(STORY) --transcript build/machine-test.txt
 
-fmt: python ## format and fix what ruff can fix
-	@.venv/bin/ruff check --fix --quiet . ; .venv/bin/ruff format --quiet .
+##@ Generated files
 
 proto: python ## regenerate the messages of all .proto files
 	@$(PYTHON) -m grpc_tools.protoc -I proto --python_out=proto --grpc_python_out=proto \

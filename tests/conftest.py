@@ -1,4 +1,4 @@
-"""Hooks for all tests: prerequisites (needs.py), the list of skipped tests, and Hypothesis profiles.
+"""Hooks for all tests: suites (suites.py), prerequisites (needs.py), skipped tests, and Hypothesis profiles.
 
 Property tests use the same examples in every `make test`. `make soak SEEDS=5000` tries 5000 new random examples for
 each of them.
@@ -12,8 +12,9 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests import needs
+from tests import needs, suites
 from tests.examples import EXPLORED
+from tests.runner import summary
 
 # Characters of a parameter in a test's id. pytest-xdist sends all ids between its processes, several times each.
 _MAX_ID_LENGTH = 60
@@ -33,6 +34,10 @@ settings.register_profile(
     "explore", deadline=None, database=None, max_examples=max(1, EXPLORED), suppress_health_check=_IGNORED_CHECKS
 )
 settings.load_profile("explore" if EXPLORED else "steady")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--suite", choices=suites.SUITES, help="short: the tests of `make test`; slow: all others")
 
 
 def pytest_configure() -> None:
@@ -58,8 +63,9 @@ def pytest_pycollect_makeitem(name: str) -> Generator[None, object, object]:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark property tests `soak` if FLOTA_SEEDS is set."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Select the suite, and mark property tests `soak` if FLOTA_SEEDS is set."""
+    suites.select(config, items)
     if not EXPLORED:
         return
     for item in items:
@@ -69,15 +75,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    needs.require(*(name for marker in item.iter_markers("needs") for name in marker.args))
+    needs.require(*needs.declared_by(item))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List the skipped tests, grouped by reason."""
-    by_reason: dict[str, list[str]] = {}
-    for report in terminalreporter.stats.get("skipped", []):
-        by_reason.setdefault(report.longrepr[2].removeprefix("Skipped: "), []).append(report.nodeid)
-    if by_reason:
+    """List the skipped tests by reason, unless the runner does so at the end of its run."""
+    reports = terminalreporter.stats.get("skipped", [])
+    if reports and not terminalreporter.config.getoption("record", None):
         terminalreporter.section("skipped")
-    for reason, tests in sorted(by_reason.items()):
-        terminalreporter.write_line("\n  ".join([reason, *sorted(tests)]))
+        for line in summary.skips((report.nodeid, summary.skip_reason(report)) for report in reports):
+            terminalreporter.write_line(line)

@@ -1,14 +1,17 @@
-"""Test prerequisites other than Python: root, and programs that `make setup` installs or fetches.
+"""Test prerequisites other than Python: root, capabilities, a lab, and programs that `make setup` installs or fetches.
 
 A test declares them with `@pytest.mark.needs("haproxy")`; a fixture or helper calls `require("haproxy")`. If one is
 missing, the test is skipped and listed at the end of the run. In CI (the variable CI is set), the test fails instead.
 """
 
 import os
+import re
 import shutil
 from pathlib import Path
 
 import pytest
+
+from tools.lab_probe import why_no_lab
 
 CACHE = Path(__file__).parents[1] / ".cache"
 # A path is a file that tools/setup/test-tools.sh fetches. A string is an installed program, by name or path.
@@ -53,12 +56,25 @@ TOOLS: dict[str, Path | str] = {
     "oauth2-proxy": CACHE / "oauth2-proxy/bin/oauth2-proxy",
     "zsh": "zsh",
 }
+# Their numbers in capabilities(7). Root in a container lacks these by default.
+CAPABILITIES = {"CAP_DAC_READ_SEARCH": 2, "CAP_NET_ADMIN": 12, "CAP_SYS_ADMIN": 21, "CAP_SYS_NICE": 23}
+# `make test` installs no other program. A test that declares another runs in `make test-slow`.
+BASIC = {"root", "lab", *CAPABILITIES, "bash", "git", "ip", "pgrep", "ssh"}
+
+
+def declared_by(item: pytest.Item) -> list[str]:
+    return [name for marker in item.iter_markers("needs") for name in marker.args]
 
 
 def is_there(name: str) -> bool:
-    """Whether this run has `name`: "root", or a key of TOOLS."""
+    """Whether this run has `name`: "root", "lab", or a key of CAPABILITIES or TOOLS."""
     if name == "root":
         return os.geteuid() == 0
+    if name == "lab":
+        return not why_no_lab()
+    if name in CAPABILITIES:
+        effective = re.search(r"CapEff:\s*(\w+)", Path("/proc/self/status").read_text())[1]
+        return bool(int(effective, 16) & (1 << CAPABILITIES[name]))
     place = TOOLS[name]
     return place.exists() if isinstance(place, Path) else shutil.which(place) is not None
 
@@ -66,7 +82,7 @@ def is_there(name: str) -> bool:
 def require(*names: str) -> None:
     """Skip the current test, or fail it in CI, unless all of `names` are available."""
     if missing := [name for name in names if not is_there(name)]:
-        lacking(", ".join(missing))
+        lacking(f"a lab, but {why_no_lab()}" if "lab" in missing else ", ".join(missing))
 
 
 def lacking(what: str) -> None:

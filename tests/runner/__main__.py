@@ -1,7 +1,8 @@
 """Run tests in two queues, run failed cluster tests again, and print the totals.
 
 Each queue is a pytest session that collects only its own tests. Unit tests and simulations run first, because they
-report failures soonest. They do not run beside the labs, whose many processes would leave them a few percent of a core.
+report failures soonest. Only the one lab of the short suite runs beside them: the processes of several labs would leave
+them a few percent of a core.
 
 A cluster test shares the machine with other labs, which can cause a timeout. A failed one therefore runs once more,
 alone. If anything else failed, no test runs again.
@@ -21,11 +22,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.runner import records
-from tests.runner.records import FOLDER, Result
+from tests.runner import records, summary
+from tests.runner.records import Result
+from tests.suites import CLUSTER_FOLDERS, JOURNEYS, SUITES
 
-_CLUSTER_FOLDERS = ("tests/cluster", "tests/released")
-_MARKERS = {"short": "not slow and not soak", "slow": "slow and not soak", "all": "not soak"}
 # A background command has a low priority, and ends with the runner.
 _BACKGROUND = ("setpriv", "--pdeathsig", "TERM", "nice", "-n", "5")
 
@@ -36,7 +36,7 @@ def _parse() -> tuple[argparse.Namespace, list[str]]:
         epilog="Other arguments are paths of tests, and options of pytest.",
         allow_abbrev=False,
     )
-    parser.add_argument("--kind", choices=_MARKERS, default="all")
+    parser.add_argument("--suite", choices=SUITES, default="all")
     parser.add_argument("--jobs", default="6", help="the most cluster tests that run at a time")
     parser.add_argument("--unit-jobs", default="2", help="how many unit tests and simulations run at a time")
     parser.add_argument("--no-cluster", action="store_true", help="run only unit tests and simulations")
@@ -52,28 +52,21 @@ def _path(argument: str) -> Path:
 
 
 def _is_cluster_test(test: str) -> bool:
-    return any(_path(test).is_relative_to(folder) for folder in _CLUSTER_FOLDERS)
+    return any(_path(test).is_relative_to(folder) for folder in CLUSTER_FOLDERS)
 
 
-def _pytest(record: str, *arguments: str) -> list[str]:
-    return [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-p",
-        "tests.runner.plugin",
-        f"--record={FOLDER / record}.jsonl",
-        *arguments,
-    ]
+def _pytest(record: Path, *arguments: str) -> list[str]:
+    return [sys.executable, "-m", "pytest", "-p", "tests.runner.plugin", f"--record={record}.jsonl", *arguments]
 
 
-def _queues(settings: argparse.Namespace, arguments: Sequence[str]) -> dict[str, list[str]]:
+def _queues(settings: argparse.Namespace, arguments: Sequence[str], output: Path) -> dict[str, list[str]]:
     """Return the command of each queue to which `arguments` give tests."""
     paths = [one for one in arguments if _path(one).is_relative_to("tests") or _path(one) == Path()]
-    options = ["-m", _MARKERS[settings.kind], *(one for one in arguments if one not in paths)]
+    options = [f"--suite={settings.suite}", *(one for one in arguments if one not in paths)]
+    is_short = settings.suite == "short"
     if not paths or any(Path("tests").is_relative_to(_path(one)) for one in paths):
-        cluster = [folder for folder in _CLUSTER_FOLDERS if Path(folder).exists()]
-        unit = ["tests", *(f"--ignore={folder}" for folder in _CLUSTER_FOLDERS)]
+        cluster = [folder for folder in ([JOURNEYS] if is_short else CLUSTER_FOLDERS) if Path(folder).exists()]
+        unit = ["tests", *(f"--ignore={folder}" for folder in CLUSTER_FOLDERS)]
     else:
         cluster = [one for one in paths if _is_cluster_test(one)]
         unit = [one for one in paths if one not in cluster]
@@ -81,14 +74,15 @@ def _queues(settings: argparse.Namespace, arguments: Sequence[str]) -> dict[str,
             sys.exit(f"{cluster[0]} needs root and real daemons: run it with make test")
     queues = {}
     if unit:
-        queues["unit"] = _pytest("unit", "-n", settings.unit_jobs, "--dist=worksteal", *options, *unit)
+        queues["unit"] = _pytest(output / "unit", "-n", settings.unit_jobs, "--dist=worksteal", *options, *unit)
     if cluster and not settings.no_cluster:
-        distribution = "-n", settings.jobs, "--dist=loadgroup", "--no-loadscope-reorder", f"--slots={FOLDER}/slots"
-        queues["cluster"] = _pytest("cluster", *distribution, *options, *cluster)
+        jobs = "0" if is_short else settings.jobs
+        distribution = "-n", jobs, "--dist=loadgroup", "--no-loadscope-reorder", f"--slots={output}/slots"
+        queues["cluster"] = _pytest(output / "cluster", *distribution, *options, *cluster)
     return queues
 
 
-def _run_together(commands: dict[str, list[str]]) -> dict[str, int]:
+def _run_together(commands: dict[str, list[str]], output: Path) -> dict[str, int]:
     """Run the first command in the foreground and the others in the background. Return their exit statuses.
 
     The output of a background command is printed when the command exits, so that outputs do not mix.
@@ -96,7 +90,7 @@ def _run_together(commands: dict[str, list[str]]) -> dict[str, int]:
     first, *others = commands
     processes = {first: subprocess.Popen(commands[first])}
     for name in others:
-        with (FOLDER / f"{name}.log").open("w") as log:
+        with (output / f"{name}.log").open("w") as log:
             command = [*_BACKGROUND, *commands[name]]
             processes[name] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
     statuses: dict[str, int] = {}
@@ -108,7 +102,7 @@ def _run_together(commands: dict[str, list[str]]) -> dict[str, int]:
                 if name not in statuses and process.poll() is not None:
                     statuses[name] = process.returncode
                     if name != first:
-                        print(f"\n{name}:\n{(FOLDER / f'{name}.log').read_text(errors='replace')}", flush=True)
+                        print(f"\n{name}:\n{(output / f'{name}.log').read_text(errors='replace')}", flush=True)
     except KeyboardInterrupt:
         # The terminal has interrupted the foreground command, which now removes its labs.
         for name in set(others) - set(statuses):
@@ -129,16 +123,18 @@ def _print_list(title: str, lines: Sequence[str]) -> None:
 def main() -> int:
     settings, arguments = _parse()
     started = time.monotonic()
-    queues = _queues(settings, arguments)
-    shutil.rmtree(FOLDER, ignore_errors=True)
-    FOLDER.mkdir(parents=True)
+    output = records.FOLDER / settings.suite
+    queues = _queues(settings, arguments, output)
+    shutil.rmtree(output, ignore_errors=True)
+    output.mkdir(parents=True)
     statuses: dict[str, int] = {}
-    for name, command in queues.items():
+    stages = [queues] if settings.suite == "short" else [{name: command} for name, command in queues.items()]
+    for commands in stages:
         beside = {"beside": shlex.split(settings.beside)} if settings.beside and not statuses else {}
-        statuses |= _run_together({name: command} | beside)
-        if statuses[name] == pytest.ExitCode.INTERRUPTED:
+        statuses |= _run_together(commands | beside, output)
+        if any(statuses[name] == pytest.ExitCode.INTERRUPTED for name in commands):
             break
-    results = records.read(*(FOLDER / f"{name}.jsonl" for name in queues))
+    results = records.read(*(output / f"{name}.jsonl" for name in queues))
     failed = _failed(results)
     # One queue may be empty, as long as the other one is not.
     empty = [name for name in queues if results and statuses.get(name) == pytest.ExitCode.NO_TESTS_COLLECTED]
@@ -150,13 +146,16 @@ def main() -> int:
         _print_list("Running again, alone:", repeated)
         # With -x, pytest stops at the first failure. The remaining tests have not run, so the run cannot pass.
         stopped_early = any(one in ("-x", "--exitfirst") or one.startswith("--maxfail") for one in arguments)
-        if not subprocess.call(_pytest("again", *repeated)) and not stopped_early:
+        if not subprocess.call(_pytest(output / "again", *repeated)) and not stopped_early:
             errors = {}
-        flaky = [result.test for result in records.read(FOLDER / "again.jsonl") if result.outcome == "passed"]
+        flaky = [result.test for result in records.read(output / "again.jsonl") if result.outcome == "passed"]
         failed = [test for test in failed if test not in flaky]
     if settings.after and not errors and (status := subprocess.call(shlex.split(settings.after))):
         errors = {"after": status}
 
+    _print_list("CPU time:", summary.cpu_table(results))
+    skipped = [(result.test, result.skip_reason) for result in results if result.outcome == "skipped"]
+    _print_list("Skipped:", summary.skips(skipped))
     _print_list("FLAKY: failed, then passed alone. Each has a defect, in the test or in flota:", flaky)
     _print_list("Failed twice:" if repeated else "Failed:", failed)
     names = {"cluster": "cluster tests", "unit": "unit tests and simulations"}
@@ -164,7 +163,7 @@ def main() -> int:
     _print_list("Did not succeed:", [f"{names[name]} (exit status {status})" for name, status in errors.items()])
     outcomes = Counter(result.outcome for result in results)
     minutes, cpu_minutes = (time.monotonic() - started) / 60, sum(result.cpu_seconds for result in results) / 60
-    print(f"\n{len(repeated)} run again; {minutes:.1f} minutes, {cpu_minutes:.1f} CPU minutes in tests ({FOLDER})")
+    print(f"\n{len(repeated)} run again; {minutes:.1f} minutes, {cpu_minutes:.1f} CPU minutes in tests ({output})")
     print(f"{outcomes['passed'] + len(flaky)} passed, {len(failed)} failed, {outcomes['skipped']} skipped")
     return 1 if errors else 0
 

@@ -72,7 +72,7 @@ def _print_costs(results: list[Result]) -> None:
 
 
 def main(folder: Path = records.FOLDER) -> None:
-    results = records.read(folder / "cluster.jsonl", folder / "unit.jsonl")
+    results = records.read(*folder.rglob("cluster.jsonl"), *folder.rglob("unit.jsonl"))
     if not results:
         sys.exit(f"{folder} has no record of a test run: run the tests first")
     _save(updated(load(), results))

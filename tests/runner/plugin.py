@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.runner import admission, cpu, durations, records
+from tests.runner import admission, cpu, durations, records, summary
 from tests.runner.records import Result
 
 _CPU_AT_START = pytest.StashKey[float]()
@@ -99,6 +99,8 @@ class _Recorder:
             result.outcome = report.outcome
         if report.failed:
             self._save_failure(report)
+        if report.skipped:
+            result.skip_reason = summary.skip_reason(report)
         if report.when == "setup":
             result.setup_seconds = report.duration
         elif report.when != "call":

@@ -151,7 +151,7 @@ def main(names: list[str]) -> int:
     if chosen.tests:
         print("Testing", ", ".join(sorted({str(file.parent) for file in chosen.tests})), flush=True)
         workers = ["-n", "2", "--dist=worksteal"] if len(chosen.tests) > _MAX_SERIAL_FILES else []
-        passed = _run("pytest", "-x", "-m", "not slow and not soak", *workers, *sorted(chosen.tests))
+        passed = _run("pytest", "-x", "--suite=short", *workers, *sorted(chosen.tests))
     if mypy:
         print(f"mypy ({', '.join(typed)}): {mypy.communicate()[0]}", end="")
     if chosen.untested:

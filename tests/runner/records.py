@@ -1,4 +1,4 @@
-"""The record of a test run: one line of JSON for each test, in a file for each queue."""
+"""The record of a test run: one line of JSON for each test, in a folder for each suite and a file for each queue."""
 
 import json
 from dataclasses import asdict, dataclass
@@ -15,6 +15,7 @@ class Result:
     slow: bool = False
     # "passed", "failed" or "skipped".
     outcome: str = "passed"
+    skip_reason: str = ""
     # Includes setup and teardown.
     seconds: float = 0.0
     setup_seconds: float = 0.0

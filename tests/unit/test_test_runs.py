@@ -30,9 +30,10 @@ NEEDS = "import pytest\n@pytest.mark.needs('haproxy')\ndef test_proxy(): pass\n"
 def project(tmp_path: Path) -> Path:
     for folder in ("unit", "cluster"):
         (tmp_path / "tests" / folder).mkdir(parents=True)
-    for name in ("__init__", "conftest", "examples", "needs"):
+    for name in ("__init__", "conftest", "examples", "needs", "suites"):
         shutil.copy(ROOT / f"tests/{name}.py", tmp_path / "tests")
     shutil.copytree(ROOT / "tests/runner", tmp_path / "tests/runner")
+    (tmp_path / "tools").symlink_to(ROOT / "tools")
     (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = .\nmarkers =\n needs\n soak\n slow\n")
     return tmp_path
 
@@ -51,12 +52,41 @@ def run_queues(project: Path, *arguments: str, jobs: int = 0) -> tuple[int, str]
 
 def test_a_missing_tool_is_a_named_skip_and_a_failure_in_ci(project: Path) -> None:
     (project / "tests/unit/test_it.py").write_text(NEEDS)
-    status, output = run(project, "pytest")
+    status, output = run_queues(project, "tests/unit")
     assert status == 0
-    assert "needs haproxy\n  tests/unit/test_it.py::test_proxy\n" in output
-    status, output = run(project, "pytest", ci="true")
+    assert "  tests/unit/test_it.py::test_proxy: needs haproxy" in output.splitlines()[-4:]
+    status, output = run(project, "pytest", "tests", ci="true")
     assert status == 1
     assert "needs haproxy, and CI skips no test" in output
+
+
+def test_each_test_is_in_one_suite_and_plain_pytest_runs_the_short_one(project: Path) -> None:
+    (project / "tests/cluster/journeys").mkdir()
+    (project / "tests/cluster/journeys/test_a.py").write_text("def test_journey(): pass")
+    (project / "tests/cluster/test_b.py").write_text("def test_lab(): pass")
+    (project / "tests/unit/test_c.py").write_text(
+        f"{NEEDS}def test_pure(): pass\n@pytest.mark.slow\ndef test_long(): pass"
+    )
+
+    def ran(suite):
+        assert run_queues(project, f"--suite={suite}")[0] == 0
+        results = records.read(*(project / records.FOLDER / suite).glob("*.jsonl"))
+        return sorted(result.test.partition("::test_")[2] for result in results)
+
+    assert ran("short") == ["journey", "pure"]
+    assert ran("slow") == ["lab", "long", "proxy"]
+    assert re.findall(r"::test_(\w+)", run(project, "pytest", "-q", "--collect-only")[1]) == ["journey", "pure"]
+
+
+def test_mutation_testing_names_the_condition_that_no_test_needs(project: Path) -> None:
+    (project / "tests/mutation").symlink_to(ROOT / "tests/mutation")
+    (project / "ports.py").write_text("def is_valid(port) -> bool:\n    return port > 0 and port < 65536\n")
+    test = "from ports import is_valid\ndef test_it(): is_valid(70000); assert is_valid(80) and not is_valid(0)"
+    (project / "tests/unit/test_it.py").write_text(test)
+    assert [line for line in run(project, "tests.mutation", "ports.py", "--tests=tests")[1].splitlines() if line] == [
+        "survives: ports.py:2: `port < 65536` is always True (reached by 1 tests)",
+        "ports.py: 3 of 4 caught (seed 1)",
+    ]
 
 
 def test_a_unit_test_is_not_run_again(project: Path) -> None:
@@ -101,7 +131,7 @@ def test_long_files_run_first_and_the_cpu_time_of_children_is_recorded(project: 
     (project / "tests/cluster/test_b.py").write_text(source)
     (project / "tests/runner/durations.txt").write_text("#\ntests/cluster/test_b.py short 9 9\n")
     assert run_queues(project, "tests/cluster")[0] == 0
-    first, second = records.read(project / records.FOLDER / "cluster.jsonl")
+    first, second = records.read(project / records.FOLDER / "all/cluster.jsonl")
     assert (first.file, second.file) == ("tests/cluster/test_b.py", "tests/cluster/test_a.py")
     assert first.cpu_seconds >= 0.15
 

@@ -1,7 +1,7 @@
 """`make demo`: demonstrates flota on a swarm of five machines, simulated by namespaces on this one.
 
 Lines beginning with `$` are commands that a user could type, followed by their output. `--keep` leaves the swarm
-running.
+running. Where no lab can run, the demo uses `flota simulate`.
 """
 
 import argparse
@@ -14,6 +14,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+from tools.lab_probe import why_no_lab
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLE = ROOT / "stacks/examples/microservices"
@@ -157,10 +159,22 @@ def wait_until_down(hostname: str, limit: float = 30) -> None:
     raise StepFailed(f"{hostname} was not seen as down within {limit:.0f} s")
 
 
+def simulated_tour() -> None:
+    files = ("--services", str(EXAMPLE / "compose.yml"), "--services", str(Path(__file__).with_name("simulated.yml")))
+    title("An application on five nodes, scaled to six calculators; a node loses power and comes back")
+    flota("simulate", "--nodes", "5", *files, "--fail", "1", "--back")
+    title("The same with 200 nodes and 2,000 more tasks; a tenth of the nodes lose power")
+    flota("simulate", "--nodes", "200", *files, "--tasks", "2000", "--fail", "10%")
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make demo", description=__doc__)
     parser.add_argument("--keep", action="store_true", help="leave the swarm running")
     keep = parser.parse_args().keep
+    if reason := why_no_lab():
+        print(f"No lab can run here, so the demo uses simulated nodes: {reason}")
+        simulated_tour()
+        return 0
     start = time.monotonic()
     failed = True
     try:

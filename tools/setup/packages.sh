@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # Install the missing Debian packages from the given lists. Needs root if any are missing.
-#   tools/setup/packages.sh [--optional] FILE…     --optional: skip unavailable packages
+#   tools/setup/packages.sh [--optional] FILE…     --optional: skip unavailable packages, and all without root or apt
 set -euo pipefail
 fail() { printf 'setup: %s\n' "$*" >&2; exit 1; }
-command -v apt-get >/dev/null || fail "needs Debian (apt-get was not found)"
 
 optional=""
 [ "$1" != --optional ] || { optional=yes; shift; }
+if [ -n "$optional" ] && ! { [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; }; then exit 0; fi
+command -v apt-get >/dev/null || fail "needs Debian (apt-get was not found)"
 
 missing=()
 while read -r package; do

@@ -14,6 +14,13 @@ for python in /usr/bin/python3 python3; do
     exec "$python" -m pip "${install[@]}" --target .cache/uv uv
   fi
 done
-command -v uv >/dev/null || { echo "setup: needs uv, or a Python with pip or venv (Debian: python3-venv)" >&2; exit 1; }
-mkdir -p .cache/uv/bin
-ln -s "$(command -v uv)" .cache/uv/bin/uv
+if command -v uv >/dev/null; then
+  mkdir -p .cache/uv/bin
+  exec ln -s "$(command -v uv)" .cache/uv/bin/uv
+fi
+# Debian's Python comes without pip. Any user may download its package, and pip runs from the wheel in it.
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+(cd "$scratch" && apt-get download -qq python3-pip-whl && dpkg-deb -x ./*.deb .) >/dev/null 2>&1 \
+  || { echo "setup: needs uv, or a Python with pip or venv (Debian: python3-venv)" >&2; exit 1; }
+python3 "$(echo "$scratch"/usr/share/python-wheels/pip-*.whl)/pip" "${install[@]}" --target .cache/uv uv
