@@ -4,6 +4,7 @@ Property tests use the same examples in every `make test`. `make soak SEEDS=5000
 each of them.
 """
 
+import gc
 import os
 import signal
 import threading
@@ -71,6 +72,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if getattr(getattr(item, "obj", None), "is_hypothesis_test", False):
             item.add_marker("soak")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hide the modules and collected tests from the garbage collector, which would scan them again and again."""
+    gc.set_threshold(20_000)
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)
