@@ -148,4 +148,8 @@ nav:
       - internals/time.md
       - internals/releases.md
       - internals/testing.md
+      - internals/simulations.md
+      - internals/storm.md
+      - internals/machine-tests.md
+      - internals/tested-limits.md
       - internals/benchmarks.md

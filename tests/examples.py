@@ -15,6 +15,11 @@ def fewer() -> settings:
     return settings(max_examples=EXPLORED or 40)
 
 
+def slow(values: Iterable[object]) -> list[object]:
+    """Mark values of a parameter as cases that CI runs, but `make test` does not."""
+    return [pytest.param(value, marks=pytest.mark.slow) for value in values]
+
+
 def soak(values: Iterable[object]) -> list[object]:
     """Mark values of a parameter as extra seeds or repetitions, which only `make soak` runs."""
     return [pytest.param(value, marks=pytest.mark.soak) for value in values]

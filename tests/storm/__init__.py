@@ -1,1 +1,1 @@
-"""`make storm`: real programs in a lab, under a seeded series of faults (docs/internals/testing.md#storm)."""
+"""`make storm`: real programs in a lab, under a seeded series of faults (docs/internals/storm.md)."""

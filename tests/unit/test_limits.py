@@ -251,7 +251,7 @@ async def test_an_image_manifest_and_configuration_are_limited_to_16_mib() -> No
 
 
 def test_the_test_files_named_in_the_testing_page_exist() -> None:
-    text = (ROOT / "docs/internals/testing.md").read_text()
+    text = (ROOT / "docs/internals/tested-limits.md").read_text()
     rows = [line for line in text.splitlines() if line.startswith("| ") and re.search(r"`tests/[\w/]+\.py", line)]
     assert len(rows) > 10
     for row in rows:
