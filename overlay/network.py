@@ -14,7 +14,7 @@ takes it over. This module never chooses addresses, and never talks to a manager
 import asyncio
 import os
 import socket
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from random import Random, SystemRandom
@@ -272,13 +272,20 @@ class Network:
 
         On the network `host` only the sockets of `pids` count, which are the task's processes.
         """
+        return await self._ports_of(task, pids, sock_diag.listening_sockets)
+
+    async def loopback_ports(self, task: Task, pids: Collection[int]) -> set[int]:
+        """Like `listening_ports`, for the sockets on loopback."""
+        return await self._ports_of(task, pids, lambda: sock_diag.listening_sockets(on_loopback=True))
+
+    async def _ports_of(self, task: Task, pids: Collection[int], sockets: Callable[[], dict[int, int]]) -> set[int]:
         if not is_on_host(task):
             namespace = task_namespace(self._run_directory, task.id)
-            return set((await self._threads.quickly_inside(namespace, sock_diag.listening_sockets)).values())
+            return set((await self._threads.quickly_inside(namespace, sockets)).values())
 
         def owned_ports() -> set[int]:
             owned = sock_diag.socket_inodes(pids)
-            return {port for inode, port in sock_diag.listening_sockets().items() if inode in owned}
+            return {port for inode, port in sockets().items() if inode in owned}
 
         return await self._threads.inside(None, owned_ports)
 

@@ -7,11 +7,13 @@ crashed task, it determines whether a manager will replace the task or its contr
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import closing
 
 import structlog
 
 from flota.base.background import cancel
 from flota.overlay import Network, OverlayError
+from flota.overlay.liveness.hold_limit import HoldLimit
 from flota.overlay.liveness.probes import TIMEOUT
 from flota.overlay.liveness.readiness import Apply, Place, Readiness
 from flota.overlay.liveness.suspicion import Suspicion
@@ -50,7 +52,8 @@ class Autonomy:
         self._reverse_proxy = reverse_proxy
         self._saved = saved
         self._has_assignments = False
-        self._readiness = Readiness(self._pass_on)
+        self._hold_limit = HoldLimit(self._pass_on)
+        self._readiness = Readiness(self._hold_limit.apply)
         self._suspicion = Suspicion()
         self._avoided: set[str] = set()
 
@@ -106,6 +109,10 @@ class Autonomy:
 
     async def run(self) -> None:
         """Probe tasks until cancelled."""
+        with closing(self._hold_limit):
+            await self._probe_always()
+
+    async def _probe_always(self) -> None:
         await asyncio.sleep(_FIRST_WAIT)
         if not self._has_assignments and (saved := self._saved.load()):
             _log.warning("no manager answers: using the networks as the last worker knew them")

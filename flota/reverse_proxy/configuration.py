@@ -22,7 +22,7 @@ from flota.reverse_proxy.dashboard_relay import MAX_CONNECTIONS, RELAY
 from flota.reverse_proxy.files import Files, digest
 from flota.reverse_proxy.frontends import ASKING, asking, frontends, inner_socket, section
 from flota.reverse_proxy.model import State, Target
-from flota.reverse_proxy.servers import INNER
+from flota.reverse_proxy.servers import HELD, INNER
 from flota.v1.reverse_proxy import BY_SERVER_NAME, DASHBOARD, USUAL_PORT
 from flota.v1.route_order import resolution_of
 from flota.v1.routes_pb2 import HttpRoute
@@ -48,6 +48,7 @@ _DASHBOARD_BACKEND = (
 )
 # Requests that may have had an effect are not repeated; failed connections are retried with another server.
 _NO_RETRY = "http-request disable-l7-retry unless { method GET HEAD OPTIONS }"
+_HOLD = "lua.hold if { nbsrv lt 1 }"
 # The file that lists the certificates.
 CERTIFICATES = "certificates"
 _HEAD = """\
@@ -61,7 +62,7 @@ global
     tune.bufsize {buffer}
     tune.maxrewrite {added}
     expose-experimental-directives
-{lua}
+    lua-load {scripts}
 
 defaults raw
     mode tcp
@@ -106,10 +107,12 @@ class Configuration:
     files: Mapping[str, bytes]
     servers: Mapping[str, Mapping[str, str]]
     checks_passwords: bool = False
+    # The backends whose requests wait while they have no server (holding.lua).
+    held: frozenset[str] = frozenset()
 
     @cached_property
     def digest(self) -> str:
-        """A digest of everything except the servers."""
+        """A digest of everything except the servers and `held`."""
         found = hashlib.sha256("".join([self.head, *sorted(self.backends.values())]).encode())
         for name, content in sorted(self.files.items()):
             found.update(f"\0{name} {len(content)}\0".encode() + content)
@@ -163,12 +166,14 @@ def configuration(state: State, directory: Path, owner: str, versions: Collectio
         owner=owner,
         buffer=added + max(_RECEIVED, added, _whole_kilobytes(largest_page)),
         added=added,
-        lua=f"    lua-load {directory}/scripts.lua" if files.scripts else "",
+        scripts=directory / "scripts.lua",
     )
     head += frontends(state, targets, files, versions) + (asking(files) if "auth" in files.scripts else "")
     answers = "".join(f"{path} {answer}\n" for path, answer in sorted(state.challenges.items()))
-    others = {"scripts.lua": _scripts(files), "challenges": answers.encode()}
-    return Configuration(head, backends, files.finish() | others | certificates, servers, "passwords" in files.scripts)
+    # HELD is filled when a process starts (haproxy.py), so that its entries are no reason for a new process.
+    others = {"scripts.lua": _scripts(files), "challenges": answers.encode(), HELD: b""}
+    contents = files.finish() | others | certificates
+    return Configuration(head, backends, contents, servers, "passwords" in files.scripts, _held(state))
 
 
 def with_other_tasks(made: Configuration, before: State, state: State) -> Configuration | None:
@@ -176,13 +181,18 @@ def with_other_tasks(made: Configuration, before: State, state: State) -> Config
     if len(before.targets) != len(state.targets) or replace(before, targets=state.targets) != state:
         return None
     changed = [(old, new) for old, new in zip(before.targets, state.targets, strict=True) if old is not new]
-    if any(replace(old, tasks=new.tasks) != new for old, new in changed):
-        return None
+    for old, new in changed:
+        if replace(old, tasks=new.tasks, other_ports=new.other_ports, is_held=new.is_held) != new:
+            return None
     # Two services may briefly have the same route, and so share a backend. Go through all targets of a changed backend,
     # so that the last one wins, as in `configuration`.
     names = {new.backend for _, new in changed if not new.route.auth_only}
     servers = {one.backend: _servers_of(one) for one in state.targets if one.backend in names}
-    return replace(made, servers={**made.servers, **servers})
+    return replace(made, servers={**made.servers, **servers}, held=_held(state))
+
+
+def _held(state: State) -> frozenset[str]:
+    return frozenset(target.backend for target in state.targets if target.is_held)
 
 
 @lru_cache(maxsize=1)
@@ -196,7 +206,10 @@ def _certificate_files(
 
 
 def _servers_of(target: Target) -> dict[str, str]:
-    return _weighted(_servers(target.tasks, target.route.port, target.route.protocol), target)
+    servers = _servers(target.tasks, target.route.port, target.route.protocol)
+    for id in target.other_ports.keys() & servers.keys():
+        servers |= _servers({id: target.tasks[id]}, target.other_ports[id], target.route.protocol)
+    return _weighted(servers, target)
 
 
 def _servers(tasks: Mapping[str, str], port: int, protocol: HttpRoute.Protocol.ValueType) -> dict[str, str]:
@@ -223,6 +236,7 @@ def _simple_backend(targets: Iterable[Target], names: Collection[str], files: Fi
     return [
         "balance leastconn",
         f"http-request redirect scheme https code 308 if !{SECURE} {has_certificate}",
+        f"http-request {_HOLD}",
         _NO_RETRY,
     ]
 
@@ -255,6 +269,8 @@ def _backend(name: str, target: Target, covered: bool, steps: Steps, files: File
         lines.append(f"http-request lua.wait {name} if {{ nbsrv({name}) lt 1 }}")
         # Redirect requests that are still queued in a replaced HAProxy process, so that they reach the new process.
         lines.append("http-request redirect code 307 location %[var(txn.asked)] if { var(txn.replaced) -m found }")
+    else:
+        lines.append(f"http-request {_HOLD}")
     if target.canaries:
         files.scripts.add("latency")
         lines += ["http-request lua.start_timer", "http-response lua.stop_timer"]
@@ -274,16 +290,16 @@ def _tcp_backend(route: HttpRoute, files: Files) -> list[str]:
     lines = ["balance leastconn", *(f"tcp-request content reject unless {one}" for one in allowed)]
     if any(step.modern_tls for step in resolution.steps):
         lines.append("tcp-request content reject unless { ssl_fc_protocol TLSv1.3 }")
-    return lines
+    # An action may wait only within the inspect delay, which must exceed the timeout in holding.lua.
+    return [*lines, "tcp-request inspect-delay 65s", f"tcp-request content {_HOLD}"]
 
 
 def _scripts(files: Files) -> bytes:
     """Concatenate the Lua scripts in use. Strings are quoted as JSON, which is valid Lua for paths."""
-    if not files.scripts:
-        return b""
+    held = json.dumps(f"{files.directory}/{HELD}")
     settings, socket = json.dumps(f"{files.directory}/settings"), json.dumps(inner_socket(files, ASKING))
-    parts = (f"do\n{_script(name)}end\n" for name in ("settings", *sorted(files.scripts)))
-    return f"local SETTINGS_FILE, ASK_SOCKET = {settings}, {socket}\n{''.join(parts)}".encode()
+    parts = (f"do\n{_script(name)}end\n" for name in ("settings", "holding", *sorted(files.scripts)))
+    return f"local SETTINGS_FILE, ASK_SOCKET, HELD_FILE = {settings}, {socket}, {held}\n{''.join(parts)}".encode()
 
 
 @cache

@@ -8,7 +8,7 @@ the last client has disconnected.
 
 import asyncio
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from pathlib import Path
 
 from flota.reverse_proxy.admin import AdminConnection, HAProxyError, parse_process_id
@@ -53,7 +53,7 @@ class ReplacedProcess:
             if (said := await self._line.ask(f"shutdown frontend {name}")) not in ("", _ALREADY):
                 raise HAProxyError(f"haproxy did not shut its frontend down: {said}")
 
-    async def change(self, wanted: Mapping[Server, str]) -> None:
+    async def change(self, wanted: Mapping[Server, str], held: Set[str], directory: Path) -> None:
         """Update the servers of the backends that the process was started with. Raises HAProxyError.
 
         A backend may have been renamed since then, for example because its routing rule changed. Under its old name, it
@@ -63,7 +63,8 @@ class ReplacedProcess:
         renamed = {
             one: words for one, words in self._servers.known.items() if one[0] not in backends and one[1] in tasks
         }
-        await self._servers.change(renamed | {one: words for one, words in wanted.items() if one[0] in self._backends})
+        own = {one: words for one, words in wanted.items() if one[0] in self._backends}
+        await self._servers.change(renamed | own, held, directory)
 
     async def has_connections(self) -> bool:
         """Whether the process has client connections and is not overdue. Raises HAProxyError."""

@@ -23,12 +23,14 @@ from flota.v1.reverse_proxy import (
     PAGE,
     PURPOSE,
     USERS,
+    USUAL_PORT,
     is_user,
     place_of,
     users_of,
 )
 from flota.v1.route_order import backend_port, resolution_of
 from flota.v1.routes_pb2 import HttpRoute, RouteStep
+from flota.v1.target_ports import routed_port
 
 # A user who cannot log in: no password has this hash.
 _LOCKED_USER = "nobody:$5$nobody$0000000000000000000000000000000000000000000"
@@ -55,6 +57,10 @@ class Target:
     canary_percent: int = 0
     # The spare backend that is assigned to the route, if any (spare_backends.py).
     spare: str = ""
+    # By task id: the ports of the tasks whose version does not listen on the route's port.
+    other_ports: Mapping[str, int] = field(default_factory=dict)
+    # Whether requests wait for a task, because a planned change has left the service without one.
+    is_held: bool = False
 
     @cached_property
     def place(self) -> str:
@@ -79,7 +85,7 @@ class Target:
     def endpoints(self) -> set[Endpoint]:
         """The addresses and ports on which the route's tasks should listen."""
         port = backend_port(self.route)
-        return {Endpoint(task_id, address, port) for task_id, address in self.tasks.items() if port}
+        return {Endpoint(id, address, self.other_ports.get(id, port)) for id, address in self.tasks.items() if port}
 
 
 @dataclass(frozen=True)
@@ -172,9 +178,16 @@ class Model:
                 service.measured,
                 frozenset(self._canaries(service, route)),
                 service.canary_percent,
+                other_ports=self._other_ports(service, route),
+                is_held=service.holds_connections,
             )
             for route in service.routes
         ]
+
+    def _other_ports(self, service: NetworkService, route: HttpRoute) -> dict[str, int]:
+        peers = self._peers.get((service.network_id, service.service_id), {})
+        ports = {task_id: routed_port(peer, route) for task_id, peer in peers.items()}
+        return {task_id: port for task_id, port in ports.items() if port != (route.port or USUAL_PORT)}
 
     def _page(self, route: HttpRoute) -> bytes:
         """Return the route's error page. An oversized page, which earlier releases could store, is ignored."""

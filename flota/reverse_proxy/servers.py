@@ -1,6 +1,7 @@
 """The servers (tasks) of a running HAProxy process, changed through its administration socket."""
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
+from pathlib import Path
 
 from flota.reverse_proxy.admin import run_command
 
@@ -8,6 +9,8 @@ from flota.reverse_proxy.admin import run_command
 Server = tuple[str, str]
 # The name of a server that leads to another frontend (frontends.py) instead of a task.
 INNER = "inner"
+# The map of the backends whose requests wait for a server (holding.lua).
+HELD = "held"
 # The bit of `srv_admin_state` for `state maint` (management.txt, 9.3, version 2.6).
 _MAINTENANCE = 1
 # The defaults of a server in the configuration file. Without them, HAProxy 2.6 keeps no idle connections to a server
@@ -26,6 +29,8 @@ class Servers:
         self.known = dict(known)
         # Servers in maintenance: they get no new requests.
         self.idle = set(idle)
+        # The keys of the map HELD; None until they have been read.
+        self._held: set[str] | None = None
 
     @classmethod
     async def of(cls, ask: Callable[[str], Awaitable[str]]) -> "Servers":
@@ -37,8 +42,23 @@ class Servers:
         idle = [(row["be_name"], row["srv_name"]) for row in rows if int(row["srv_admin_state"]) & _MAINTENANCE]
         return cls(ask, known, idle)
 
-    async def change(self, wanted: Mapping[Server, str]) -> None:
-        """Set the servers. New ones are added first, so that a backend is never empty. Raises HAProxyError."""
+    async def change(self, wanted: Mapping[Server, str], held: Set[str], directory: Path) -> None:
+        """Set the servers and the held backends, in an order that fails no request. Raises HAProxyError."""
+        # A process of an earlier release has no such map, and answers with an error message that is ignored.
+        file = directory / HELD
+        if self._held is None:
+            entries = (await self._ask(f"show map {file}")).splitlines()
+            self._held = {entry.split()[1] for entry in entries if entry.startswith("0x")}
+        for backend in held - self._held:
+            await self._ask(f"add map {file} {backend} 1")
+            self._held.add(backend)
+        await self._set_servers(wanted)
+        for backend in self._held - held:
+            await self._ask(f"del map {file} {backend}")
+            self._held.remove(backend)
+
+    async def _set_servers(self, wanted: Mapping[Server, str]) -> None:
+        """New servers are added first, so that a backend is never empty."""
         for server in wanted.keys() - (self.known.keys() - self.idle):
             if server not in self.known:
                 command = f"add server {'/'.join(server)} {wanted[server]} {_IDLE_POOL}"

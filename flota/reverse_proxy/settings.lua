@@ -1,5 +1,5 @@
 -- Loads the route settings for the other scripts (files.py): SETTINGS[key][name] is a list of strings.
--- SETTINGS_FILE and ASK_SOCKET are defined by a line that configuration.py prepends.
+-- SETTINGS_FILE, ASK_SOCKET and HELD_FILE are defined by a line that configuration.py prepends.
 
 SETTINGS = {}
 

@@ -33,6 +33,7 @@ from flota.manager.dispatcher.networks.peers import (
     services_of,
     without_restricted_ports,
 )
+from flota.manager.dispatcher.networks.planned_outages import PlannedOutages
 from flota.manager.dispatcher.networks.reverse_proxies import Key as Key
 from flota.manager.dispatcher.networks.reverse_proxies import ReverseProxies
 from flota.manager.dispatcher.networks.tunnel_isolation import NodesApart
@@ -113,6 +114,7 @@ class Assignments:
         self._wan = WanNodes(lambda nodes, keys: touch(nodes, keys, Urgency.SPREAD))
         self._apart = NodesApart()
         self._macs = NodeMacs()
+        self._outages = PlannedOutages(tables)
         self._dashboard = as_service(None)
 
     def begin(self) -> Iterator[None]:
@@ -144,6 +146,7 @@ class Assignments:
         for task in self._tables.tasks:
             self._set_task(None, task)
             yield
+        self._refresh_services(self._outages.take_changed())
 
     # Queries.
 
@@ -254,7 +257,10 @@ class Assignments:
                         self._touch(self._holders[key], (key,), Urgency.OWN)
                 case _:
                     pass
-        for service_id in sorted(affected):
+        self._refresh_services(affected | self._outages.take_changed())
+
+    def _refresh_services(self, service_ids: set[str]) -> None:
+        for service_id in sorted(service_ids):
             if (stored := self._tables.services.get(service_id)) is not None:
                 self._set_service(stored)
 
@@ -262,10 +268,12 @@ class Assignments:
         task = new or old
         assert task is not None
         was, now = self._placements.get(task.id), None if new is None else _placement(new)
+        self._outages.set_task(task, removed=new is None)
         if was != now:
             self._place(task, was, now)
         is_settled = old is not None and is_presumed_lost(old) and not is_presumed_lost(task)
-        if now is not None and is_settled:
+        is_retargeted = old is not None and old.target_ports != task.target_ports
+        if now is not None and (is_settled or is_retargeted):
             self._set_peers(task)
         was_assigned, is_assigned = old is not None and _is_assigned(old), new is not None and _is_assigned(new)
         if is_assigned != was_assigned or (is_assigned and _differs(old, new)):
@@ -290,6 +298,7 @@ class Assignments:
             self._set_peers(task)
         else:
             self._placements.pop(task.id, None)
+            self._outages.set_ready(task, False)
             for key in needed:
                 if key[0] == "network":
                     self._drop_peer(key[1], task.id)
@@ -325,11 +334,15 @@ class Assignments:
     def _set_peers(self, task: Task) -> None:
         endpoint = self._endpoints.get(task.node_id)
         node = self._tables.nodes.get(task.node_id)
-        for peer in peers_of(task, node, self._gets_traffic(task), endpoint or Endpoint(""), self._is_encrypted):
+        gets_traffic = self._gets_traffic(task)
+        self._outages.set_ready(task, gets_traffic)
+        for peer in peers_of(task, node, gets_traffic, endpoint or Endpoint(""), self._is_encrypted):
             if endpoint is None:
                 # The task's node was removed from the cluster.
                 self._drop_peer(peer.network_id, task.id)
                 continue
+            if peer.network_id == self._ingress:
+                peer.target_ports.update(task.target_ports)
             peers = self._peers.setdefault(peer.network_id, {})
             known = peers.get(task.id)
             if known is None or known.peer != peer:
@@ -504,6 +517,7 @@ class Assignments:
             self._restricted.setdefault(network_id, set()).add(service.id)
         changed = before - now.keys()
         for network_id, told in now.items():
+            told.holds_connections = service.id in self._outages
             services = self._services.setdefault(network_id, {})
             known = services.get(service.id)
             if known is None or known.service != told:
@@ -548,6 +562,7 @@ def _differs(old: Task | None, new: Task | None) -> bool:
         or old.networks != new.networks
         or old.spec != new.spec
         or old.measured != new.measured
+        or old.target_ports != new.target_ports
         # Any change resends an open confirmation request: a newer status may have replaced the worker's queued answer.
         or is_asked(old)
         or is_asked(new)

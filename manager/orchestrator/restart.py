@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 
 from flota.manager.clock import seconds, timestamp
-from flota.manager.orchestrator.tasks import expect_ports, is_gone, serves
+from flota.manager.orchestrator.tasks import is_gone, serves
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.services.restart_policy import STABLE_AFTER, backoff_after, delay_after, delay_of, short_runs_after
@@ -99,7 +99,6 @@ def should_keep_running(task: Task) -> bool:
 def link_replacement(successor: Task, task: Task) -> None:
     """Link `successor` to the task that it replaces, and copy the restart counters."""
     successor.replaces = task.id
-    expect_ports(successor, task)
     successor.former_node_id = (
         task.node_id if task.status.state >= TaskState.TASK_STATE_ASSIGNED and task.node_id else task.former_node_id
     )

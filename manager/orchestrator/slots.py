@@ -16,6 +16,7 @@ from flota.manager.confirmations import is_asked, is_confirmed
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
 from flota.manager.orchestrator.first_move import has_failed_move
 from flota.manager.orchestrator.lost_nodes import replacing
+from flota.manager.orchestrator.ports import PortChoices
 from flota.manager.orchestrator.relocation_policy import is_moved, leaves_with_its_volume
 from flota.manager.orchestrator.restart import (
     ended_by_itself,
@@ -34,7 +35,6 @@ from flota.manager.orchestrator.start_time import ran_since, started_at
 from flota.manager.orchestrator.task_version import awaits_gate, version_for
 from flota.manager.orchestrator.tasks import (
     Desired,
-    expect_ports,
     is_gone,
     is_node_ready,
     is_unschedulable,
@@ -80,6 +80,7 @@ class World:
     undecided: frozenset[Key] = frozenset()
     # Returns the reason why a service cannot be rolled back, or "" if it can.
     rollback_refusal: Callable[[Service], str] = lambda _: ""
+    ports: PortChoices = field(default_factory=PortChoices)
 
     @property
     def cluster(self) -> Cluster | None:
@@ -370,7 +371,10 @@ def new_slot_task(
 ) -> Task:
     """Create a task for a slot. `why` is added to its decision log."""
     number = key if isinstance(key, int) else 0
-    return new_task(world.cluster, service, number, node_id, desired, world.now, world.rng, why, by)
+    task = new_task(world.cluster, service, number, node_id, desired, world.now, world.rng, why, by)
+    if not is_job(service):
+        world.ports.assign(task, world.tables, world.now)
+    return task
 
 
 def fill(service: Service, key: Key, world: World, node_id: str = "", why: str = "") -> Group:
@@ -390,10 +394,6 @@ def fill(service: Service, key: Key, world: World, node_id: str = "", why: str =
     if last is not None and ended_by_itself(last) and last.desired_state == TaskState.TASK_STATE_SHUTDOWN:
         # A resumed update or a rollback is retrying the slot. The new task must pass the same checks as the last one.
         task.replaces_running = should_keep_running(last)
-        expect_ports(task, last)
-    elif last is not None and isinstance(key, str):
-        # A global service returns to its node after a drain or a reboot.
-        expect_ports(task, last)
     return Group(service.id, create=[task])
 
 

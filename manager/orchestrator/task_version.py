@@ -2,7 +2,7 @@
 
 A task is checked against its own constraints, and its replacement after a crash, drain or node loss has the same
 version. Only the updater introduces a new version into a slot, so a bad version spreads no further than the update.
-Changes that need no restart (configs, and constraints that the node meets) are applied in place.
+Changes that need no restart (routes, configs, and constraints that the node meets) are applied in place.
 """
 
 from collections.abc import Iterable
@@ -12,6 +12,7 @@ from flota.manager.store import ReadTables, tasks_of
 from flota.specs.constraints import service_fits, task_fits
 from flota.specs.services.service_tasks import is_job, is_outdated, takes_configs
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.target_ports import target_ports_of
 from flota.v1.task_states import REPLICAS, is_replica
 from flota.v1.types_pb2 import EndpointSpec, PortConfig, TaskState, UpdateStatus
 
@@ -95,6 +96,15 @@ def _can_be_made_again(task: Task, tables: ReadTables) -> bool:
     )
 
 
+def _needs_target_ports(service: Service, task: Task, tables: ReadTables) -> bool:
+    """Whether only the routes have changed, or an earlier release has created the task without target ports."""
+    if task.spec_version == service.spec_version and task.target_ports and not service.spec.routes:
+        return False
+    if dict(task.target_ports) == target_ports_of(service.spec):
+        return False
+    return not is_outdated(service, task, tables.nodes.get(task.node_id))
+
+
 def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task | None:
     """Return a copy with the service's current configs and constraints, or None if no in-place update applies."""
     if task.desired_state > TaskState.TASK_STATE_RUNNING:
@@ -104,6 +114,12 @@ def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task |
         measured.CopyFrom(task)
         measured.measured = not task.measured
         return updated_in_place(service, measured, tables) or measured
+    if _needs_target_ports(service, task, tables):
+        retargeted = Task()
+        retargeted.CopyFrom(task)
+        retargeted.target_ports.clear()
+        retargeted.target_ports.update(target_ports_of(service.spec))
+        return updated_in_place(service, retargeted, tables) or retargeted
     wanted = service.spec.task
     configs = takes_configs(service, task)
     constraints = task.spec.placement.constraints != wanted.placement.constraints

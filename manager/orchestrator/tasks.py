@@ -18,6 +18,7 @@ from flota.v1.ids import new_id
 from flota.v1.network_options import STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.reverse_proxy import USUAL_PORT
+from flota.v1.target_ports import target_ports_of
 from flota.v1.task_states import is_terminal, kind_of_slot
 from flota.v1.types_pb2 import HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, TaskState
 
@@ -49,6 +50,7 @@ def new_task(
         allow_from=service.spec.allow_from,
         health_host=health_host(service.spec),
         routed_ports=sorted({route.port or USUAL_PORT for route in service.spec.routes}),
+        target_ports=target_ports_of(service.spec),
         runs_service_steps=runs_service_steps_in_task(service.spec),
         measured=bool(service.spec.autoscale.target_cpu),
         in_stack_cgroup=features.supports(cluster, features.STACK_CGROUPS),
@@ -74,16 +76,6 @@ def new_task(
     return task
 
 
-def expect_ports(task: Task, predecessor: Task) -> None:
-    """Make a new task wait until it listens on the same ports as `predecessor` (worker/tasks/listening.py).
-
-    A predecessor that never started passes on the ports that it was waiting for.
-    """
-    has_started = predecessor.HasField("running_since")
-    listened = predecessor.status.container.listening_ports
-    task.predecessor_ports[:] = listened if has_started else predecessor.predecessor_ports or listened
-
-
 def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = False) -> None:
     """Turn a new task into a one-time run of `command`, without ports, aliases, fixed addresses or health check.
 
@@ -91,6 +83,7 @@ def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = Fa
     """
     task.measured = False
     task.ClearField("endpoint")
+    task.target_ports.clear()
     spec, container = task.spec, task.spec.container
     container.args[:] = command
     container.healthcheck.CopyFrom(HealthConfig(test=["NONE"]))

@@ -125,8 +125,15 @@ class ListenerCheck:
         published = {one.target_port for one in in_mesh + in_host_mode if one.protocol == PortConfig.PROTOCOL_TCP}
         # Host-mode ports may target any of the task's networks. All other ports target the ingress network.
         networks = (one for one in task.networks if in_host_mode or one.network_id in ingress)
+        routed = {port for service in services for port in service.routed_ports}
+        for network_id in ingress:
+            peer = self._wanted.model.by_id(network_id)[0].get(task.id)
+            if peer is not None and peer.target_ports:
+                # A task of an earlier version gets no traffic on the new version's ports.
+                routed.intersection_update(peer.target_ports.values())
+                published.intersection_update(peer.target_ports.values())
         return _Expected(
-            {port for service in services for port in service.routed_ports},
+            routed,
             without_ranges(published),
             {address.partition("/")[0] for one in networks for address in one.addresses},
         )

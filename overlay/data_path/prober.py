@@ -245,7 +245,7 @@ class DataPathProber:
         if not service_id:
             return int(port in self._wanted.inner_ports and self._publisher.is_inner(network_id, ("tcp", port)))
         service = self._model.by_id(network_id)[1].get(service_id)
-        if service is None or not service.answers_probes:
+        if service is None or not service.answers_probes or service.holds_connections:
             return 0
         if port:
             addresses = self._publisher.backends(network_id, ("tcp", port))

@@ -34,9 +34,10 @@ def listener(target_port: int) -> int:
     return _FIRST + target_port % _COUNT
 
 
-def leads_to(config: PortConfig) -> int:
-    """Return the port in the task's namespace to which a published port is forwarded."""
-    return listener(config.target_port) if config.proxy_protocol else config.target_port
+def leads_to(config: PortConfig, target_port: int = 0) -> int:
+    """Return the port in the task's namespace to which a published port is forwarded. `target_port` is the task's."""
+    port = target_port or config.target_port
+    return listener(port) if config.proxy_protocol else port
 
 
 def proxied(ports: Iterable[PortConfig]) -> list[PortConfig]:

@@ -13,15 +13,16 @@ namespace, because other tasks of that network may use the same port on other no
 import re
 import socket
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import TypeVar
 
 from flota.overlay.addresses import version_of
 from flota.overlay.ingress.proxy_protocol import leads_to
-from flota.overlay.load_balancing.rules import chosen
+from flota.overlay.load_balancing.rules import MAX_HELD_RATE, chosen
 from flota.overlay.load_balancing.sticky import SLOTS, slots
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
+from flota.v1.target_ports import target_port
 from flota.v1.types_pb2 import Balance, PortConfig
 
 # (protocol, port)
@@ -54,6 +55,14 @@ class Target:
     interface: str = ""
     # The networks of the clients that may connect (allow_lists.py); empty if all may.
     allow: tuple[str, ...] = ()
+    # By address: the ports of the tasks whose version does not listen on `port`.
+    other_ports: Mapping[str, int] = field(default_factory=dict)
+    # Whether new TCP connections wait, instead of being refused, while there is no task.
+    is_held: bool = False
+
+    def port_at(self, address: str) -> int:
+        """The port on which one task listens."""
+        return self.other_ports.get(address, self.port)
 
 
 Ports = dict[Port, Target]
@@ -70,9 +79,10 @@ def ingress_ports(services: Iterable[NetworkService], peers: Iterable[NetworkPee
     """
     services = list(services)
     near = {each.service_id for each in services if each.balance == Balance.BALANCE_SAME_NODE}
-    ready: dict[str, list[str]] = {}
+    ready: dict[str, dict[str, NetworkPeer]] = {}
     for peer in chosen(peers, near, node_id):
-        ready.setdefault(peer.service_id, []).extend(address.partition("/")[0] for address in peer.addresses)
+        for address in peer.addresses:
+            ready.setdefault(peer.service_id, {})[address.partition("/")[0]] = peer
     return {
         port_of(config): Target(
             tuple(sorted(ready.get(service.service_id, ()))),
@@ -81,11 +91,18 @@ def ingress_ports(services: Iterable[NetworkService], peers: Iterable[NetworkPee
             service.balance == Balance.BALANCE_STICKY,
             config.interface,
             tuple(config.allow),
+            _other_ports(config, ready.get(service.service_id, {})),
+            service.holds_connections,
         )
         for service in services
         for config in service.ports
         if config.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and config.published_port
     }
+
+
+def _other_ports(config: PortConfig, peers: Mapping[str, NetworkPeer]) -> dict[str, int]:
+    ports = {address: target_port(peer, config) for address, peer in peers.items()}
+    return {address: leads_to(config, port) for address, port in ports.items() if port != config.target_port}
 
 
 def _host_addresses(service: NetworkService, config: PortConfig) -> tuple[str, ...]:
@@ -113,8 +130,11 @@ def network_change(old: Mapping[Port, Target], new: Mapping[Port, Target], rando
         for version in (4, 6):
             row = [address for address in target.addresses if version_of(address) == version]
             if row:
-                to = (_by_client if target.sticky else _spread)(row, target.port, version, random)
+                to = (_by_client if target.sticky else _spread)(row, target, version, random)
                 lines.append(f"add rule inet flota {chain} meta nfproto ipv{version} {protocol} dport {port} {to}")
+        if target.is_held and not target.addresses and protocol == "tcp":
+            limit = f"limit rate {MAX_HELD_RATE}/second burst {MAX_HELD_RATE} packets"
+            lines.append(f"add rule inet flota {chain} {limit} drop")
         if not known:
             lines.append(f"add element inet flota published {{ {protocol} . {port} : goto {chain} }}")
     return "".join(f"{line}\n" for line in lines)
@@ -133,7 +153,7 @@ def without(old: Mapping[Port, Target], wanted: Mapping[Port, Target]) -> Ports 
         stay = tuple(address for address in target.addresses if address in wanted[port].addresses)
         if wanted[port].addresses and not stay:
             return None
-        rest[port] = replace(target, addresses=stay)
+        rest[port] = replace(target, addresses=stay, is_held=wanted[port].is_held)
     return rest
 
 
@@ -230,18 +250,20 @@ def node_loaded(listing: str) -> dict[NodePort, tuple[str, ...]]:
     return result
 
 
-def _spread(addresses: list[str], port: int, version: int, random: Random) -> str:
+def _spread(addresses: list[str], target: Target, version: int, random: Random) -> str:
     family = "ip" if version == 4 else "ip6"
     if len(addresses) == 1:
         only = addresses[0] if version == 4 else f"[{addresses[0]}]"
-        return f"dnat {family} to {only}:{port}"
+        return f"dnat {family} to {only}:{target.port_at(addresses[0])}"
     start = random.randrange(len(addresses))
     row = addresses[start:] + addresses[:start]
-    elements = ", ".join(f"{number} : {address} . {port}" for number, address in enumerate(row))
+    elements = ", ".join(f"{number} : {address} . {target.port_at(address)}" for number, address in enumerate(row))
     return f"dnat {family} to numgen inc mod {len(row)} map {{ {elements} }}"
 
 
-def _by_client(addresses: list[str], port: int, version: int, _: Random) -> str:
+def _by_client(addresses: list[str], target: Target, version: int, _: Random) -> str:
     family = "ip" if version == 4 else "ip6"
-    elements = ", ".join(f"{slot} : {address} . {port}" for slot, address in enumerate(slots(tuple(addresses))))
+    elements = ", ".join(
+        f"{slot} : {address} . {target.port_at(address)}" for slot, address in enumerate(slots(tuple(addresses)))
+    )
     return f"dnat {family} to jhash {family} saddr mod {SLOTS} seed {_SEED} map {{ {elements} }}"

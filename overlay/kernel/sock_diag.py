@@ -55,15 +55,15 @@ def ipv4_listeners() -> dict[Listener, bool]:
     return found
 
 
-def listening_sockets() -> dict[int, int]:
-    """Return inode → port for the sockets that listen on a non-loopback address. Raises OSError."""
+def listening_sockets(on_loopback: bool = False) -> dict[int, int]:
+    """Return inode → port for the sockets that listen on loopback, or on other addresses. Raises OSError."""
     found = {}
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as netlink:
         netlink.settimeout(_TIMEOUT)
         for family in (socket.AF_INET, socket.AF_INET6):
             for message in _dump(netlink, family):
                 port, address = _SOCKET.unpack_from(message)
-                if not _is_loopback(family, address):
+                if _is_loopback(family, address) == on_loopback:
                     found[_INODE.unpack_from(message)[0]] = port
     return found
 

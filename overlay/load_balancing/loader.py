@@ -120,4 +120,4 @@ class Balancer:
             await self._threads.quickly_inside(namespace, lambda: nf_tables.commit(messages))
             loaded.has_ipv6 = loaded.has_ipv6 or needs_ipv6
         loaded.balance, loaded.rows = dict(wanted), rows
-        loaded.seen.update(*wanted.values())
+        loaded.seen.update(*(backends for backends in wanted.values() if backends != balance.HELD))

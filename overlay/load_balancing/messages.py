@@ -29,7 +29,7 @@ from collections.abc import Iterable, Iterator
 from functools import cache, lru_cache
 
 from flota.overlay.kernel import nft_messages as nft
-from flota.overlay.load_balancing.rules import CHAIN, ROW, Command, Do
+from flota.overlay.load_balancing.rules import CHAIN, MAX_HELD_RATE, ROW, Command, Do
 
 _SERVICES, _ADDRESSES = "services", "addresses"
 _OUTPUT, _REFUSE = "output", "refuse"
@@ -112,6 +112,8 @@ def _constant(do: Do, address: str, task: str, length: int) -> tuple[bytes, ...]
         case Do.SET_RULE_FOR_ROW:
             rule = (nft.new_rule(version, chain, nft.in_turn(version, length, row)),) if length else ()
             return nft.flush_chain(version, chain), *rule
+        case Do.HOLD:
+            return nft.flush_chain(version, chain), nft.new_rule(version, chain, nft.drop_tcp(MAX_HELD_RATE))
         case Do.ADD_ROW:
             return (nft.new_row(version, row),)
         case Do.CLEAR_ROW:

@@ -3,8 +3,8 @@
 The rules (load_balancing/messages.py) live in the client task's namespace. They send new connections for a service's
 virtual address round robin to its ready tasks, and conntrack keeps each connection on its backend. There is no proxy in
 between, so the server sees the client task's own address. Connections to an address without a ready task are refused at
-once. Established connections bypass the rules, so a stopping task is first removed from the rules and then finishes its
-open connections.
+once, except during a planned change: then the SYN is dropped, and the client repeats it. Established connections bypass
+the rules, so a stopping task is first removed from the rules and then finishes its open connections.
 
 A service with many tasks has a named nftables map, called a row here. Updates send only the row's changed elements.
 Otherwise every task's namespace on the network would reload the whole list whenever one backend changes. A small
@@ -30,6 +30,10 @@ Balance = dict[str, tuple[str, ...]]
 Rows = dict[str, tuple[str, ...]]
 # A placeholder for backends that a previous worker loaded, and that are unknown.
 _UNKNOWN = ("?",)
+# Takes the place of the backends of an address whose new connections wait.
+HELD = ("held",)
+# The SYNs per second that one rule leaves unanswered. Further ones are refused.
+MAX_HELD_RATE = 1000
 
 # The name prefixes of chains and maps. The virtual address follows the prefix.
 CHAIN, ROW = "vip_", "row_"
@@ -45,6 +49,8 @@ class Do(Enum):
     # The rule sends connections round robin to `tasks`, or to the first `length` entries of the named map.
     SET_RULE = auto()
     SET_RULE_FOR_ROW = auto()
+    # The rule drops new TCP connections.
+    HOLD = auto()
     ADD_ROW = auto()
     CLEAR_ROW = auto()
     REMOVE_ROW = auto()
@@ -72,7 +78,7 @@ def wanted(services: Iterable[NetworkService], peers: Iterable[NetworkPeer], nod
             near.add(service.service_id)
         if addresses := virtual_addresses(service):
             behind[service.service_id] = addresses
-            result |= dict.fromkeys(addresses, ())
+            result |= dict.fromkeys(addresses, HELD if service.holds_connections else ())
     ready: dict[tuple[str, int], list[str]] = {}
     for peer in chosen(peers, near, node_id):
         if peer.service_id in behind:
@@ -80,7 +86,7 @@ def wanted(services: Iterable[NetworkService], peers: Iterable[NetworkPeer], nod
                 ready.setdefault((peer.service_id, _version(address)), []).append(address.partition("/")[0])
     for service_id, virtuals in behind.items():
         for virtual in virtuals:
-            result[virtual] = tuple(sorted(ready.get((service_id, _version(virtual)), ())))
+            result[virtual] = tuple(sorted(ready.get((service_id, _version(virtual)), ()))) or result[virtual]
     return result
 
 
@@ -129,7 +135,11 @@ def change(
             continue
         if address not in old:
             commands.append(Command(Do.ADD, address))
-        if address in rows or len(new[address]) >= _MIN_BACKENDS_FOR_MAP:
+        if new[address] == HELD:
+            commands.append(Command(Do.HOLD, address))
+            if rows.pop(address, None) is not None:
+                commands.append(Command(Do.REMOVE_ROW, address))
+        elif address in rows or len(new[address]) >= _MIN_BACKENDS_FOR_MAP:
             before, rows[address] = rows.get(address), follow(rows.get(address, ()), new[address], random)
             commands += _row_change(address, before, rows[address])
             if before is None or before == _UNKNOWN or len(before) != len(rows[address]):

@@ -440,7 +440,7 @@ class Controller:
             return outcome_of(exit) if exit is not None else None
         self._observe(STARTING, _AWAITS_HEALTH)
         try:
-            exit = await self._readiness.until_healthy(check)
+            exit = await self._readiness.until_healthy(check) or await self._readiness.until_listening()
         except Unhealthy as error:
             if not self._parts.again:
                 raise
@@ -519,6 +519,7 @@ class Controller:
                 status.container.hidden_volumes.extend(self.prepared.hidden_volumes)
                 status.container.unmounted_volumes.extend(self.prepared.unmounted_volumes)
             status.container.listening_ports[:] = self._readiness.listening.ports
+            status.container.listen_timed_out = self._readiness.listening.timed_out
             self._restarts.describe(status)
             self._keep_start_times(known, status)
         if self.prepared is not None and self.prepared.image_entrypoint:

@@ -1,29 +1,30 @@
-"""Readiness without a health check: a replacement task counts as started once it listens on its predecessor's ports.
+"""Readiness by listening ports: a new task counts as started once it listens on the ports of its service.
 
-Every replica reports its listening TCP ports in its status, and the leader copies them into the task that replaces it
-(`Task.predecessor_ports`). The ports are read from the kernel, so the program sees no connection. Every wait has a
-timeout, because a new version may have good reasons not to listen.
+Every replica reports its listening TCP ports in its status, and the leader chooses from them the ports that a new task
+waits for (manager/orchestrator/ports.py). The ports are read from the kernel, so the program sees no connection.
 """
 
 import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from enum import Enum, auto
 
 import structlog
 
 from flota.overlay import OverlayError
+from flota.overlay.ingress.proxy_protocol import leads_to, proxied
 from flota.overlay.sandbox import is_on_host
 from flota.v1.objects_pb2 import Task
+from flota.v1.target_ports import tcp_target_ports
 from flota.v1.task_states import is_canary, is_replica
-from flota.v1.types_pb2 import PortConfig
+from flota.v1.types_pb2 import ContainerStatus
 from flota.worker.runtime.container import ContainerError
 from flota.worker.tasks.dependencies import TaskDependencies
 
 _log = structlog.get_logger("tasks")
 
-# Seconds after which a task counts as started although it does not listen. LONG_TIMEOUT applies while the task is
-# expected to open a published or routed port and has opened no port at all. LONG_TIMEOUT is below the default update
-# deadline, so the wait does not fail an update.
+# Seconds to wait for ports. LONG_TIMEOUT applies while a task has opened none of its served ports, and nothing suggests
+# that it listens elsewhere instead.
 SHORT_TIMEOUT, LONG_TIMEOUT = 60.0, 300.0
 # Seconds after which the wait is also reported as the task's error. `service ps` and Docker's client show only errors.
 _SLOW_START = 10.0
@@ -31,36 +32,93 @@ _SLOW_START = 10.0
 _MIN_PAUSE, _MAX_PAUSE = 0.02, 0.5
 # Seconds until the first poll of a running task, and the least pause between later ones.
 _FIRST_POLL, _MIN_RUNNING_PAUSE = 0.5, 1.0
+# Replaces both until a task with published or routed ports listens, because an update may follow its first answer.
+_SERVER_PAUSE = 0.1
 _MAX_PORTS, _MAX_NAMED_PORTS = 100, 4
 _ERRORS = (OverlayError, ContainerError, OSError)
 WAITING = "waiting until it listens on "
 
 
+class Verdict(Enum):
+    """What a starting task's ports say about it."""
+
+    READY = auto()
+    WAITING = auto()
+    # The ports were only a guess, and the time is up.
+    READY_WITH_WARNING = auto()
+    # The update has failed. The task keeps waiting, because a program that is only slow must not be killed.
+    FAILED = auto()
+
+
 @dataclass(frozen=True)
 class Expectation:
-    """The ports on which a task must listen. Without `ports`, any port will do."""
+    """The ports on which a task must listen. Without `ports`, any port will do. Pure."""
 
     ports: frozenset[int]
+    # The task's published and routed ports, whether or not its service has listened on them.
+    targets: frozenset[int]
+    must_listen: bool
+    # The task has passed a health check, so one served port is enough.
+    is_checked: bool
 
     @classmethod
-    def of(cls, task: Task) -> "Expectation | None":
+    def of(cls, task: Task, is_checked: bool = False) -> "Expectation | None":
         """Return the ports to wait for, or None if the task need not listen."""
         if not task.predecessor_ports or not is_server(task):
             return None
-        published = (one.target_port for one in task.endpoint.spec.ports if one.protocol == PortConfig.PROTOCOL_TCP)
-        return cls(frozenset({*published, *task.routed_ports}.intersection(task.predecessor_ports)))
+        targets = frozenset(tcp_target_ports(task))
+        # Leaders before 0.5.0 set no `awaited_ports`.
+        ports = frozenset(task.awaited_ports) or targets.intersection(task.predecessor_ports)
+        expected = cls(ports, targets, task.must_listen, is_checked)
+        return None if is_checked and not expected.served else expected
+
+    @property
+    def served(self) -> frozenset[int]:
+        """The published or routed ports on which the service has listened."""
+        return self.ports & self.targets
+
+    def judge(self, listening: Collection[int], waited: float, on_loopback: Collection[int] = ()) -> Verdict:
+        """Judge a task that listens on these ports `waited` seconds after its start."""
+        if self._is_met(listening):
+            return Verdict.READY
+        if waited < self.timeout(listening, on_loopback):
+            return Verdict.WAITING
+        return Verdict.FAILED if self.must_listen and self._serves_nothing(listening) else Verdict.READY_WITH_WARNING
+
+    def timeout(self, listening: Collection[int], on_loopback: Collection[int]) -> float:
+        """Seconds from the program's start after which the wait ends."""
+        listens_elsewhere = not self.ports.issuperset(listening) or not self.served.isdisjoint(on_loopback)
+        return LONG_TIMEOUT if self._serves_nothing(listening) and not listens_elsewhere else SHORT_TIMEOUT
 
     def missing(self, listening: Collection[int]) -> str:
-        """The ports that are still closed, in words; empty if the task is ready."""
-        if not self.ports:
-            return "" if listening else "a TCP port"
-        closed = sorted(self.ports.difference(listening))
-        named = ", ".join(map(str, closed[:_MAX_NAMED_PORTS])) + ", …" * (len(closed) > _MAX_NAMED_PORTS)
-        return f"port{'s' * (len(closed) > 1)} {named}" if closed else ""
+        """The ports that are still closed, in words."""
+        return _in_words(self.ports.difference(listening)) if self.ports else "a TCP port"
 
-    def timeout(self, listening: Collection[int]) -> float:
-        """Seconds from the program's start after which the wait ends."""
-        return LONG_TIMEOUT if self.ports and not listening else SHORT_TIMEOUT
+    def complaint(self, listening: Collection[int], on_loopback: Collection[int]) -> str:
+        """The task's error or warning after the timeout."""
+        text = f"did not listen on {self.missing(listening)} within {self.timeout(listening, on_loopback):g} s"
+        text += ", unlike the task that it replaced"
+        if local := self.ports.difference(listening).intersection(on_loopback):
+            return f"{text}; it has bound {_in_words(local)} to loopback instead of 0.0.0.0"
+        if others := set(listening) - self.ports:
+            return f"{text}; it listens on {_in_words(others)}"
+        return text
+
+    def _is_met(self, listening: Collection[int]) -> bool:
+        if self.is_checked:
+            return not self._serves_nothing(listening)
+        if self.targets and not self.served and self.targets.issubset(listening):
+            # The earlier tasks listened on the wrong port, and this version corrects that.
+            return True
+        return bool(listening) and self.ports.issubset(listening)
+
+    def _serves_nothing(self, listening: Collection[int]) -> bool:
+        return bool(self.served) and self.served.isdisjoint(listening)
+
+
+def _in_words(ports: Collection[int]) -> str:
+    named = ", ".join(map(str, sorted(ports)[:_MAX_NAMED_PORTS])) + ", …" * (len(ports) > _MAX_NAMED_PORTS)
+    return f"port{'s' * (len(ports) > 1)} {named}"
 
 
 def is_server(task: Task) -> bool:
@@ -71,41 +129,52 @@ def is_server(task: Task) -> bool:
 class PortMonitor:
     """Reads the listening ports of one task."""
 
-    def __init__(self, task: Callable[[], Task], parts: TaskDependencies, ports: Collection[int]) -> None:
-        """`ports` are those that an earlier worker recorded."""
+    def __init__(self, task: Callable[[], Task], parts: TaskDependencies, known: ContainerStatus) -> None:
+        """`known` is what an earlier worker recorded."""
         self._task = task
         self._parts = parts
         # The last non-empty list of listening ports. Empty results are ignored, because a program closes its sockets
         # when it crashes or stops.
-        self.ports = list(ports)
+        self.ports = list(known.listening_ports)
+        self.timed_out = known.listen_timed_out
         # Set if the task counted as started only because the wait timed out.
         self.warning = ""
 
     async def until_listening(self, expected: Expectation, report: Callable[[str, str], None]) -> None:
-        """Wait until the task listens as expected, or until the timeout. `report` gets a status message and error."""
+        """Wait until the task listens as expected, or may start anyway. `report` gets a message and an error."""
         assert self._parts.listeners is not None
         now = asyncio.get_running_loop().time
-        started = now()
+        started = now() - (LONG_TIMEOUT if self.timed_out else 0.0)
         with self._parts.listeners.resolving_starting_tasks(self._task().id):
-            while (listening := await self._poll()) is not None and (missing := expected.missing(listening)):
+            while (listening := await self._poll()) is not None:
                 waited = now() - started
-                if waited >= expected.timeout(listening):
-                    self.warning = f"did not listen on {missing} within {expected.timeout(listening):g} s"
-                    self.warning += ", unlike the task that it replaced"
-                    return
-                report(WAITING + missing, WAITING + missing if waited >= _SLOW_START else "")
+                on_loopback = await self._loopback_ports() if waited >= SHORT_TIMEOUT else set()
+                verdict = expected.judge(listening, waited, on_loopback)
+                self.timed_out = verdict in (Verdict.FAILED, Verdict.READY_WITH_WARNING)
+                message = WAITING + expected.missing(listening)
+                match verdict:
+                    case Verdict.READY:
+                        return
+                    case Verdict.READY_WITH_WARNING:
+                        self.warning = expected.complaint(listening, on_loopback)
+                        return
+                    case Verdict.FAILED:
+                        report(message, expected.complaint(listening, on_loopback))
+                    case Verdict.WAITING:
+                        report(message, message if waited >= _SLOW_START else "")
                 await asyncio.sleep(min(max(waited / 10, _MIN_PAUSE), _MAX_PAUSE))
 
     async def follow(self, on_change: Callable[[], None]) -> None:
         """Keep `ports` current until cancelled. The poll interval grows with the task's age, so old tasks are cheap."""
-        age = pause = _FIRST_POLL
+        has_targets = bool(tcp_target_ports(self._task()))
+        age = pause = _SERVER_PAUSE if has_targets and not self.ports else _FIRST_POLL
         while True:
             await asyncio.sleep(pause)
             before = self.ports
             await self._poll()
             if self.ports != before:
                 on_change()
-            pause = max(age / 4, _MIN_RUNNING_PAUSE)
+            pause = max(age / 4, _SERVER_PAUSE if has_targets and not self.ports else _MIN_RUNNING_PAUSE)
             age += pause
 
     async def _poll(self) -> set[int] | None:
@@ -113,10 +182,22 @@ class PortMonitor:
         task, listeners = self._task(), self._parts.listeners
         assert listeners is not None
         try:
-            pids = await self._parts.containers.members(task.id) if is_on_host(task) else ()
-            listening = await listeners.listening_ports(task, pids)
+            listening = await listeners.listening_ports(task, await self._host_pids())
         except _ERRORS as error:
             _log.debug("cannot list the listening ports of a task", task=task.id, reason=str(error))
             return None
+        # The worker itself listens in the task's namespace for ports with the PROXY protocol.
+        listening = listening.difference(map(leads_to, proxied(task.endpoint.spec.ports)))
         self.ports = sorted(listening)[:_MAX_PORTS] or self.ports
         return listening
+
+    async def _loopback_ports(self) -> set[int]:
+        assert self._parts.listeners is not None
+        try:
+            return await self._parts.listeners.loopback_ports(self._task(), await self._host_pids())
+        except _ERRORS:
+            return set()
+
+    async def _host_pids(self) -> Collection[int]:
+        task = self._task()
+        return await self._parts.containers.members(task.id) if is_on_host(task) else ()

@@ -1,4 +1,4 @@
-"""Decides when a task is ready, by its health check or its listening ports, while it waits for the program to exit."""
+"""Decides when a task is ready, by its health check and its listening ports, while it waits for the program to exit."""
 
 import asyncio
 import math
@@ -49,12 +49,12 @@ class ReadinessMonitor:
         self._observe = observe
         # None until the first check starts, and for a task without a health check.
         self.health: Health | None = None
-        self.listening = PortMonitor(task, parts, status().container.listening_ports)
+        self.listening = PortMonitor(task, parts, status().container)
         self._reads_ports = parts.listeners is not None and is_server(task())
 
     async def until_listening(self) -> Exit | None:
-        """Wait until the task listens on its predecessor's ports; return the exit if the program exits first."""
-        expected = Expectation.of(self._task())
+        """Wait until the task listens on its service's ports; return the exit if the program exits first."""
+        expected = Expectation.of(self._task(), is_checked=self.health is not None)
         if expected is None or not self._reads_ports:
             return None
         return await self._exit_or(self.listening.until_listening(expected, partial(self._observe, STARTING)))

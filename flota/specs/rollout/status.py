@@ -395,7 +395,9 @@ def _started_without_listening(task: Task) -> bool:
         return False
     container = status.container
     has_warning = status.state == _RUNNING and not (container.healthy or container.unhealthy)
-    return has_warning and not set(task.predecessor_ports) <= set(container.listening_ports)
+    # Workers of 0.4.0 do not set `listen_timed_out`.
+    has_closed_port = not set(task.predecessor_ports) <= set(container.listening_ports)
+    return has_warning and (container.listen_timed_out or has_closed_port)
 
 
 def _listed(hosts: Iterable[str]) -> str:

@@ -16,7 +16,7 @@ from flota.manager.orchestrator.decision_log import UPDATE
 from flota.manager.orchestrator.restart import ended_by_itself, why_ended
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, World, drop, has_ended, new_slot_task
-from flota.manager.orchestrator.tasks import expect_ports, is_node_ready, serves, with_traffic
+from flota.manager.orchestrator.tasks import is_node_ready, serves, with_traffic
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.verdicts import duration, is_overdue
@@ -26,7 +26,7 @@ from flota.specs.services.service_tasks import is_outdated
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
-from flota.v1.task_states import CANARY_SLOTS, REPLICAS, is_canary, is_replica, is_wanted, of_kinds, slot_name
+from flota.v1.task_states import CANARY_SLOTS, is_canary, is_replica, is_wanted, slot_name
 from flota.v1.types_pb2 import RolloutCause, TaskState
 
 # Seconds between checks while it is unknown whether a canary's node is READY or DOWN.
@@ -96,8 +96,6 @@ def _start(service: Service, live: list[Task], needed: int, world: World, decisi
     for slot in islice(free, max(0, needed - len(live))):
         task = new_slot_task(service, slot, world, TaskState.TASK_STATE_RUNNING, why="tries the new version", by=UPDATE)
         task.gate_attempt, task.on_trial, task.measured = service.gate.attempt, True, False
-        if replica := next(filter(serves, of_kinds(world.tables.tasks.by("service", service.id), REPLICAS)), None):
-            expect_ports(task, replica)
         decision.groups.append(Group(service.id, create=[task]))
     for task in live:
         if task.node_id and not is_node_ready(world.node(task.node_id)):

@@ -17,13 +17,13 @@ exec httpd -f -p 18080 -h /etc
 
 
 @pytest.mark.parametrize(
-    ("flags", "awaited"),
+    "flags",
     [
-        pytest.param(("--publish", "18080:18080", "--env", "OWN_NAME=tasks.web"), "port 18080", id="published"),
-        pytest.param(("--network", "host"), "a TCP port", id="host network"),
+        pytest.param(("--publish", "18080:18080", "--env", "OWN_NAME=tasks.web"), id="published"),
+        pytest.param(("--network", "host"), id="host network"),
     ],
 )
-def test_a_replacement_is_starting_until_it_listens(swarm, tmp_path, flags, awaited):
+def test_a_replacement_is_starting_until_it_listens(swarm, tmp_path, flags):
     flota = swarm.lab.nodes["m1"].flota
     flags += ("--init", "--env", "V=1", "--mount", f"type=bind,source={tmp_path},target=/flags,readonly")
     flota("service", "create", "-d", "--name", "web", *flags, "busybox:latest", "sh", "-c", SCRIPT)
@@ -36,7 +36,7 @@ def test_a_replacement_is_starting_until_it_listens(swarm, tmp_path, flags, awai
 
     wait_until(lambda: has_task(TaskState.TASK_STATE_RUNNING, "started", [18080]), "the first task reports its port")
     flota("service", "update", "-d", "--env-add", "V=2", "web")
-    waiting = f"waiting until it listens on {awaited}"
+    waiting = "waiting until it listens on port 18080"
     wait_until(lambda: has_task(TaskState.TASK_STATE_STARTING, waiting, []), "the replacement waits")
     (tmp_path / "listen").touch()
     wait_until(lambda: has_task(TaskState.TASK_STATE_RUNNING, "started", [18080]), "the replacement listens")

@@ -77,14 +77,17 @@ async def test_only_listening_tasks_get_traffic(change, order):
 
 
 @virtual
-async def test_an_update_to_a_version_that_never_listens_completes_with_warnings():
+async def test_an_update_that_drops_an_unpublished_port_waits_once_and_warns():
     async with SlowWeather(1).alive(nodes=2) as world:
         web = await world.serving()
+        await world.update(web, lambda spec: spec.ClearField("endpoint"))
+        await asyncio.sleep(100)
         await world.set_image(web, "deaf")
+        await asyncio.sleep(1)
         await world.until(
-            lambda: world.store.services.get(web).update_status.state == UpdateStatus.STATE_COMPLETED, 1500
+            lambda: world.store.services.get(web).update_status.state == UpdateStatus.STATE_COMPLETED, 100
         )
-        warning = "did not listen on port 80 within 300 s, unlike the task that it replaced"
-        assert [task.status.error for task in world.up(web)] == [warning] * REPLICAS
+        warning = "did not listen on port 80 within 60 s, unlike the task that it replaced"
+        assert [task.status.error for task in world.up(web) if task.status.error] == [warning]
         rollout = evaluate(world.store.services.get(web), world.tasks(web), world.store.nodes, None, 0.0).rollout
         assert [text.endswith(warning) for text in rollout.skipped] == [True]

@@ -33,7 +33,7 @@ def test_only_requests_for_sleeping_services_are_held(tmp_path: Path) -> None:
     other = Target("b", HttpRoute(host="b.example.com"), {})
     text = configuration(State((sleeper, other)), tmp_path, "user nobody").text()
     assert text.count("lua.wait a.example.com-") == text.count("lua.wait") == 1
-    assert "lua" not in configuration(State((other,)), tmp_path, "user nobody").text()
+    assert "lua.wait" not in configuration(State((other,)), tmp_path, "user nobody").text()
 
 
 async def test_the_reporter_ends_with_its_session_although_no_service_sleeps(tmp_path):

@@ -70,6 +70,7 @@ class Node:
     # Whether containers can be started again after they exit, as standalone containers can.
     again: bool = False
     # The ports on which every program listens. `polls` counts how often they were read.
+    on_loopback: Collection[int] = ()
     listening: set[int] = field(default_factory=set)
     polls: int = 0
 
@@ -119,6 +120,9 @@ class Node:
         if self.failures.get("listening_ports"):
             raise self.failures["listening_ports"].pop(0)
         return set(self.listening)
+
+    async def loopback_ports(self, task: Task, pids: Collection[int]) -> set[int]:
+        return set(self.on_loopback)
 
     def resolving_itself(self, task: Task, *, is_checked: bool) -> AbstractContextManager[None]:
         return nullcontext()

@@ -10,6 +10,7 @@ from flota.manager.store.tables import Table
 from flota.manager.task_status import note_start
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.target_ports import target_ports_of
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 
 State = "TaskState.ValueType"
@@ -91,6 +92,7 @@ class Tables:
         task.spec.CopyFrom(of.spec.task)
         task.spec_version.CopyFrom(of.spec_version)
         task.endpoint.spec.CopyFrom(of.spec.endpoint)
+        task.target_ports.update(target_ports_of(of.spec))
         task.slot, task.node_id = (slot, node) if isinstance(slot, int) else (0, slot)
         task.job_iteration.CopyFrom(of.job_status.iteration)
         task.status.state = state

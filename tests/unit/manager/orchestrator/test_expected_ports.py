@@ -1,4 +1,4 @@
-"""A new task learns on which ports its predecessor listened, whatever the reason for the replacement."""
+"""A new task learns on which ports its service listens, whatever the reason for its creation."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def new_task(tables: Tables):
     return task
 
 
-@pytest.mark.parametrize("reason", ["update", "crash", "drain", "lost node"])
+@pytest.mark.parametrize("reason", ["update", "crash", "drain", "lost node", "scale"])
 def test_a_replacement_gets_the_ports_of_its_predecessor(tables: Tables, reason: str) -> None:
     tables.service(replicas=1, spec=with_args())
     old = tables.task(1)
@@ -32,6 +32,8 @@ def test_a_replacement_gets_the_ports_of_its_predecessor(tables: Tables, reason:
     match reason:
         case "update":
             tables.service(replicas=1, spec=with_args("new"))
+        case "scale":
+            tables.service(replicas=2, spec=with_args())
         case "crash":
             tables.turn(old, FAILED)
         case "drain":
@@ -40,6 +42,7 @@ def test_a_replacement_gets_the_ports_of_its_predecessor(tables: Tables, reason:
             tables.node("n1", NodeState.NODE_STATE_DOWN)
     new = new_task(tables)
     assert (new.predecessor_ports, new.routed_ports) == ([80, 443], [80, 90])
+    assert (new.awaited_ports, new.must_listen) == ([80, 443], reason == "update")
 
 
 @pytest.mark.parametrize(("state", "expected"), [("TASK_STATE_STARTING", [80]), ("TASK_STATE_RUNNING", [])])
@@ -58,3 +61,54 @@ def test_a_global_task_that_returns_to_its_node_gets_the_ports_of_the_last_one(t
     tables.task("n2")
     tables.task("n1", SHUTDOWN, SHUTDOWN).status.container.listening_ports[:] = [80]
     assert new_task(tables).predecessor_ports == [80]
+
+
+def version(name: str, *ports: int) -> ServiceSpec:
+    routes = [{"host": f"h{index}", "port": port} for index, port in enumerate(ports)]
+    return ServiceSpec(task={"container": {"args": [name]}}, routes=routes, update={"parallelism": 1})
+
+
+@pytest.mark.parametrize(
+    ("replicas", "old_targets", "new_targets", "awaited"),
+    [
+        pytest.param([[4369, 5672, 2888], [4369, 5672]], [], [], [4369, 5672], id="only the leader has a port"),
+        pytest.param([[80, 41234]], [], [], [80], id="ephemeral"),
+        pytest.param([[50051], [50051]], [], [], [50051], id="a high port of all replicas"),
+        pytest.param([[50051]], [50051], [50051], [50051], id="a high routed port"),
+        pytest.param([[80], []], [], [], [80], id="a replica does not listen yet"),
+        pytest.param([[80, 90]], [80], [8080], [90, 8080], id="changed target"),
+        pytest.param([[80]], [80], [80, 443], [80], id="added target"),
+        pytest.param([[80, 90]], [80, 90], [80], [80], id="removed target"),
+    ],
+)
+def test_a_new_version_awaits_the_common_ports(tables: Tables, replicas, old_targets, new_targets, awaited) -> None:
+    tables.service(replicas=len(replicas), spec=version("old", *old_targets))
+    for slot, ports in enumerate(replicas, 1):
+        tables.task(slot).status.container.listening_ports[:] = ports
+    tables.service(replicas=len(replicas), spec=version("new", *new_targets))
+    assert new_task(tables).awaited_ports == awaited
+
+
+def test_no_port_is_awaited_if_a_replica_is_passive(tables: Tables) -> None:
+    tables.service(replicas=3, spec=version("old", 80))
+    tables.task(1, age=900).status.container.listening_ports[:] = [80]
+    tables.task(2, age=900)
+    assert new_task(tables).predecessor_ports == []
+
+
+def test_a_changed_route_applies_to_running_tasks_unless_they_are_outdated(tables: Tables) -> None:
+    tables.service(replicas=1, spec=version("old", 81))
+    old = tables.task(1)
+    old.networks.add(network_id="ingress")
+    for spec in (version("old", 80), version("new", 8080)):
+        tables.service(replicas=1, spec=spec)
+        tables.decide()
+        assert list(tables.get(old).target_ports.values()) == [80]
+
+
+def test_the_restart_of_an_outdated_task_keeps_its_target_ports(tables: Tables) -> None:
+    tables.service(replicas=1, spec=version("old", 80))
+    old = tables.task(1, FAILED)
+    tables.service(replicas=1, spec=version("new", 8080))
+    new = new_task(tables)
+    assert (new.spec, dict(new.target_ports)) == (old.spec, dict(old.target_ports))

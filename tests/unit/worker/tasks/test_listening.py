@@ -6,14 +6,16 @@ from collections.abc import Sequence
 import pytest
 
 from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import failed_to_listen
 from flota.v1.types_pb2 import HealthConfig, PortConfig, TaskState, TaskStatus
 from flota.worker.runtime.container import Phase
-from flota.worker.tasks.listening import LONG_TIMEOUT, SHORT_TIMEOUT
+from flota.worker.tasks.listening import LONG_TIMEOUT, SHORT_TIMEOUT, Expectation, Verdict
 from tests.unit.worker.node import Life, Node, found, task, virtual
 
 
 def replacement(listened: Sequence[int], published: Sequence[int] = (), routed: Sequence[int] = ()) -> Task:
     made = task()
+    made.replaces = "old"
     made.predecessor_ports[:], made.routed_ports[:] = listened, routed
     made.endpoint.spec.ports.extend(PortConfig(target_port=port) for port in published)
     return made
@@ -65,7 +67,8 @@ async def test_a_version_that_no_longer_listens_starts_with_a_warning(
     assert one.controller.status.error == f"waiting until it listens on {missing}"
     when, _, error = await one.until("RUNNING")
     assert limit <= when <= limit + 0.5
-    assert error == f"did not listen on {missing} within {limit:g} s, unlike the task that it replaced"
+    assert error.startswith(f"did not listen on {missing} within {limit:g} s, unlike the task that it replaced")
+    assert one.controller.status.container.listen_timed_out
 
 
 @pytest.mark.parametrize("reason", ["no report", "job", "health check", "no sock_diag"])
@@ -75,6 +78,7 @@ async def test_a_task_does_not_wait_for_ports_if_the_check_does_not_apply(reason
     if reason == "job":
         new.job_iteration.index = 1
     elif reason == "health check":
+        new.ClearField("endpoint")
         new.spec.container.healthcheck.CopyFrom(HealthConfig(test=["CMD", "true"]))
     elif reason == "no sock_diag":
         node.failures["listening_ports"] = [FileNotFoundError()]
@@ -121,3 +125,43 @@ async def test_a_restarted_worker_keeps_waiting_without_repeating_post_start() -
     asyncio.get_running_loop().call_later(4, node.listening.add, 80)
     assert (await one.until("RUNNING"))[0] >= 4
     assert node.notes == []
+
+
+def new_version(awaited: Sequence[int], published: Sequence[int]) -> Task:
+    made = replacement(awaited, published)
+    made.awaited_ports[:] = awaited
+    made.must_listen = True
+    return made
+
+
+@pytest.mark.parametrize(
+    ("awaited", "published", "listening", "waited", "verdict"),
+    [
+        ([4369, 5672], [], [4369], 59, Verdict.WAITING),
+        ([4369, 5672], [], [4369], 60, Verdict.READY_WITH_WARNING),
+        ([80, 90], [80], [80], 59, Verdict.WAITING),
+        ([80, 90], [80, 90], [80], 60, Verdict.READY_WITH_WARNING),
+        ([80, 90], [80], [90], 299, Verdict.WAITING),
+        ([80, 90], [80], [90], 300, Verdict.FAILED),
+        ([80], [80], [3000], 60, Verdict.FAILED),
+        ([80], [80], [80], 900, Verdict.READY),
+        ([3000], [80], [80], 0, Verdict.READY),
+    ],
+)
+def test_verdicts(awaited, published, listening, waited, verdict) -> None:
+    assert Expectation.of(new_version(awaited, published)).judge(listening, waited) is verdict
+
+
+@pytest.mark.parametrize("has_check", [False, True])
+@virtual
+async def test_a_version_that_binds_to_loopback_fails_but_is_not_killed(has_check: bool) -> None:
+    node, new = Node(on_loopback=[80]), new_version([80], [80])
+    if has_check:
+        new.spec.container.healthcheck.CopyFrom(HealthConfig(test=["CMD", "true"], interval={"seconds": 1}))
+    life = Life(node, new)
+    await asyncio.sleep(SHORT_TIMEOUT + 3)
+    assert failed_to_listen(Task(status=life.controller.status))
+    assert life.controller.status.error.endswith("it has bound port 80 to loopback instead of 0.0.0.0")
+    node.listening.add(80)
+    _, _, error = await life.until("RUNNING")
+    assert (error, life.controller.status.container.listen_timed_out) == ("", False)

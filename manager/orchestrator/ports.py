@@ -1,0 +1,93 @@
+"""Chooses the ports on which a new task must listen before it gets traffic. Pure.
+
+The ports belong to the service: they are those that its replicas have in common. Once a task of a version has started,
+that version's tasks decide. A port that the version has dropped therefore delays only its first task. The worker does
+the waiting (worker/tasks/listening.py).
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+
+from flota.manager.clock import seconds
+from flota.manager.store import ReadTables, tasks_of
+from flota.specs.sort_keys import slot_order
+from flota.v1.objects_pb2 import Task
+from flota.v1.target_ports import tcp_target_ports
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import TaskState
+
+# Linux's default `ip_local_port_range`, from which a program gets a port when it binds to port 0.
+_EPHEMERAL = range(32768, 61000)
+# Seconds after which a running task without a listener is taken to need none, such as a passive replica.
+_PASSIVE_AFTER = 300.0
+
+
+class PortChoices:
+    """Sets the ports of new tasks. Use one instance for one state of the store: it reads each version's tasks once."""
+
+    def __init__(self) -> None:
+        self._choices: dict[tuple[str, bytes], Task] = {}
+
+    def assign(self, task: Task, tables: ReadTables, now: float) -> None:
+        """Set the target ports and the awaited ports of `task`, which is not stored yet."""
+        key = task.service_id, task.spec.SerializeToString(deterministic=True)
+        if key not in self._choices:
+            self._choices[key] = _choose(task, tables, now)
+        task.target_ports.clear()
+        task.MergeFrom(self._choices[key])
+
+
+def _choose(task: Task, tables: ReadTables, now: float) -> Task:
+    """Return a message that has only the port fields of the new task."""
+    tasks = sorted(tasks_of(tables, task.service_id, (Task.KIND_REPLICA, Task.KIND_CANARY)), key=slot_order)
+    choice = Task(target_ports=_source_of_targets(task, tasks, tables).target_ports)
+    targets = tcp_target_ports(choice)
+    same_version = {other.id for other in tasks if other.spec == task.spec and tcp_target_ports(other) == targets}
+    started = [other for other in tasks if _has_known_ports(other, now)]
+    own = [other for other in started if other.id in same_version]
+    candidates = own or started
+    samples = [other for other in candidates if not is_terminal(other)] or candidates[-1:]
+    if samples:
+        common = set.intersection(*(set(other.status.container.listening_ports) for other in samples))
+        choice.predecessor_ports[:] = sorted(common)
+        fixed = common - _ephemeral_ports(started)
+    elif tasks and not tasks[-1].HasField("running_since"):
+        # Failed starts have displaced the last started task from the history.
+        samples = tasks[-1:]
+        choice.predecessor_ports[:] = tasks[-1].predecessor_ports
+        fixed = set(tasks[-1].awaited_ports)
+    else:
+        return choice
+    choice.awaited_ports[:] = sorted(_retargeted(fixed, tcp_target_ports(samples[-1]), targets))
+    choice.must_listen = not own or any(other.id not in same_version and not is_terminal(other) for other in started)
+    return choice
+
+
+def _source_of_targets(task: Task, tasks: Sequence[Task], tables: ReadTables) -> Task:
+    """A new task of an earlier version takes its target ports from that version's newest task."""
+    service = tables.services.get(task.service_id)
+    if service is None or task.spec == service.spec.task:
+        return task
+    return next((other for other in reversed(tasks) if other.spec == task.spec and other.target_ports), task)
+
+
+def _has_known_ports(task: Task, now: float) -> bool:
+    """Whether the task has started, and has had the time to open its ports."""
+    if not task.HasField("running_since"):
+        return False
+    container = task.status.container
+    if container.listening_ports or container.listen_timed_out:
+        return True
+    return task.status.state == TaskState.TASK_STATE_RUNNING and now - seconds(task.running_since) > _PASSIVE_AFTER
+
+
+def _ephemeral_ports(tasks: Sequence[Task]) -> set[int]:
+    """The ports that the kernel may have chosen. A port that is published, or that two tasks have used, is fixed."""
+    uses = Counter(port for task in tasks for port in task.status.container.listening_ports if port in _EPHEMERAL)
+    return {port for port, count in uses.items() if count == 1}.difference(*map(tcp_target_ports, tasks))
+
+
+def _retargeted(ports: set[int], old_targets: set[int], new_targets: set[int]) -> set[int]:
+    """Replace the served target ports that the new version has dropped by the target ports that it has added."""
+    dropped = (old_targets - new_targets) & ports
+    return (ports - dropped) | (new_targets - old_targets) if dropped else ports
