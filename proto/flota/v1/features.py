@@ -103,7 +103,10 @@ TASK_COPIES = Feature(6, "copying files from or to a task")
 STORED_RECOVERY = Feature(6, "the stored options and the end of a recovery")
 ROLLOUTS = Feature(6, "the stored result of a change")
 SERVICES_TO_JOBS = Feature(6, "turning a service into a job")
+GO_SLICES = Feature(6, "Go's meaning of the template function slice")
 STACK_CGROUPS = Feature(6, "a control group for each stack")
+
+ENV_FILE_CHOICE = Feature(7, "choosing the variables of `env_file: .env`")
 
 
 def supports(subject: Cluster | Node | None, feature: Feature) -> bool:

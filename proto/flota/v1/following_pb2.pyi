@@ -25,6 +25,28 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _EnvFileValues:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EnvFileValuesEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EnvFileValues.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ENV_FILE_VALUES_UNSPECIFIED: _EnvFileValues.ValueType  # 0
+    ENV_FILE_VALUES_COMMITTED: _EnvFileValues.ValueType  # 1
+    """Only those of the committed file, as in release 0.3.0."""
+    ENV_FILE_VALUES_ALL: _EnvFileValues.ValueType  # 2
+    """Also `variables` and those of `variables_secret`, which take precedence."""
+
+class EnvFileValues(_EnvFileValues, metaclass=_EnvFileValuesEnumTypeWrapper):
+    """The variables that `env_file: .env` gives a service of a followed stack."""
+
+ENV_FILE_VALUES_UNSPECIFIED: EnvFileValues.ValueType  # 0
+ENV_FILE_VALUES_COMMITTED: EnvFileValues.ValueType  # 1
+"""Only those of the committed file, as in release 0.3.0."""
+ENV_FILE_VALUES_ALL: EnvFileValues.ValueType  # 2
+"""Also `variables` and those of `variables_secret`, which take precedence."""
+Global___EnvFileValues: _TypeAlias = EnvFileValues  # noqa: Y015
+
 @_typing.final
 class FollowSpec(_message.Message):
     """FollowSpec refers to secrets by name, so that they can be rotated."""
@@ -359,6 +381,7 @@ class FollowStatus(_message.Message):
     MIXED_FIELD_NUMBER: _builtins.int
     NOT_ROLLED_BACK_FIELD_NUMBER: _builtins.int
     PREPARATION_FIELD_NUMBER: _builtins.int
+    ENV_FILE_VALUES_FIELD_NUMBER: _builtins.int
     error: _builtins.str
     """The error of the last poll, which will be retried."""
     commit: _builtins.str
@@ -381,6 +404,8 @@ class FollowStatus(_message.Message):
     """`stack sync` has asked for the whole file, including the fields that were changed by hand."""
     checks_variables: _builtins.bool
     """Whether an unset variable fails a commit. False until a stack of an earlier release has been read once."""
+    env_file_values: Global___EnvFileValues.ValueType
+    """Unspecified until a stack of an earlier release has been read once."""
     @_builtins.property
     def looked_at(self) -> _timestamp_pb2.Timestamp:
         """When the repository was last polled successfully. Stored only every ten minutes; list responses have the current
@@ -471,10 +496,11 @@ class FollowStatus(_message.Message):
         mixed: _abc.Iterable[_builtins.str] | None = ...,
         not_rolled_back: _abc.Iterable[_builtins.str] | None = ...,
         preparation: Global___FollowStatus.Preparation | None = ...,
+        env_file_values: Global___EnvFileValues.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "looked_at", b"looked_at", "preparation", b"preparation", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "mixed", b"mixed", "not_rolled_back", b"not_rolled_back", "outdated", b"outdated", "preparation", b"preparation", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "env_file_values", b"env_file_values", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "mixed", b"mixed", "not_rolled_back", b"not_rolled_back", "outdated", b"outdated", "preparation", b"preparation", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -528,7 +554,10 @@ class FollowStackRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
+    ENV_FILE_VALUES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    env_file_values: Global___EnvFileValues.ValueType
+    """Unspecified = unchanged, or ALL for a new stack. Feature level 7."""
     @_builtins.property
     def spec(self) -> Global___FollowSpec: ...
     def __init__(
@@ -536,10 +565,11 @@ class FollowStackRequest(_message.Message):
         *,
         name: _builtins.str = ...,
         spec: Global___FollowSpec | None = ...,
+        env_file_values: Global___EnvFileValues.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["env_file_values", b"env_file_values", "name", b"name", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -853,6 +883,7 @@ class ReadCommitRequest(_message.Message):
     COMMIT_FIELD_NUMBER: _builtins.int
     KEEPS_PLAIN_VARIABLES_FIELD_NUMBER: _builtins.int
     PULLS_FIELD_NUMBER: _builtins.int
+    ENV_FILE_VALUES_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     PLACEMENTS_FIELD_NUMBER: _builtins.int
     HAS_VARIANTS_FIELD_NUMBER: _builtins.int
@@ -878,6 +909,8 @@ class ReadCommitRequest(_message.Message):
     """Values of encrypted files stay in the services' variables, because a node is too old to take them from secrets."""
     pulls: _builtins.bool
     """Repeat the builds with `pull: true` even if they are in `built`: a base image may have changed."""
+    env_file_values: Global___EnvFileValues.ValueType
+    """Unspecified = ALL."""
     has_variants: _builtins.bool
     @_builtins.property
     def spec(self) -> Global___FollowSpec: ...
@@ -920,13 +953,14 @@ class ReadCommitRequest(_message.Message):
         commit: _builtins.str = ...,
         keeps_plain_variables: _builtins.bool = ...,
         pulls: _builtins.bool = ...,
+        env_file_values: Global___EnvFileValues.ValueType = ...,
         nodes: _abc.Iterable[_objects_pb2.Node] | None = ...,
         placements: _abc.Mapping[_builtins.str, _types_pb2.Placement] | None = ...,
         has_variants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "folder", b"folder", "git_credentials", b"git_credentials", "has_variants", b"has_variants", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "keeps_plain_variables", b"keeps_plain_variables", "name", b"name", "nodes", b"nodes", "placements", b"placements", "private_folder", b"private_folder", "pulls", b"pulls", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "env_file_values", b"env_file_values", "folder", b"folder", "git_credentials", b"git_credentials", "has_variants", b"has_variants", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "keeps_plain_variables", b"keeps_plain_variables", "name", b"name", "nodes", b"nodes", "placements", b"placements", "private_folder", b"private_folder", "pulls", b"pulls", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "variables_file", b"variables_file"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

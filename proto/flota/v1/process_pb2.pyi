@@ -411,12 +411,15 @@ class PreparedTask(_message.Message):
     HIDDEN_VOLUMES_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
+    CHECKS_EARLY_FIELD_NUMBER: _builtins.int
     image_id: _builtins.str
     """sha256:… of the image's configuration."""
     stop_signal: _builtins.str
     """From the spec, or else from the image; empty = SIGTERM."""
     image_warning: _builtins.str
     """Why the task runs the node's local image, which may differ from the registry's; empty otherwise."""
+    checks_early: _builtins.bool
+    """Until its first success, the health check is also tried between the scheduled checks."""
     @_builtins.property
     def healthcheck(self) -> _types_pb2.HealthConfig:
         """The spec's health check, with defaults from the image. An empty test means no health check."""
@@ -449,10 +452,11 @@ class PreparedTask(_message.Message):
         hidden_volumes: _abc.Iterable[_types_pb2.HiddenVolume] | None = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        checks_early: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "image_warning", b"image_warning", "mounted_image_ids", b"mounted_image_ids", "ports", b"ports", "stop_signal", b"stop_signal", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_early", b"checks_early", "healthcheck", b"healthcheck", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "image_warning", b"image_warning", "mounted_image_ids", b"mounted_image_ids", "ports", b"ports", "stop_signal", b"stop_signal", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
