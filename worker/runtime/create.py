@@ -31,6 +31,7 @@ from flota.worker.runtime import (
     mount_config,
     mounts,
     network_shares,
+    new_volumes,
     project_mounts,
     rootfs,
     rootfs_paths,
@@ -72,20 +73,26 @@ class Maker:
     _lookups: ImageLookups = field(init=False, default_factory=ImageLookups)
     _limiter: FairLimiter = field(init=False, default_factory=lambda: FairLimiter(AT_ONCE))
 
-    async def make(self, container: Container, paths: ContainerPaths) -> Record:
-        """Create a container in `paths`. Raises BadContainer, ContainerError or OSError without cleaning up."""
+    async def make(self, container: Container, paths: ContainerPaths) -> tuple[Record, bool]:
+        """Create a container in `paths`. Also return whether it starts on a new or empty volume.
+
+        Raises BadContainer, ContainerError or OSError without cleaning up.
+        """
         users = self._users_of(container)
         assemble = partial(rootfs.assemble, container, paths, self.mounter, self._lookups, users)
         write_bundle = partial(self._write_bundle, container, paths)
         async with self._limiter.slot():
             if not container.task.spec.container.mounts and not container.image.volumes:
                 config = await self.mounter.call(lambda: write_bundle(*assemble(), []))
-                return await self._finish(container, paths, config)
+                return await self._finish(container, paths, config), False
             account, own = await self.mounter.call(assemble)
+        has_new_volume = await asyncio.to_thread(new_volumes.needs_one, container, self.volumes)
         # Volumes may be slow: they copy the image's files, or are mounted from a server.
         wanted = await self._wanted_mounts(container, paths, account)
+        has_new_volume = has_new_volume or await new_volumes.is_any_empty(container, self.volumes)
         async with self._limiter.slot():
-            return await self._finish(container, paths, await self.mounter.call(write_bundle, account, own, wanted))
+            config = await self.mounter.call(write_bundle, account, own, wanted)
+            return await self._finish(container, paths, config), has_new_volume
 
     def _users_of(self, container: Container) -> UserNamespace | None:
         """Raises BadContainer."""

@@ -286,9 +286,10 @@ class Runtime:
         """The directory of the container's anonymous volumes, which are kept as long as its log."""
         return self._directories.anonymous_volumes(container_id)
 
-    async def create(self, container: Container) -> None:
+    async def create(self, container: Container) -> bool:
         """Create a container and everything it needs, up to the moment before its program starts.
 
+        Returns whether it starts on a new or empty volume.
         On failure it cleans up, and raises BadContainer if a retry would not help, or else ContainerError.
         """
         if not _ID.fullmatch(container.id):
@@ -296,8 +297,8 @@ class Runtime:
         self.volumes.check_existing(container.task)
         if container.task.one_off.target_id:
             await self._create_beside(container, container.task.one_off.target_id)
-        else:
-            await self._create(container)
+            return False
+        return await self._create(container)
 
     async def _create_beside(self, container: Container, target_id: str) -> None:
         target = self._containers.get(target_id)
@@ -316,7 +317,7 @@ class Runtime:
             await self.remove(container.id)
             raise BadContainer("the task to debug has ended")
 
-    async def _create(self, container: Container) -> None:
+    async def _create(self, container: Container) -> bool:
         async with self._containers.locked(container.id):
             if container.id in self._containers or (
                 not container.again and self._directories.paths(container.id).state.exists()
@@ -327,7 +328,7 @@ class Runtime:
             try:
                 if container.order is not None:
                     await self._shipper.begin(container.id, container.order)
-                record = await self._maker.make(container, self._directories.paths(container.id))
+                record, has_new_volume = await self._maker.make(container, self._directories.paths(container.id))
             except BaseException as error:
                 try:
                     await to_the_end(self._undo(container.id, keep_files=container.again))
@@ -337,6 +338,7 @@ class Runtime:
                     raise ContainerError(f"the container could not be created: {error}") from None
                 raise
             self._follow(container.id, record, rotation_of(container.log))
+        return has_new_volume
 
     def warm_up(self) -> None:
         """Warm up the kernel's cgroup lock before a container is created. Cheap, may be called at any time."""

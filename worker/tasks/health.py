@@ -5,8 +5,8 @@ that, `retries` consecutive failures make the container unhealthy. That state is
 `unready`: then one success makes the container healthy again. A check that times out has failed. The latest results are
 kept for users. The semantics follow Docker's daemon/health.go.
 
-Unlike in Docker, a starting task also gets early checks between the scheduled ones, until the first success. Their
-failures do not count. Setting a start interval disables the early checks.
+Unlike in Docker, some starting tasks (`checks_early`) also get early checks between the scheduled ones, until the first
+success. Their failures do not count.
 """
 
 import asyncio
@@ -18,6 +18,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from flota.base.wall_time import wall_time_ns
 from flota.specs.services.health_checks import is_checked, parse_http_target
+from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, HealthProbe
 from flota.worker import metrics
 from flota.worker.runtime.container import BadContainer, ContainerError, NotStarted
@@ -62,6 +63,19 @@ def merged(spec: HealthConfig | None, image: HealthConfig | None) -> HealthConfi
     return result
 
 
+def checks_early(task: Task, config: HealthConfig, *, has_new_volume: bool) -> bool:
+    """Whether the task's check is also tried between the scheduled checks, until its first success.
+
+    A command can pass too soon in a program's first start: PostgreSQL and MySQL answer on their Unix socket while they
+    initialize their data. Compose files rely on Docker's first interval to outlast that.
+    """
+    if seconds(config.start_interval):
+        return False
+    if config.http or config.tcp:
+        return True
+    return task.replaces_running and not has_new_volume
+
+
 def seconds(value: Duration) -> float:
     """A duration in seconds."""
     return value.seconds + value.nanos / 1e9
@@ -81,9 +95,10 @@ class Check:
     # Instead of a command: the port to connect to, and for HTTP the path.
     port: int = 0
     path: str = ""
+    tries_early: bool = False
 
     @classmethod
-    def of(cls, config: HealthConfig) -> "Check | None":
+    def of(cls, config: HealthConfig, *, tries_early: bool = False) -> "Check | None":
         """Build the check from a config; None if the config has no check. Raises BadContainer."""
         port, path = parse_http_target(config.http) if config.http else (config.tcp, "")
         kind, *words = config.test or ["NONE"]
@@ -107,6 +122,7 @@ class Check:
             seconds(config.start_interval),
             port,
             path,
+            tries_early,
         )
 
 
@@ -124,9 +140,9 @@ class Health:
         self._time = asyncio.get_running_loop().time
         self._started = self._time()
 
-    async def until_healthy(self, *, tries_early: bool = False) -> None:
+    async def until_healthy(self) -> None:
         """Wait for the first success. Raises Unhealthy."""
-        while not await self._probe(starting=True, tries_early=tries_early and not self._check.start_interval):
+        while not await self._probe(starting=True):
             pass
 
     async def until_unhealthy(self) -> None:
@@ -142,12 +158,12 @@ class Health:
                 return
             self.found.failing_streak += 1
 
-    async def _probe(self, *, starting: bool, tries_early: bool = False) -> bool:
+    async def _probe(self, *, starting: bool) -> bool:
         """Wait for the next check and run it; whether it succeeded. Raises Unhealthy after too many failures."""
         check, found = self._check, self.found
         forgiven = starting and self._time() - self._started < check.start_period
         due = self._time() + ((check.start_interval or _START_INTERVAL) if forgiven else check.interval)
-        if tries_early and await self._succeeds_before(due):
+        if starting and check.tries_early and await self._succeeds_before(due):
             return True
         await asyncio.sleep(due - self._time())
         forgiven = starting and self._time() - self._started < check.start_period

@@ -15,7 +15,7 @@ from flota.worker.images.config import ImageConfig
 from flota.worker.logs.shipping.log_config import Order, order_of
 from flota.worker.runtime.container import BadContainer, Container, Log, PlacedFile
 from flota.worker.tasks.dependencies import Image, TaskDependencies
-from flota.worker.tasks.health import Check, merged
+from flota.worker.tasks.health import Check, checks_early, merged
 from flota.worker.tasks.hooks import STEP_LOG_SIZE, STEP_SUFFIX, step_task
 from flota.worker.tasks.log_driver import log_of
 from flota.worker.tasks.template import expanded, render_payload, with_secrets
@@ -101,7 +101,8 @@ async def prepare_with_steps(
     described = [_step(task, step, of_steps.get(step.image, image), main, parts) for step in steps]
     if task.HasField("one_off") and parts.free_spare_space is not None:
         await parts.free_spare_space()
-    await parts.containers.create(main)
+    has_new_volume = await parts.containers.create(main)
+    prepared.checks_early = not parts.again and checks_early(task, prepared.healthcheck, has_new_volume=has_new_volume)
     return prepared, described
 
 

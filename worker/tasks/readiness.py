@@ -78,7 +78,7 @@ class ReadinessMonitor:
         spared_until, is_reported = now() + self._spared_for(), False
         while True:
             try:
-                return await health.until_healthy(tries_early=not self._is_standalone)
+                return await health.until_healthy()
             except Unhealthy as error:
                 if now() >= spared_until:
                     raise
@@ -166,4 +166,4 @@ class ReadinessMonitor:
 
 def check_of(prepared: PreparedTask | None) -> Check | None:
     """Return the task's health check, if it has one."""
-    return Check.of(prepared.healthcheck) if prepared is not None else None
+    return Check.of(prepared.healthcheck, tries_early=prepared.checks_early) if prepared is not None else None

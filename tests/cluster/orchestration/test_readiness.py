@@ -49,7 +49,7 @@ def test_a_task_listens_on_its_services_name_and_checks_itself_by_it(swarm):
     resolved = "$(nslookup -type=a single. | sed -n '3,$s/^Address: *//p'):80"
     for name, replicas, place in (("single", "1", resolved), ("pair", "2", "80")):
         flags = ("--name", name, "--replicas", replicas, "--network", "own", "--init", "--restart-condition", "none")
-        check = ("--health-cmd", f"wget -qO- http://{name}/hostname")
+        check = ("--health-cmd", f"wget -qO- http://{name}/hostname", "--health-start-period", "1m")
         flota("service", "create", "-d", *flags, *check, "busybox:latest", "sh", "-c", f"httpd -f -p {place} -h /etc")
 
     def states():

@@ -139,10 +139,11 @@ class Node:
     def warm_up(self) -> None:
         """Do nothing: the fake needs no warm-up."""
 
-    async def create(self, container: Container) -> None:
+    async def create(self, container: Container) -> bool:
         await self._do("create")
         self.created.append(container)
         self.take(container.id)
+        return bool(container.image.volumes)
 
     async def launch(self, container_id: str) -> Running:
         await self._do("launch")

@@ -11,6 +11,7 @@ from flota.base import conditions
 from flota.overlay import BadAddress, UnknownNetwork
 from flota.rpc.errors import Unavailable
 from flota.v1.ids import container_id
+from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, Mount, PortConfig, RestartPolicy, TaskState, TaskStatus
 from flota.worker.images.config import ImageConfig
@@ -374,11 +375,17 @@ async def test_a_controller_can_be_cancelled_just_after_a_shutdown_request() -> 
 # Health.
 
 
+def replacement_with(check: HealthConfig) -> Task:
+    replacement = task_with(check)
+    replacement.replaces_running = True
+    return replacement
+
+
 @virtual
 async def test_a_task_with_a_health_check_becomes_running_when_it_is_healthy() -> None:
     node = Node(image=ImageConfig(healthcheck=health(interval=3)))
     one = Life(node, task())
-    assert (await one.until("RUNNING"))[0] == 0.25
+    assert (await one.until("RUNNING"))[0] == 3
     assert node.notes[4:] == ["execute check"]
     assert one.controller.status.container.healthy
     unchecked = Life(Node(), task())
@@ -397,12 +404,12 @@ async def test_a_task_with_a_health_check_becomes_running_when_it_is_healthy() -
     ],
 )
 @virtual
-async def test_a_task_is_checked_often_until_the_first_success(
+async def test_a_replacement_is_checked_often_until_the_first_success(
     check: HealthConfig, standalone: bool, starts_by: tuple[float, float]
 ) -> None:
     now = asyncio.get_running_loop().time
     node = Node(health=lambda: Completed(int(now() < 10), ""), again=standalone)
-    one = Life(node, task_with(check))
+    one = Life(node, replacement_with(check))
     assert starts_by[0] <= (await one.until("RUNNING"))[0] <= starts_by[1]
     checks = node.notes.count("execute check")
     await asyncio.sleep(61)
@@ -411,8 +418,14 @@ async def test_a_task_is_checked_often_until_the_first_success(
 
 @virtual
 async def test_early_checks_do_not_make_a_task_fail_sooner() -> None:
-    one = Life(Node(health=lambda: Completed(1, "")), task_with(health()))
+    one = Life(Node(health=lambda: Completed(1, "")), replacement_with(health()))
     assert (await one.until("FAILED"))[0] == 90.1
+
+
+@virtual
+async def test_a_replacement_on_a_new_volume_has_dockers_schedule() -> None:
+    life = Life(Node(image=ImageConfig(volumes=("/data",))), replacement_with(health()))
+    assert (await life.until("RUNNING"))[0] == 30
 
 
 @virtual
