@@ -25,7 +25,7 @@ from flota.stacks.encrypted_variables import encrypted_variables, hide_variables
 from flota.stacks.errors import ComposeError, one_line
 from flota.stacks.model import Stack
 from flota.stacks.translation.relative_mounts import translate_with_files
-from flota.v1.following_pb2 import ReadCommitRequest, ReadCommitResponse
+from flota.v1.following_pb2 import ENV_FILE_VALUES_COMMITTED, ReadCommitRequest, ReadCommitResponse
 from flota.v1.types_pb2 import Mount
 
 # Transient errors, which the commit did not cause.
@@ -116,6 +116,8 @@ def _variables(request: ReadCommitRequest, output: BuildOutput) -> dict[str, str
 
 def _as_env_file(request: ReadCommitRequest, variables: Mapping[str, str]) -> dict[str, str]:
     """Return the variables for `env_file: .env`. Values from the variables secret are hidden from viewers."""
+    if request.env_file_values == ENV_FILE_VALUES_COMMITTED:
+        return {}
     return {
         name: Confidential(value) if value and name not in request.spec.variables else value
         for name, value in variables.items()
@@ -180,7 +182,8 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
             if os.path.basename(error.file) not in encrypted:
                 message = output.redacted(error.message.encode(errors="replace"))
                 if any(error.message.startswith(f"cannot read {path}: No such") for path in additions):
-                    message += " (give its variables with `stack follow --env-secret`)"
+                    choice = " --env-file-values all" if request.env_file_values == ENV_FILE_VALUES_COMMITTED else ""
+                    message += f" (give its variables with `stack follow{choice} --env-secret`)"
                 elif "env_file" in error.key and re.match("cannot read .*: No such", error.message):
                     message += " (commit it, encrypted with SOPS, or name .env here and use --env-secret)"
                 raise ComposeError(message, error.file, error.line, error.key) from None

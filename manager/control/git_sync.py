@@ -33,6 +33,8 @@ class GitSync(ControlBase):
             check_follow(spec)
         except SpecError as error:
             raise InvalidArgument(str(error)) from None
+        if request.env_file_values not in api.EnvFileValues.values():
+            raise InvalidArgument.of("env_file_values", request.env_file_values, "allowed are COMMITTED and ALL")
         self._check_not_isolated()
         if self.followed is None:
             raise Unsupported("this manager cannot ask repositories")
@@ -46,7 +48,7 @@ class GitSync(ControlBase):
                 _, spec.known_hosts = await self.followed.repositories.head(spec, credentials, queue)
             except (GitError, OSError) as error:
                 raise InvalidArgument.of("repository", spec.url, f"the leader cannot read it: {error}") from None
-            stack = await op.commit(lambda tx: git_sync.follow(tx, op, name, spec))
+            stack = await op.commit(lambda tx: git_sync.follow(tx, op, name, spec, request.env_file_values))
         return api.FollowStackResponse(stack=self._shown(stack))
 
     async def UnfollowStack(self, request: api.UnfollowStackRequest, context: Any) -> api.UnfollowStackResponse:

@@ -12,7 +12,13 @@ from flota.specs.git_sync import secrets_of
 from flota.specs.ownership import STACK
 from flota.stacks.difference import Fields, by_names, differing_fields
 from flota.v1 import features
-from flota.v1.following_pb2 import FollowedStack, FollowSpec
+from flota.v1.following_pb2 import (
+    ENV_FILE_VALUES_ALL,
+    ENV_FILE_VALUES_UNSPECIFIED,
+    EnvFileValues,
+    FollowedStack,
+    FollowSpec,
+)
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import FieldPaths
 
@@ -49,7 +55,13 @@ def check_may_follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec
             tx.require(found)
 
 
-def follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec) -> FollowedStack:
+def follow(
+    tx: Transaction,
+    op: Operation,
+    name: str,
+    spec: FollowSpec,
+    env_file_values: "EnvFileValues.ValueType" = ENV_FILE_VALUES_UNSPECIFIED,
+) -> FollowedStack:
     """Make a stack follow a repository, whose commits then deploy with the caller's rights.
 
     Raises the errors of `check_may_follow`.
@@ -58,6 +70,11 @@ def follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec) -> Follo
     stored = tx.followed_stacks.by_name(name)
     stack = copy.deepcopy(stored) if stored is not None else FollowedStack(id=op.new_id(), name=name)
     stack.spec.CopyFrom(spec)
+    if env_file_values:
+        tx.check_feature(features.ENV_FILE_CHOICE)
+        stack.status.env_file_values = env_file_values
+    elif stored is None:
+        stack.status.env_file_values = ENV_FILE_VALUES_ALL
     stack.owner.CopyFrom(owner_of(op.caller_in(tx)))
     _ask(stack)
     stack.status.outdated = True

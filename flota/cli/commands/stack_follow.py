@@ -44,6 +44,11 @@ def _secret(flag: str, text: str) -> Decorator:
     help="Secret with variables of the Compose files, as KEY=VALUE lines.",
     shell_complete=completion.secrets,
 )
+@click.option(
+    "--env-file-values",
+    type=click.Choice(["all", "committed"]),
+    help="Whether `env_file: .env` includes --env and --env-secret (default: unchanged, at first all).",
+)
 @click.option("--every", metavar="DURATION", help="Time between polls of the branch (1m).")
 @_secret("--git-secret", "Secret with TOKEN or USER:TOKEN, or with a private key for SSH.")
 @click.option("--known-hosts", type=click.File(), help="Host keys of the SSH server (default: its current key).")
@@ -69,6 +74,7 @@ async def follow(
     /,
     name: str,
     every: str | None,
+    env_file_values: str | None,
     known_hosts: IO[str] | None,
     detach: bool,
     limit: float | None,
@@ -84,7 +90,7 @@ async def follow(
     from flota.specs.syntax.units import duration_message, parse_duration
     from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest
-    from flota.v1.following_pb2 import FollowSpec, FollowStackRequest
+    from flota.v1.following_pb2 import EnvFileValues, FollowSpec, FollowStackRequest
 
     if invalid := [one for one in fields["variables"] if "=" not in one]:
         raise BadFlag(f"invalid --env {invalid[0]!r}: KEY=VALUE is needed")
@@ -101,7 +107,12 @@ async def follow(
     spec = FollowSpec(known_hosts=known_hosts.read() if known_hosts else "", **fields)
     if every is not None:
         spec.every.CopyFrom(duration_message(read_flag("every", parse_duration, every)))
-    answer = await session.control.FollowStack(FollowStackRequest(name=name, spec=spec))
+    request = FollowStackRequest(name=name, spec=spec)
+    if env_file_values:
+        if not features.supports(cluster, features.ENV_FILE_CHOICE):
+            raise CommandFailed(features.refusal(cluster, features.ENV_FILE_CHOICE, "--env-file-values"))
+        request.env_file_values = EnvFileValues.Value(f"ENV_FILE_VALUES_{env_file_values.upper()}")
+    answer = await session.control.FollowStack(request)
     click.echo(f"Stack {name} follows branch {spec.branch} of {spec.url}")
     if spec.webhook_secret and (host := host_of(cluster)):
         click.echo(f"Its webhook is https://{host}/hooks/stacks/{name}")

@@ -12,7 +12,13 @@ from flota.client.formatting import since
 from flota.client.reconnect import until_answered
 from flota.specs.git_sync import preparation_of, short, state_of, stored_state_of
 from flota.specs.stack_releases import command_to_end_hold
-from flota.v1.following_pb2 import FollowedStack, FollowStatus, ListFollowedStacksRequest, ListFollowedStacksResponse
+from flota.v1.following_pb2 import (
+    ENV_FILE_VALUES_COMMITTED,
+    FollowedStack,
+    FollowStatus,
+    ListFollowedStacksRequest,
+    ListFollowedStacksResponse,
+)
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -44,6 +50,9 @@ def in_one_line(stack: FollowedStack) -> str:
     facts = shown(stack)
     commit = f"commit {facts['Commit']}" if facts["Commit"] else "no commit yet"
     state = ": ".join(filter(None, [facts["State"], facts["Note"]]))
+    has_variables = stack.spec.variables or stack.spec.variables_secret
+    if has_variables and stack.status.env_file_values == ENV_FILE_VALUES_COMMITTED:
+        state += "; `env_file: .env` has only committed values (stack follow --env-file-values)"
     return f"{commit} of branch {stack.spec.branch} of {stack.spec.url}; last look: {facts['Looked'].lower()}; {state}"
 
 

@@ -8,7 +8,14 @@ from flota.stacks.difference import Baseline, Fields, changed_fields, is_any_dif
 from flota.stacks.records import CONVERGED, unpack
 from flota.stacks.versions import FROM_VARIABLE
 from flota.v1 import features
-from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitResponse
+from flota.v1.following_pb2 import (
+    ENV_FILE_VALUES_ALL,
+    ENV_FILE_VALUES_COMMITTED,
+    EnvFileValues,
+    FollowedStack,
+    FollowStatus,
+    ReadCommitResponse,
+)
 from flota.v1.objects_pb2 import Cluster, Node, Secret, Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StoredRevision
@@ -34,6 +41,18 @@ def keeps_plain_variables(cluster: Cluster | None, nodes: Iterable[Node], own_se
         return False
     subjects: list[Cluster | Node | None] = [cluster, *nodes]
     return not all(features.supports(subject, features.SECRET_VARIABLES) for subject in subjects)
+
+
+def env_file_values(status: FollowStatus, past: Sequence[StoredRevision]) -> "EnvFileValues.ValueType":
+    """Return what `env_file: .env` meant to the release that deployed the stack's commit. Slow.
+
+    `past` has the newest revision first. Only revisions of 0.4.0 and later have `lists_warnings`.
+    """
+    if not past:
+        return ENV_FILE_VALUES_ALL
+    nearest = past[-1] if status.revision else past[0]
+    revision = unpack(next((stored for stored in past if stored.number == status.revision), nearest).content)
+    return ENV_FILE_VALUES_ALL if revision is not None and revision.lists_warnings else ENV_FILE_VALUES_COMMITTED
 
 
 def after_reading(status: FollowStatus, read: ReadCommitResponse) -> FollowStatus:

@@ -64,6 +64,7 @@ class Servers:
 
     async def read(self, stack_id, request, head, queue, show):
         commit, self.reads = request.commit or self.branch, self.reads + 1
+        self.last_request = request
         show(Preparation(commit=commit, stage=Preparation.STAGE_BUILDING, node="w1"))
         self.building.append(commit)
         try:
