@@ -61,6 +61,10 @@ class Template:
         """The argument of each call of `function`, in any branch; None unless it is a single string literal."""
         return [_literal_argument(call) for call in _calls_of(self._nodes) if call.name == function]
 
+    def argument_counts(self, function: str) -> set[int]:
+        """The numbers of arguments with which any branch calls `function`. A piped value is not counted."""
+        return {len(call.arguments) for call in _calls_of(self._nodes) if call.name == function}
+
     def check_functions(self, more: Iterable[str] = ()) -> None:
         """Raise UnknownFunction if any branch calls a function that is neither built in nor in `more`."""
         known = [*_FUNCTIONS, *more]

@@ -14,7 +14,7 @@ from flota.manager.operations.routes import on_proxy_ports, resolution_warnings,
 from flota.manager.operations.statuses import status_of
 from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
-from flota.manager.volumes.forecast import empty_copies
+from flota.manager.volumes.forecast import empty_copies, other_volumes
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.constraints import node_fits
 from flota.specs.networks.policy import policy_warnings
@@ -93,6 +93,7 @@ class Services(ControlBase):
         if before is not None:
             found = empty_copies(after.spec, before.spec, {}, self._store, self._operations.measure_volumes)
             warnings += [text async for text in found]
+            warnings += other_volumes(after.spec, before, self._store)
         if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS and not request.rollback_to:
             warnings += rollback_warnings(self._store, changed)
         return UpdateServiceResponse(service=shown_service(after), warnings=warnings)

@@ -27,6 +27,7 @@ from flota.manager.operations.rollbacks import has_unsigned_target
 from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
 from flota.manager.operations.signatures import check_signed
+from flota.manager.operations.slice_meaning import record_slice_meaning
 from flota.manager.operations.volumes import check_volume_options
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.update import update_status
@@ -456,6 +457,7 @@ def _admit(
     require_targets(tx, op, spec)
     check_ports_free(tx, service.id, spec)
     check_routes_free(tx, service.id, spec)
+    record_slice_meaning(tx, service, stored)
     limit_names(op.caller_in(tx), service, stored)
     limit_images(tx, op.caller_in(tx), service, stored, goes_back=goes_back)
 

@@ -13,6 +13,7 @@ from flota.manager.orchestrator.decision_log import ORCHESTRATOR, note
 from flota.specs.constraints import affinities_of
 from flota.specs.services.health_checks import health_host
 from flota.specs.services.hooks import runs_service_steps_in_task
+from flota.specs.services.task_templates import slice_ends_in
 from flota.v1 import features, log_drivers
 from flota.v1.ids import new_id
 from flota.v1.network_options import STABLE_ADDRESS_OPTION
@@ -53,6 +54,7 @@ def new_task(
         target_ports=target_ports_of(service.spec),
         runs_service_steps=runs_service_steps_in_task(service.spec),
         measured=bool(service.spec.autoscale.target_cpu),
+        slice_ends=slice_ends_in(service, slot, node_id),
         in_stack_cgroup=features.supports(cluster, features.STACK_CGROUPS),
     )
     if service.image_limits:

@@ -4,8 +4,8 @@ from flota.manager.recovery import trial_placement
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.recovery import replacement_of
-from flota.specs.services.task_templates import expand
-from flota.v1.objects_pb2 import Node, Task
+from flota.specs.services.task_templates import example_task, expand
+from flota.v1.objects_pb2 import Node
 from flota.v1.recovery_pb2 import LostNode, LostVolume, Recovery
 
 
@@ -51,5 +51,5 @@ def name_for(volume: LostVolume, recovery: Recovery, tables: ReadTables) -> str:
     node = tables.nodes.get(replacement_of(volume, recovery))
     if service is None or node is None:
         return volume.volume.name
-    task = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=volume.slot, node_id=node.id)
+    task = example_task(service, slot=volume.slot, node_id=node.id)
     return expand(volume.template, task, node)

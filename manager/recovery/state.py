@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from flota.manager.ca.service import refusing
 from flota.manager.recovery.interrupted_runs import end_interrupted_runs
 from flota.specs.services.service_tasks import has_done_its_work, is_job
+from flota.specs.services.slice_meaning import record_in_backup
 from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.recovery_pb2 import Recovery
@@ -21,6 +22,7 @@ from flota.v1.types_pb2 import TaskState
 def prepare_state(data: bytes, recovery: Recovery, now: float) -> bytes:
     """Remove nodes and unfinished tasks from the serialized StoreSnapshot `data`, and put every service on hold."""
     state = StoreSnapshot.FromString(data)
+    record_in_backup(state)
     end_interrupted_runs(state, now)
     nodes = [one.node for one in state.objects if one.HasField("node")]
     services = {one.service.id: one.service for one in state.objects if one.HasField("service")}

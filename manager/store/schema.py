@@ -12,7 +12,7 @@ from flota.manager.store import references, summaries
 from flota.specs.image_ownership import image_key
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.schedules import is_swarm_cronjob
-from flota.specs.services.task_templates import expand
+from flota.specs.services.task_templates import example_task, expand
 from flota.specs.syntax.traefik import traefik_labels
 from flota.specs.volumes.copies import is_copied, is_leased
 from flota.specs.volumes.writers import lasting_volumes
@@ -189,7 +189,7 @@ def _volumes(service: Service) -> Iterable[str]:
     """Return the names of the service's named volumes, with templates expanded for slot 1."""
     if not (mounts := lasting_volumes(service.spec.task.container.mounts)):
         return ()
-    task = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=1)
+    task = example_task(service, slot=1)
     return {expand(mount.source, task, None) for mount in mounts}
 
 

@@ -16,7 +16,7 @@ from flota.specs.constraints import task_fits
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.services.replicas import has_one_replica
-from flota.specs.services.task_templates import expand
+from flota.specs.services.task_templates import expand, has_former_slice
 from flota.specs.sort_keys import slot_order
 from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes, placing_binds
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
@@ -85,7 +85,8 @@ def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHo
         is_news = stored is None or _runs(one) or one.meta.created_index > stored.meta.version.index
         return is_news and tables.nodes.get(one.node_id) is not None and path in paths_of(one)
 
-    is_per_slot = path not in paths_of(Task(spec=task.spec, service_annotations=task.service_annotations))
+    slotless = Task(spec=task.spec, service_annotations=task.service_annotations, slice_ends=has_former_slice(task))
+    is_per_slot = path not in paths_of(slotless)
     tasks = tables.tasks.by("slot", (service.id, task.slot)) if is_per_slot else tables.tasks.by("service", service.id)
     ran = list(filter(counts, tasks))
     last = max(ran, key=lambda one: (_runs(one), slot_order(one), one.id), default=None)

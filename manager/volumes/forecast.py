@@ -10,9 +10,12 @@ from flota.specs.constraints import service_fits
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.services.replicas import max_replicas
+from flota.specs.services.task_templates import example_task, expand
+from flota.specs.volumes.swaps import summarized, swapped_volumes
 from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volumes, plain_volumes
-from flota.v1.objects_pb2 import Node
+from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_labels import DATA_FOLDER
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
@@ -102,6 +105,30 @@ async def empty_copies(
                 "give a named volume's mount `volume: {x-affinity: node}`; to spread them, use shared storage; "
                 "for a cache, use a named volume with `volume: {x-on-loss: empty}`"
             )
+
+
+def other_volumes(spec: ServiceSpec, service: Service, tables: ReadTables) -> list[str]:
+    """Return warnings about the slots that get another volume once `spec` replaces the service's."""
+    before = service.spec
+    mounts = before.task.container.mounts
+    is_relabelled = spec.annotations != before.annotations and any("{{" in mount.source for mount in mounts)
+    if not mounts or (mounts == spec.task.container.mounts and not is_relabelled):
+        return []
+    places = {
+        (task.slot, task.node_id)
+        for task in tables.tasks.by("service", service.id)
+        if is_replica(task) and task.HasField("running_since")
+    }
+    if not places:
+        # A service that is scaled to zero has no tasks, but its volumes are still there.
+        names = [expand(mount.source, example_task(service, 1), None) for mount in lasting_volumes(mounts)]
+        places = {(1, node.id) for name in names for node in nodes_with_files(name, tables)}
+    swaps: list[str] = []
+    for slot, node_id in places:
+        if (node := tables.nodes.get(node_id)) is not None:
+            old, new = example_task(service, slot, node_id), example_task(service, slot, node_id, spec)
+            swaps += swapped_volumes(old, node, new, node)
+    return summarized(swaps)
 
 
 def separate_homes(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> Iterator[str]:

@@ -27,7 +27,7 @@ from flota.manager.volumes import (
 from flota.manager.volumes.planned_targets import backup_targets
 from flota.specs.constraints import task_fits
 from flota.specs.node_names import node_name
-from flota.specs.services.task_templates import expand
+from flota.specs.services.task_templates import example_task, expand
 from flota.specs.sort_keys import slot_order
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volumes, on_loss, written_alone
@@ -121,7 +121,7 @@ def _writers(name: str, mount: Mount, service: Service, tables: ReadTables) -> l
 
 
 def _names_written_alone(service: Service) -> set[str]:
-    first = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=1)
+    first = example_task(service, slot=1)
     return {expand(mount.source, first, None) for mount in written_alone(service.spec)}
 
 
@@ -387,7 +387,7 @@ def _rule(name: str, mount: Mount, service: Service, writers: list[str], tables:
     mounts = [mount]
     if service.spec.annotations.name not in writers and not (mount.volume_on_loss or mount.volume_node_affinity):
         for writer in filter(None, map(tables.services.by_name, writers)):
-            first = Task(service_id=writer.id, service_annotations=writer.spec.annotations, slot=1)
+            first = example_task(writer, slot=1)
             mounts += [one for one in written_alone(writer.spec) if expand(one.source, first, None) == name]
     return on_loss(mounts[-1], cluster.spec if cluster is not None else None)
 

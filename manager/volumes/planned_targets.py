@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from flota.manager.store import ReadTables
 from flota.specs.ownership import STACK
-from flota.specs.services.task_templates import expand
+from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.backup_rules import mount_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
@@ -15,11 +15,11 @@ def backup_targets(name: str, task: Task, service: Service, tables: ReadTables) 
 
     Services that a deploy has yet to create count too, because an init job runs before the service that depends on it.
     """
-    others = [(one.id, one.spec) for one in tables.services.by("volume", name)]
-    others += [("", spec) for spec in pending_specs(service, tables)]
+    others = list(tables.services.by("volume", name))
+    others += [Service(spec=spec) for spec in pending_specs(service, tables)]
     targets = set(_targets_of(name, task, service.spec))
-    for id, spec in others:
-        targets.update(_targets_of(name, Task(service_id=id, service_annotations=spec.annotations, slot=1), spec))
+    for other in others:
+        targets.update(_targets_of(name, example_task(other, 1), other.spec))
     return sorted(targets)
 
 

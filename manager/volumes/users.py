@@ -4,9 +4,9 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 
 from flota.manager.store import ReadTables
-from flota.specs.services.task_templates import expand
+from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.writers import written_alone
-from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, UpdateStatus
 
@@ -26,7 +26,7 @@ def services_naming(names: Collection[str], services: Iterable[Service], node: N
 
 def is_written_alone(name: str, service: Service) -> bool:
     """Whether a task of the service, in any slot, is the volume's only writer."""
-    return any(_mounted_by(written_alone(service.spec), service.id, service.spec, {name}, None))
+    return any(_mounted_by(written_alone(service.spec), service, service.spec, {name}, None))
 
 
 def writers_of_copies(names: Iterable[str], node_id: str, tables: ReadTables) -> dict[str, list[str]]:
@@ -43,20 +43,23 @@ def writers_of_copies(names: Iterable[str], node_id: str, tables: ReadTables) ->
 def _named_by(service: Service, names: Collection[str], node: Node | None) -> Iterator[str]:
     specs = [service.spec, *([service.previous_spec] if service.update_status.state in _MAY_ROLL_BACK else [])]
     for spec in specs:
-        yield from _mounted_by(spec.task.container.mounts, service.id, spec, names, node)
+        yield from _mounted_by(spec.task.container.mounts, service, spec, names, node)
 
 
 def _mounted_by(
-    mounts: Iterable[Mount], service_id: str, spec: ServiceSpec, names: Collection[str], node: Node | None
+    mounts: Iterable[Mount], service: Service, spec: ServiceSpec, names: Collection[str], node: Node | None
 ) -> Iterator[str]:
     for mount in mounts:
         if mount.type != Mount.TYPE_VOLUME:
             continue
-        name = expand(mount.source, Task(service_id=service_id, service_annotations=spec.annotations), node, _ANY_SLOT)
-        if _ANY_SLOT in name:
-            yield from _in_any_slot(name, names, node)
-        elif name in names:
-            yield name
+        task = example_task(service, spec=spec)
+        for slice_ends in set(service.slice_ends.values()) or {False}:
+            task.slice_ends = slice_ends
+            name = expand(mount.source, task, node, _ANY_SLOT)
+            if _ANY_SLOT in name:
+                yield from _in_any_slot(name, names, node)
+            elif name in names:
+                yield name
 
 
 def _in_any_slot(pattern: str, names: Iterable[str], node: Node | None) -> Iterator[str]:

@@ -9,11 +9,12 @@ container gets its result.
 """
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from urllib.parse import quote
 
 from flota.specs.services.secret_variables import secrets_in
 from flota.specs.services.task_templates import NodeFacts as NodeFacts
-from flota.specs.services.task_templates import template_data
+from flota.specs.services.task_templates import template_data, template_functions
 from flota.templates import Template, TemplateError, UnknownFunction, to_text
 from flota.v1.ids import container_id
 from flota.v1.network_options import HOST
@@ -41,14 +42,14 @@ def expanded(task: Task, node: NodeFacts) -> Task:
     # In a standalone container {{…}} is literal text, often another program's template.
     if not task.service_id or not _has_templates(container):
         return result
-    data = template_data(task, node)
-    container.hostname = _render("hostname", container.hostname, data)
+    render = partial(_render, template_data(task, node), template_functions(task))
+    container.hostname = render("hostname", container.hostname)
     for index, entry in enumerate(container.env):
         name, equals, value = entry.partition("=")
         if not secrets_in(value):
-            container.env[index] = name + equals + _render(f"environment variable {name}", value, data)
+            container.env[index] = name + equals + render(f"environment variable {name}", value)
     for mount in container.mounts:
-        _expand_mount(mount, data)
+        _expand_mount(mount, render)
     return result
 
 
@@ -128,7 +129,8 @@ def _render_confidential(
         values.append(value)
         return value
 
-    functions = {
+    functions: dict[str, Callable[..., object]] = {
+        **template_functions(task),
         "env": lambda name: remembered(variables.get(name, "")),
         "secret": lambda target: remembered(secret(target)),
         "config": lambda target: payloads.config(task, target).decode(errors="replace"),
@@ -148,19 +150,19 @@ def _has_templates(container: ContainerSpec) -> bool:
     return any(_MARK in text for text in texts)
 
 
-def _expand_mount(mount: Mount, data: Mapping[str, object]) -> None:
+def _expand_mount(mount: Mount, render: Callable[[str, str], str]) -> None:
     where = f"mount {mount.target}"
-    mount.source = _render(f"source of {where}", mount.source, data)
-    mount.target = _render(f"target of {where}", mount.target, data)
+    mount.source = render(f"source of {where}", mount.source)
+    mount.target = render(f"target of {where}", mount.target)
     for texts in (mount.volume_labels, mount.volume_driver.options if mount.HasField("volume_driver") else {}):
         for key in list(texts):
-            texts[key] = _render(f"{key} of {where}", texts[key], data)
+            texts[key] = render(f"{key} of {where}", texts[key])
 
 
-def _render(what: str, text: str, data: Mapping[str, object]) -> str:
+def _render(data: Mapping[str, object], functions: Mapping[str, Callable[..., object]], what: str, text: str) -> str:
     if _MARK not in text:
         return text
     try:
-        return Template(text, literal=True).render(data)
+        return Template(text, literal=True).render(data, functions)
     except TemplateError as error:
         raise BadContainer(f"invalid template {text!r} in {what}: {error}") from None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import click
@@ -110,6 +111,8 @@ async def update(
 
         found = await lookup.node(session, node)
         warnings, service_ids = await tasks_without_room(session, found), await services_on(session, found)
+    if added or label_rm:
+        warnings += await _swapped_volumes(session, node, apply)
     if not plan:
         await change(session, node, apply)
     for warning in warnings:
@@ -140,6 +143,25 @@ def _time_limit(timeout: str | None, wait_timeout: str | None) -> float | None:
     if wait_timeout is not None:
         raise BadFlag("--timeout and --wait-timeout cannot be combined: choose one")
     return read_flag("timeout", parse_duration, timeout) / NANO or None
+
+
+async def _swapped_volumes(session: Session, wanted: str, apply: Callable[[NodeSpec], None]) -> list[str]:
+    """Return warnings about the volumes whose names depend on the labels that `apply` changes."""
+    import copy
+
+    from flota.specs.volumes.swaps import summarized, swapped_volumes
+    from flota.v1.control_pb2 import ListFilters, ListTasksRequest
+    from flota.v1.task_states import is_wanted
+
+    node = await lookup.node(session, wanted)
+    changed = copy.deepcopy(node)
+    apply(changed.spec)
+    response = await session.control.ListTasks(ListTasksRequest(filters=ListFilters(node_ids=[node.id])))
+    return summarized(
+        f"service {task.service_annotations.name}: {swap}"
+        for task in filter(is_wanted, response.tasks)
+        for swap in swapped_volumes(task, node, task, changed)
+    )
 
 
 async def _paths_in_use(session: Session, wanted: str) -> dict[str, str]:

@@ -8,10 +8,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from flota.cli.recovery.backup_selection import choose_sources, full_name
 from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.inventory import State, lost_volumes
-from flota.specs.services.task_templates import expand
+from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.restore_results import state_of
 from flota.v1.backups_pb2 import BackupSnapshot
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.objects_pb2 import Service
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 
 _OUTDATED = "the swarm's backup is out of date"
@@ -78,7 +78,7 @@ def _conflicts(
 def _mounts(service: Service, name: str) -> bool:
     """Whether the service mounts the volume in any slot."""
     slots = [1, *map(int, re.findall(r"\d{1,9}", name))]
-    tasks = [Task(service_id=service.id, service_annotations=service.spec.annotations, slot=slot) for slot in slots]
+    tasks = [example_task(service, slot=slot) for slot in slots]
     return any(expand(one.source, task, None) == name for one in service.spec.task.container.mounts for task in tasks)
 
 

@@ -10,7 +10,8 @@ from typing import NamedTuple
 from flota.cli.failures import CommandFailed
 from flota.specs.node_names import node_name
 from flota.specs.services.replicas import replicas_of
-from flota.specs.services.task_templates import expand
+from flota.specs.services.slice_meaning import record_in_backup
+from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.lineage import lineage_of
 from flota.specs.volumes.writers import is_on_server, is_only_writer, on_loss
 from flota.v1.backups_pb2 import BackupRepository, BackupStatus, BackupTarget
@@ -47,8 +48,10 @@ class State:
     @classmethod
     def parse(cls, data: bytes) -> "State":
         """Read a serialized StoreSnapshot."""
+        snapshot = StoreSnapshot.FromString(data)
+        record_in_backup(snapshot)
         kinds = defaultdict(list)
-        for one in StoreSnapshot.FromString(data).objects:
+        for one in snapshot.objects:
             if kind := one.WhichOneof("kind"):
                 kinds[kind].append(getattr(one, kind))
         return cls(
@@ -199,7 +202,7 @@ def _uses(state: State) -> dict[str, list[_Use]]:
     found = defaultdict(list)
     for service in state.services.values():
         for slot, node_id in wanted[service.id] or _default_places(service, state):
-            task = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=slot, node_id=node_id)
+            task = example_task(service, slot=slot, node_id=node_id)
             for mount in service.spec.task.container.mounts:
                 if mount.type == Mount.TYPE_VOLUME and (name := expand(mount.source, task, state.nodes.get(node_id))):
                     found[name].append(_Use(service, mount, slot, node_id))

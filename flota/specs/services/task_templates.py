@@ -1,11 +1,13 @@
 """The data for templates in a task's spec, as in SwarmKit's template package. Shared by workers and managers."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from flota.templates import Row, Strings, Template, TemplateError
-from flota.v1.objects_pb2 import Node, Task
-from flota.v1.task_states import task_name
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.task_states import kind_of_slot, task_name
 from flota.v1.types_pb2 import Platform
 
 
@@ -44,6 +46,40 @@ def template_data(task: Task, node: NodeFacts, slot: str = "") -> Row:
     )
 
 
+def slice_ends_in(service: Service, slot: int, node_id: str) -> bool:
+    """Whether N is the end in `{{slice X N}}` for a new task of the service (slice_meaning.py)."""
+    recorded = service.slice_ends
+    return bool(recorded) and recorded.get(str(slot or node_id), recorded.get("", False))
+
+
+def example_task(service: Service, slot: int = 0, node_id: str = "", spec: ServiceSpec | None = None) -> Task:
+    """Return a task for which templates expand as for the slot's next task. `spec` replaces the service's."""
+    spec = spec if spec is not None else service.spec
+    return Task(
+        service_id=service.id,
+        service_annotations=spec.annotations,
+        spec=spec.task,
+        kind=kind_of_slot(slot),
+        slot=slot,
+        node_id=node_id,
+        slice_ends=slice_ends_in(service, slot, node_id),
+    )
+
+
+def has_former_slice(task: Task) -> bool:
+    """Whether N is the end in the task's `{{slice X N}}`. Tasks from before 0.4.0 have no kind."""
+    return task.slice_ends or (bool(task.service_id) and not task.kind)
+
+
+def template_functions(task: Task) -> dict[str, Callable[..., object]]:
+    """Return the functions that replace built-in ones in the task's templates."""
+    return {"slice": _former_slice} if has_former_slice(task) else {}
+
+
+def _former_slice(value: Any, *bounds: int) -> object:
+    return value[slice(*bounds)] if bounds else value
+
+
 def expand(text: str, task: Task, node: Node | None, slot: str = "") -> str:
     """Expand the templates in `text` as the task's worker would. Returns "" for an invalid template."""
     if "{{" not in text:
@@ -51,6 +87,6 @@ def expand(text: str, task: Task, node: Node | None, slot: str = "") -> str:
     node = node if node is not None else Node()
     facts = NodeFacts(node.id, node.description.hostname, node.description.platform, node.spec.annotations.labels)
     try:
-        return Template(text, literal=True).render(template_data(task, facts, slot))
+        return Template(text, literal=True).render(template_data(task, facts, slot), template_functions(task))
     except TemplateError:
         return ""

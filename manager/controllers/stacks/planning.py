@@ -195,6 +195,7 @@ async def _storage_warnings(store: Store, op: Operation, made: Plan, state: Stac
         empty_copies += [f"service {name}: {one}" async for one in copies]
         if name in changes:
             found = (
+                *(forecast.other_volumes(spec, state.services[name], store) if name in before else ()),
                 *forecast.separate_homes(spec, changes, store),
                 *forecast.separate_folders(spec, changes, store),
                 *forecast.missing_external(spec, store),

@@ -26,7 +26,7 @@ from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_images import for_node
-from flota.specs.services.task_templates import expand
+from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1 import features
@@ -246,7 +246,7 @@ def _task_with(volume: str, service: Service, node_id: str, tables: ReadTables) 
     if not is_global:
         used = (task.slot for task in tables.tasks.by("service", service.id) if task.slot)
         slots = sorted({1, *range(1, replicas_of(service) + 1), *used})
-    blank = partial(Task, service_id=service.id, service_annotations=spec.annotations, spec=spec.task, node_id=node_id)
+    blank = partial(example_task, service, node_id=node_id, spec=spec)
     task = next((task for slot in slots if mounting(volume, [task := blank(slot=slot)])), None)
     if task is None:
         raise FailedPrecondition(f"service {spec.annotations.name} has no slot that mounts volume {volume}")

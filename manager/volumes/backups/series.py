@@ -10,7 +10,7 @@ from flota.manager.volumes.lineages import reported
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.ownership import queue_owner
 from flota.specs.services.replicas import replicas_of
-from flota.specs.services.task_templates import expand
+from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.backup_rules import are_one_set, mount_of
 from flota.specs.volumes.writers import is_only_writer
 from flota.v1 import features
@@ -73,9 +73,10 @@ def _of_mount(plan: BackupPlan, service: Service, mount: Mount, tables: ReadTabl
     """Yield the series of a mount. A volume that no task has created yet has none."""
     tasks = tasks_of(tables, service.id, REPLICAS)
     wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
-    blank = Task(service_id=service.id, service_annotations=service.spec.annotations)
     slots = _slots(service, tasks, tables) if ".Task.Slot" in mount.source else {""}
-    for name, slot in sorted({expand(mount.source, blank, None, slot or "1"): slot for slot in slots}.items()):
+    # A task without a slot number has its node's id as {{.Task.Slot}}, so either can be passed as that id.
+    names = {expand(mount.source, example_task(service, node_id=slot or "1"), None): slot for slot in slots}
+    for name, slot in sorted(names.items()):
         holders, homes = tables.nodes.by("volume", name), tables.volume_homes.by("name", name)
         if is_only_writer(service.spec, mount) or is_share(name, holders) or (mount.read_only and homes):
             home = own_home(name, service.spec.annotations.name, tables) or next(iter(homes), None)

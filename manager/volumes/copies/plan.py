@@ -9,9 +9,9 @@ from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes import lineages
 from flota.manager.volumes.homes import own_home
 from flota.specs.constraints import service_fits
-from flota.specs.services.task_templates import expand
+from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.copies import every, is_copied
-from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
+from flota.v1.objects_pb2 import Node, Service, VolumeCopy, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
 
 # Seconds for which a down node remains a copy holder, since a new copy elsewhere transfers the whole volume.
@@ -47,7 +47,7 @@ def groups(services: Iterable[Service], tables: ReadTables) -> Iterator[Group]:
         mounts = list(filter(is_copied, service.spec.task.container.mounts))
         slots = {1, *(task.slot for task in tables.tasks.by("service", service.id))} if mounts else ()
         for slot in sorted(slots):
-            task = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=slot)
+            task = example_task(service, slot=slot)
             names = sorted({expand(mount.source, task, None) for mount in mounts})
             found = (own_home(name, service.spec.annotations.name, tables) for name in names)
             homes = tuple(home for home in found if home is not None and home.id not in seen)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
 from flota.specs.services.replicas import replicas_of
+from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task, VolumeHome
 from flota.v1.task_states import is_release, is_replica, is_terminal
@@ -100,6 +101,6 @@ def _slots(service: Service, node_id: str, tables: ReadTables) -> Iterator[tuple
 
 
 def _from_spec(service: Service, slot: int) -> Task:
-    task = Task(service_id=service.id, slot=slot, spec=service.spec.task, service_annotations=service.spec.annotations)
+    task = example_task(service, slot)
     task.endpoint.CopyFrom(service.endpoint)
     return task

@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from flota.specs.ownership import STACK, queue_owner
+from flota.specs.services.task_templates import template_functions
 from flota.templates import Row, Template, TemplateError
 from flota.v1 import ids, log_drivers
 from flota.v1.container_labels import container_labels
@@ -98,7 +99,7 @@ def order_of(
 
     def expanded(text: str) -> str:
         try:
-            return Template(text, literal=True).render(facts)
+            return Template(text, literal=True).render(facts, template_functions(task))
         except TemplateError as error:
             raise ValueError(f"invalid template {text!r} of the log: {error}") from None
 

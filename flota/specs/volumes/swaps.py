@@ -1,0 +1,36 @@
+"""Finds the slots that a change would give another volume in place of one with data. Pure."""
+
+from collections.abc import Iterable, Iterator
+from posixpath import normpath
+
+from flota.specs.node_names import node_name
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.writers import is_written_storage
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.types_pb2 import Mount
+
+_MAX_WARNINGS = 3
+
+
+def swapped_volumes(old: Task, old_node: Node, new: Task, new_node: Node) -> Iterator[str]:
+    """Describe each volume that `old` writes to, if `new` has another volume at its target and no longer mounts it."""
+    mounts = [mount for mount in new.spec.container.mounts if mount.type == Mount.TYPE_VOLUME]
+    after = {normpath(mount.target): expand(mount.source, new, new_node) for mount in mounts}
+    for mount in filter(is_written_storage, old.spec.container.mounts):
+        name = expand(mount.source, old, old_node)
+        other = after.get(normpath(mount.target))
+        if mount.type != Mount.TYPE_VOLUME or other is None or name in after.values():
+            continue
+        # A report that the volume is empty may be a heartbeat old, so it is not trusted.
+        replacement = f"the volume {other}" if other else "an anonymous volume"
+        yield (
+            f"{mount.target} changes from the volume {name} to {replacement} with the next task; "
+            f"the data stays in {name} on {node_name(old_node)}"
+        )
+
+
+def summarized(swaps: Iterable[str]) -> list[str]:
+    """Return the first few distinct descriptions, and a count of the others."""
+    distinct = sorted(set(swaps))
+    omitted = len(distinct) - _MAX_WARNINGS
+    return [*distinct[:_MAX_WARNINGS], f"{omitted} more volumes change likewise"] if omitted > 1 else distinct
