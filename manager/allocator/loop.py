@@ -67,6 +67,9 @@ class Allocator(WatchLoop):
                         self._unblock()
                     else:
                         self._dirty[service.id] = "service"
+                        if isinstance(event.old, Service) and event.old.endpoint.ports != service.endpoint.ports:
+                            # Another service may wait for a port that this one has given up.
+                            self._unblock()
                 case Network() as network:
                     if removed:
                         self._allocation.release_network(network.id)

@@ -1,90 +1,74 @@
-"""Allocates the published ports of the ingress mesh. Each protocol and port has one owner in the cluster.
+"""Chooses the published ports of the ingress mesh. Each protocol and port has one owner in the cluster. Pure.
 
 An explicit port is either granted or refused. Other ports are allocated from 30000-32767, and keep their number when
 the service is updated. Host-mode ports belong to nodes, and the scheduler checks them.
 """
 
 import copy
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain
 
-from flota.manager.allocator.addresses import Numbers, Taken
+from flota.manager.allocator.addresses import Exhausted, Taken
 from flota.v1.types_pb2 import PortConfig
 
-FIRST_DYNAMIC = 30000
-LAST_DYNAMIC = 32767
+DYNAMIC_PORTS = range(30000, 32768)
 
+# (protocol, published port)
 Key = tuple[int, int]
 
 
-class Ports:
-    """Which published ports are in use, per protocol."""
+def ingress_keys(ports: Iterable[PortConfig]) -> list[Key]:
+    """Return what a service with these ports owns."""
+    return [_key(port) for port in ports if _is_ingress(port) and port.published_port]
 
-    def __init__(self) -> None:
-        self._dynamic: dict[int, Numbers] = {}
-        self._owners: dict[Key, str] = {}
 
-    def restore(self, service_id: str, ports: Iterable[PortConfig]) -> None:
-        """Register the ports of a stored service."""
-        for port in ports:
-            if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and port.published_port:
-                self._take(service_id, port.protocol, port.published_port)
+def assign_ports(
+    requested: Sequence[PortConfig],
+    current: Sequence[PortConfig],
+    owners: Mapping[Key, str],
+    is_requested: Callable[[Key], bool],
+    pool: range = DYNAMIC_PORTS,
+) -> list[PortConfig]:
+    """Return `requested` with a number for each ingress port. Raises Exhausted, or Taken with the port and its owner.
 
-    def assign(self, service_id: str, asked: Iterable[PortConfig], had: Iterable[PortConfig]) -> list[PortConfig]:
-        """Return the requested ports with published numbers, and release the ports in `had` that are no longer needed.
+    `current` are the service's ports so far, and `owners` the ingress ports of all other services. A new number also
+    avoids those for which `is_requested` holds: other services name them in host mode, or are about to get them.
+    """
+    ports = [copy.deepcopy(port) for port in requested]
+    for port in filter(_is_ingress, ports):
+        if _key(port) in owners:
+            name = PortConfig.Protocol.Name(port.protocol).removeprefix("PROTOCOL_").lower()
+            raise Taken(f"port {port.published_port}/{name} is already in use by service {owners[_key(port)]}")
+    used = {*owners, *map(_key, ports)}
+    dynamic = [port for port in ports if _is_ingress(port) and not port.published_port]
+    previous: dict[tuple[int, int, str], list[PortConfig]] = {}
+    for port in filter(_is_ingress, current):
+        previous.setdefault(_identity(port), []).append(port)
+    # All kept numbers are reserved before the first new one is chosen.
+    for port in dynamic:
+        kept = (old.published_port for old in previous.get(_identity(port), ()) if _key(old) not in used)
+        port.published_port = next(kept, 0)
+        used.add(_key(port))
+    for protocol in {port.protocol for port in dynamic}:
+        # Gaps are filled last, because clients may still connect to the number of a removed service.
+        start = max((number for other, number in used if other == protocol and number in pool), default=pool.start)
+        candidates = ((protocol, number) for number in chain(range(start, pool.stop), range(pool.start, start)))
+        free = (key[1] for key in candidates if key not in used and not is_requested(key))
+        for port in dynamic:
+            if port.protocol == protocol and not port.published_port:
+                port.published_port = next(free, 0)
+    if not all(port.published_port for port in dynamic):
+        raise Exhausted(f"no free published port (all {len(pool):,} are in use)")
+    return ports
 
-        Raises Exhausted, or Taken with the port and its owner. Nothing changes on an error.
-        """
-        asked = list(asked)
-        mesh = [port for port in had if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS]
-        before = {(port.protocol, port.published_port) for port in mesh}
-        numbers = {(port.protocol, port.target_port, port.name): port.published_port for port in mesh}
-        named = {(port.protocol, port.published_port) for port in asked if port.published_port}
-        given: list[PortConfig] = []
-        fresh: list[Key] = []
-        try:
-            for port in asked:
-                final = copy.deepcopy(port)
-                given.append(final)
-                if port.publish_mode != PortConfig.PUBLISH_MODE_INGRESS:
-                    continue
-                number = port.published_port
-                if not number:
-                    kept = numbers.pop((port.protocol, port.target_port, port.name), 0)
-                    number = kept if (port.protocol, kept) not in named else 0
-                if not number:
-                    number = self._pool(port.protocol).give()
-                    self._owners[port.protocol, number] = service_id
-                    fresh.append((port.protocol, number))
-                elif self._owners.get((port.protocol, number)) != service_id:
-                    self._take(service_id, port.protocol, number)
-                    fresh.append((port.protocol, number))
-                final.published_port = number
-        except Exception:
-            self._free(fresh)
-            raise
-        self._free(before - {(port.protocol, port.published_port) for port in given})
-        return given
 
-    def release(self, service_id: str) -> None:
-        """Release the ports of a removed service."""
-        self._free([key for key, owner in self._owners.items() if owner == service_id])
+def _is_ingress(port: PortConfig) -> bool:
+    return port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS
 
-    def _pool(self, protocol: int) -> Numbers:
-        pool = self._dynamic.get(protocol)
-        if pool is None:
-            pool = self._dynamic[protocol] = Numbers(FIRST_DYNAMIC, LAST_DYNAMIC, "published port")
-        return pool
 
-    def _take(self, service_id: str, protocol: int, number: int) -> None:
-        owner = self._owners.get((protocol, number))
-        if owner is not None and owner != service_id:
-            word = PortConfig.Protocol.Name(protocol).removeprefix("PROTOCOL_").lower()  # type: ignore[arg-type]
-            raise Taken(f"port {number}/{word} is already in use by service {owner}")
-        self._owners[protocol, number] = service_id
-        if FIRST_DYNAMIC <= number <= LAST_DYNAMIC and number not in self._pool(protocol):
-            self._pool(protocol).take(number)
+def _key(port: PortConfig) -> Key:
+    return port.protocol, port.published_port
 
-    def _free(self, keys: Iterable[Key]) -> None:
-        for protocol, number in keys:
-            self._owners.pop((protocol, number), None)
-            self._pool(protocol).free(number)
+
+def _identity(port: PortConfig) -> tuple[int, int, str]:
+    return port.protocol, port.target_port, port.name

@@ -7,9 +7,8 @@ write nothing. If a copy could not be committed, `reload` resets the state to th
 import copy
 from collections.abc import Iterator
 
-from flota.manager.allocator.addresses import Taken
 from flota.manager.allocator.networks import Networks, may_grow, version_of
-from flota.manager.allocator.ports import Ports
+from flota.manager.allocator.ports import Key, assign_ports, ingress_keys
 from flota.manager.allocator.retired_subnets import with_retired_in_use
 from flota.manager.allocator.slots import KeptAddresses
 from flota.manager.clock import timestamp
@@ -45,7 +44,8 @@ class Allocation:
         """Load networks and services. The caller must exhaust `begin` to load the addresses of tasks."""
         self._tables = tables
         self._networks = Networks()
-        self._ports = Ports()
+        # The ingress ports of each service that has any, including those that are about to be committed.
+        self._ports: dict[str, list[Key]] = {}
         self._kept = KeptAddresses(tables, self._networks)
         self._services: dict[str, Addresses] = {}
         self._tasks: dict[str, Addresses] = {}
@@ -145,7 +145,7 @@ class Allocation:
         spec = service.spec.endpoint
         wanted, had = self._wanted(service), self._virtual_addresses(service)
         endpoint = Endpoint(spec=spec)
-        endpoint.ports.extend(self._ports.assign(service.id, spec.ports, service.endpoint.ports))
+        endpoint.ports.extend(self._assign_ports(service))
         new: dict[_Place, str] = {}
         try:
             for network_id, version in wanted:
@@ -161,7 +161,23 @@ class Allocation:
             endpoint.virtual_ips.add(network_id=place[0], address=address)
         self._give_back([(network_id, [address]) for (network_id, _), address in had.items()])
         self._services[service.id] = addresses
+        self._own_ports(service.id, endpoint)
         return endpoint
+
+    def _assign_ports(self, service: Service) -> list[PortConfig]:
+        if not service.spec.endpoint.ports:
+            return []
+        owners = {key: owner for owner, keys in self._ports.items() if owner != service.id for key in keys}
+
+        def is_requested(key: Key) -> bool:
+            return any(other.id != service.id for other in self._tables.services.by("port", key))
+
+        return assign_ports(service.spec.endpoint.ports, service.endpoint.ports, owners, is_requested)
+
+    def _own_ports(self, service_id: str, endpoint: Endpoint) -> None:
+        self._ports.pop(service_id, None)
+        if keys := ingress_keys(endpoint.ports):
+            self._ports[service_id] = keys
 
     def release_service(self, service_id: str) -> None:
         """Release the addresses and ports of a removed service."""
@@ -169,7 +185,7 @@ class Allocation:
             self._networks.take_back(network_id, addresses)
         self._kept.release(service_id)
         self._settle_tasks(service_id)
-        self._ports.release(service_id)
+        self._ports.pop(service_id, None)
 
     def _settle_tasks(self, service_id: str) -> None:
         """Recompute which addresses belong to the service's tasks rather than to their slots."""
@@ -317,11 +333,7 @@ class Allocation:
         for network_id, given in addresses:
             self._networks.take(network_id, given)
         self._services[service.id] = addresses
-        try:
-            self._ports.restore(service.id, service.endpoint.ports)
-        except Taken:
-            # Ports are checked at allocation, so this should not happen. Keep working with such a store anyway.
-            return
+        self._own_ports(service.id, service.endpoint)
 
     def _take_task(self, task: Task) -> None:
         if is_terminal(task) or task.status.state == TaskState.TASK_STATE_NEW or not task.networks:
