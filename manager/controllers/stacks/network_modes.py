@@ -14,6 +14,8 @@ from flota.v1.stack_pb2 import StoredRevision
 
 # The warning that clients of release 0.3.0 store with a revision. It names five services at most.
 _FORMER_WARNING = re.compile(r"network_mode \((.*?)( and \d+ more)?\) is ignored")
+_VALUE = re.compile(r"""network_mode["']?:\s*["']?(\S*)""")
+_OTHER_MODE = re.compile("host|bridge|service:|container:")
 
 
 def check(stack: Stack, state: StackState, past: Sequence[StoredRevision]) -> None:
@@ -23,6 +25,22 @@ def check(stack: Stack, state: StackState, past: Sequence[StoredRevision]) -> No
         stored = state.services.get(name)
         if mode and (stored is None or not (LABEL in stored.spec.annotations.labels or _had_key(name, past))):
             raise FailedPrecondition(f"service {name}: {consequence(mode)}; {REMEDY}")
+
+
+def may_lose_networks(stored: StoredRevision) -> list[str]:
+    """Return the services whose `network_mode` release 0.3.0 ignored in this revision, if it may be `none`. Slow."""
+    revision = unpack(stored.content)
+    warning = next(filter(None, map(_FORMER_WARNING.match, revision.warnings)), None) if revision is not None else None
+    if revision is None or warning is None:
+        return []
+    # The warning lacks the value. Only a deploy from files stores its source, which may include others.
+    values = _VALUE.findall(stored.compose.text)
+    keys = warning[1].split(", ")
+    if len(values) >= len(keys) and all(map(_OTHER_MODE.match, values)):
+        return []
+    if warning[2]:
+        return [spec.annotations.name for spec in revision.services]
+    return [f"{revision.stack}_{key}" for key in keys]
 
 
 def _had_key(name: str, past: Sequence[StoredRevision]) -> bool:
