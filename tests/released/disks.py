@@ -16,9 +16,9 @@ from tests.needs import lacking
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-FIRST, SECOND, THIRD, FOURTH = "a050446", "8374647", "4063426", "04227a8"
+FIRST, SECOND, THIRD, FOURTH, FIFTH = "a050446", "8374647", "4063426", "04227a8", "b2f4fab"
 # The release that an upgrade to the current code usually starts from.
-PREVIOUS = FOURTH
+PREVIOUS = FIFTH
 # tar options that keep overlayfs's extended attributes and the numeric owners.
 KEEPING = ["--xattrs", "--xattrs-include=*", "--numeric-owner"]
 # The busybox binary in image layers and the build cache. It is empty in the archives.
@@ -40,6 +40,7 @@ LABS = {
     "rel2": Stored(SECOND, 3, 1, "198.19.202.0/24"),
     "rel3": Stored(THIRD, 3, 1, "198.19.203.0/24"),
     "rel4": Stored(FOURTH, 3, 1, "198.19.204.0/24"),
+    "rel5": Stored(FIFTH, 3, 1, "198.19.205.0/24"),
 }
 
 

@@ -1,6 +1,6 @@
-"""A swarm of the previous release is upgraded step by step, and the clients of both releases work at each step.
+"""A swarm of an earlier release is upgraded step by step, and the clients of both releases work at each step.
 
-The tests share one lab and must run in order. Services have the default settings for updates.
+The tests of a release share one lab and must run in order. Services have the default settings for updates.
 """
 
 import itertools
@@ -27,6 +27,11 @@ pytestmark = [
     pytest.mark.needs("root", "haproxy", "docker"),
 ]
 CURRENT = Path(sys.prefix)
+# By release: its version, and the modules of its Docker API server and its password checker.
+RELEASES = {
+    disks.FOURTH: ("0.3.0", "flota.gateway", "flota.door.password_checker"),
+    disks.PREVIOUS: ("0.4.0", "flota.docker_api", "flota.reverse_proxy.password_checker"),
+}
 PAGE = "steady\n"
 # The hash of the password "sesame".
 SESAME = "$apr1$released$foGAxvoEBlpvAi8haPEvY1"
@@ -47,7 +52,8 @@ _versions = (f"v{number}" for number in itertools.count(1))
 class Mixed:
     """A manager and a worker. The stack `steady` and the service `everywhere` never change."""
 
-    def __init__(self, swarm, folder, previous):
+    def __init__(self, swarm, folder, previous, commit):
+        self.version, self.api_module, self.checker_module = RELEASES[commit]
         self.swarm, self.lab, self.folder, self.previous = swarm, swarm.lab, folder, previous
         self.m1, self.w1 = self.lab.nodes.values()
         self.first_tasks = None
@@ -90,10 +96,10 @@ class Mixed:
             )
 
 
-@pytest.fixture(scope="module")
-def mixed(tmp_path_factory):
+@pytest.fixture(scope="module", params=RELEASES)
+def mixed(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("mixed")
-    previous = disks.release(folder, disks.PREVIOUS)
+    previous = disks.release(folder, request.param)
     disks.give_own_version(folder)
 
     def install_previous(root):
@@ -106,7 +112,7 @@ def mixed(tmp_path_factory):
         with Lab.up("rel-mixed", 1, 1, furnish=install_previous) as lab, Swarm(lab) as swarm:
             # A busy machine takes long to start a daemon.
             lab._form([], swarm=True, heartbeat=10, say=print)
-            one = Mixed(swarm, folder, previous)
+            one = Mixed(swarm, folder, previous, request.param)
             one.run(previous, "swarm", "update", "--internal-domain", "lan")
             with ThreadPoolExecutor() as threads:
                 started = [
@@ -172,8 +178,8 @@ def processes(node, word):
 
 
 def test_a_daemon_whose_files_were_replaced_starts_its_helper_processes(mixed):
-    assert set(mixed.versions().values()) == {"0.3.0"}
-    assert not processes(mixed.m1, "flota.gateway")
+    assert set(mixed.versions().values()) == {mixed.version}
+    assert not processes(mixed.m1, mixed.api_module)
     mixed.add_route(mixed.previous, "guarded.lan", *(f"user={user}:{SESAME}" for user in ("ann", "bob", "eve")))
     mixed.wait_for_route("guarded.lan", "bob:sesame")
     (checker,) = processes(mixed.w1, "password_checker")
@@ -183,8 +189,8 @@ def test_a_daemon_whose_files_were_replaced_starts_its_helper_processes(mixed):
         mixed.add_route(CURRENT, "b.lan")
         # Each check has its own user, so that no cached result can answer it.
         mixed.wait_for_route("guarded.lan", "ann:sesame")
-    assert processes(mixed.m1, "flota.gateway")
-    assert processes(mixed.w1, "flota.door.password_checker") not in ([], [checker])
+    assert processes(mixed.m1, mixed.api_module)
+    assert processes(mixed.w1, mixed.checker_module) not in ([], [checker])
 
 
 def test_the_current_client_updates_under_the_previous_leader(mixed):
@@ -201,7 +207,7 @@ def test_an_upgraded_leader_replaces_no_task(mixed):
 
 
 def test_the_previous_client_updates_under_the_current_leader_with_a_previous_worker(mixed):
-    assert mixed.versions()["w1"] == "0.3.0" != mixed.versions()["m1"]
+    assert mixed.versions()["w1"] == mixed.version != mixed.versions()["m1"]
     check_updates(mixed, mixed.previous)
 
 

@@ -27,7 +27,7 @@ MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 16, -1)), "2014")
 # Number of cached packages, for the latest versions of the sources.
 KEPT = 6
 # The releases from which machines are upgraded. The first was installed with pip, the others as Debian packages.
-FIRST, SECOND, LATEST = "a050446", "8374647", "04227a8"
+FIRST, SECOND, LATEST = "a050446", "8374647", "b2f4fab"
 # The version to which machines are upgraded.
 NEXT = "0.5.0+next"
 
