@@ -10,6 +10,7 @@ from flota.rpc.errors import FailedPrecondition
 from flota.specs.networks.shared_mode import LABEL, REMEDY, consequence
 from flota.stacks.model import Stack, StackState
 from flota.stacks.records import CONVERGED, unpack
+from flota.v1.following_pb2 import FollowedStack
 from flota.v1.stack_pb2 import StoredRevision
 
 # The warning that clients of release 0.3.0 store with a revision. It names five services at most.
@@ -27,20 +28,24 @@ def check(stack: Stack, state: StackState, past: Sequence[StoredRevision]) -> No
             raise FailedPrecondition(f"service {name}: {consequence(mode)}; {REMEDY}")
 
 
-def may_lose_networks(stored: StoredRevision) -> list[str]:
+def may_lose_networks(stored: StoredRevision, followed: FollowedStack | None) -> list[str]:
     """Return the services whose `network_mode` release 0.3.0 ignored in this revision, if it may be `none`. Slow."""
     revision = unpack(stored.content)
-    warning = next(filter(None, map(_FORMER_WARNING.match, revision.warnings)), None) if revision is not None else None
-    if revision is None or warning is None:
+    if revision is None:
+        return []
+    # A deploy that changes nothing renews only the revision's source, or the warnings of a followed stack.
+    warnings = followed.status.warnings if followed is not None else revision.warnings
+    warning = next(filter(None, map(_FORMER_WARNING.match, warnings)), None)
+    if warning is None:
         return []
     # The warning lacks the value. Only a deploy from files stores its source, which may include others.
-    values = _VALUE.findall(stored.compose.text)
-    keys = warning[1].split(", ")
-    if len(values) >= len(keys) and all(map(_OTHER_MODE.match, values)):
+    source = stored.compose.text
+    is_complete = bool(source) and "include" not in source and "extends" not in source
+    if is_complete and all(map(_OTHER_MODE.match, _VALUE.findall(source))):
         return []
     if warning[2]:
         return [spec.annotations.name for spec in revision.services]
-    return [f"{revision.stack}_{key}" for key in keys]
+    return [f"{revision.stack}_{key}" for key in warning[1].split(", ")]
 
 
 def _had_key(name: str, past: Sequence[StoredRevision]) -> bool:

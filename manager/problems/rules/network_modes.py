@@ -46,7 +46,8 @@ async def pending_network_mode(view: View) -> AsyncFindings:
             newest[revision.stack] = revision
     if not newest:
         return
-    names = await asyncio.to_thread(lambda: [name for stored in newest.values() for name in may_lose_networks(stored)])
+    stacks = [(stored, view.store.followed_stacks.by_name(name)) for name, stored in newest.items()]
+    names = await asyncio.to_thread(lambda: [name for stack in stacks for name in may_lose_networks(*stack)])
     for service in filter(None, map(view.store.services.by_name, names)):
         text = (
             f"service {service.spec.annotations.name} was deployed by a release that ignored network_mode: "

@@ -159,5 +159,5 @@ async def test_status_names_a_service_that_the_next_deploy_may_disconnect(source
         await asyncio.sleep(150)
         await rewrite(world, world.store.stack_revisions, lambda stored: setattr(stored.compose, "text", source))
         assert [text.split()[1] for text in await problems(world, "network-mode-ignored")] == ["shop_box"] * count
-        await deploy(world, web="", box="")
+        await rewrite(world, world.store.stack_revisions, lambda stored: setattr(stored.compose, "text", file(box="")))
         assert not await problems(world, "network-mode-ignored")
