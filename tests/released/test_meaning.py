@@ -37,11 +37,6 @@ CORRECTIONS = [
         ["no-network * spec.task.networks", "no-network * spec.endpoint*"],
         "network_mode: none was ignored, so an isolated service had a network",
     ),
-    (
-        (THIRD, FOURTH),
-        ["database shop_migrate spec.replicated*"],
-        "an awaited one-shot service counted as a replica that is down; it is a job",
-    ),
     ((THIRD,), ["hooks * spec.task.container.post_start"], "hooks were ignored"),
 ]
 

@@ -80,6 +80,7 @@ async def test_a_task_does_not_wait_for_ports_if_the_check_does_not_apply(reason
     elif reason == "health check":
         new.ClearField("endpoint")
         new.spec.container.healthcheck.CopyFrom(HealthConfig(test=["CMD", "true"]))
+        new.replaces_running = True
     elif reason == "no sock_diag":
         node.failures["listening_ports"] = [FileNotFoundError()]
     when, _, error = await Life(node, new).until("RUNNING")
