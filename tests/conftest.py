@@ -28,6 +28,12 @@ os.environ["FLOTA_IN_LAB"] = "1"
 for _variable in ("FLOTA_CONTEXT", "FLOTA_CREDENTIALS", "FLOTA_REBOOT_COMMAND"):
     os.environ.pop(_variable, None)
 
+# Attributes in the trusted namespace need this capability, which a worker has, but root in a container does not.
+if needs.is_there("root") and not needs.is_there("CAP_SYS_ADMIN"):
+    from flota.worker.volumes import storage_markers
+
+    storage_markers.ATTRIBUTE = "user.flota.mark"
+
 settings.register_profile(
     "steady", derandomize=True, deadline=None, database=None, max_examples=100, suppress_health_check=_IGNORED_CHECKS
 )

@@ -14,6 +14,7 @@ from tests.runner import admission, durations, quick, records
 from tests.runner.durations import Duration
 from tests.runner.records import Result
 
+pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 FAILS_ONCE = """
 from pathlib import Path

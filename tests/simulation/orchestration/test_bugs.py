@@ -33,6 +33,7 @@ def first_seed_that_fails(world: Callable[[int], Coroutine[Any, Any, None]], see
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", STORMS)
 def test_the_chaos_scenario_detects_the_seeded_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for where, name, other in STORMS[bug]():
@@ -41,6 +42,7 @@ def test_the_chaos_scenario_detects_the_seeded_bug(bug: str, monkeypatch: pytest
     assert first_seed_that_fails(storm, range(first, first + _MAX_SEEDS)) is not None, f"no seed showed {bug}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUDGETS)
 def test_the_disruption_budget_check_detects_the_seeded_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for where, name, other in BUDGETS[bug]():
@@ -51,6 +53,7 @@ def test_the_disruption_budget_check_detects_the_seeded_bug(bug: str, monkeypatc
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", NODE_FAULT_BUGS)
 def test_the_partition_scenario_detects_the_seeded_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for where, name, other in NODE_FAULT_BUGS[bug]():

@@ -72,6 +72,7 @@ async def test_an_unrelated_commit_does_not_repeat_a_failed_one():
         assert (world.task_ids("web"), world.deploys()) == (tasks, deploys)
 
 
+@pytest.mark.slow
 @on_virtual_time
 async def test_the_revision_of_the_running_commit_is_kept_after_many_failed_commits():
     async with followed() as world:

@@ -43,6 +43,7 @@ class QuickWorld(World):
         return self.clock.now() - began
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parallelism", [1, 3])
 @virtual
 async def test_a_drain_whose_replacement_tasks_crash_loses_one_batch_says_why_and_ends_when_they_run(parallelism):

@@ -3,6 +3,8 @@
 import asyncio
 import gc
 
+import pytest
+
 from flota.v1.objects_pb2 import Network
 from tests.leftovers import tables_naming
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
@@ -18,6 +20,7 @@ def remembering(keys: set[str]) -> set[str]:
     return tables_naming(owners, keys)
 
 
+@pytest.mark.slow
 @story(3)
 async def test_removed_services_and_networks_leave_no_references_in_memory(world: FaultySwarm) -> None:
     network = Network(id="short-lived-network")

@@ -36,6 +36,7 @@ for one in world.store.tasks:
 """
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_storm_in_every_process() -> None:
     def replay(hash_seed: str) -> list[str]:
         environment, root = os.environ | {"PYTHONHASHSEED": hash_seed}, Path(__file__).parents[3]

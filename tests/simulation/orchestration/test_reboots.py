@@ -389,6 +389,7 @@ async def test_a_node_that_is_cut_off_for_a_moment_while_its_tasks_move_is_reboo
     assert (fleet.told, fleet.phase("w1")) == (["w1", "w2"], "done")
 
 
+@pytest.mark.slow
 @story(managers=5, workers=45)
 async def test_the_window_reboots_fifty_nodes_one_at_a_time(fleet):
     site = await fleet.deploy(web(50, start_first=True))

@@ -13,7 +13,7 @@ from flota.manager.raft.progress import ProgressState
 from flota.manager.raft.storage import Storage
 from flota.manager.raft.transport_service import Receiver
 from flota.v1.raft_pb2 import RaftMessage
-from tests.examples import EXPLORED, soak
+from tests.examples import EXPLORED, slow, soak
 from tests.simulation.raft.driven import DrivenWorld, live, run_driven
 from tests.simulation.raft.members import PULSE, Wire
 from tests.simulation.raft.mistakes import MISTAKES
@@ -34,7 +34,7 @@ FOUND = [
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("first", [*range(0, SEEDS, 6), *soak(range(SEEDS, SEEDS + EXPLORED // 5, 6))])
+@pytest.mark.parametrize("first", [0, *slow(range(6, SEEDS, 6)), *soak(range(SEEDS, SEEDS + EXPLORED // 5, 6))])
 def test_no_seed_breaks_the_driver(first: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answered = 0
     for seed in range(first, first + 6):
@@ -44,6 +44,7 @@ def test_no_seed_breaks_the_driver(first: int, tmp_path: Path, monkeypatch: pyte
     assert answered > 6 * 20
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stories = [run_driven(3, tmp_path / str(turn), monkeypatch).log for turn in range(2)]
     assert stories[0] == stories[1]
@@ -218,6 +219,7 @@ def test_every_seeded_bug_has_a_test() -> None:
     assert {mistake for mistake, *_ in FOUND} == set(MISTAKES)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("mistake", "first", "words"), FOUND)
 def test_a_storm_finds_the_seeded_bug(mistake: str, first: int, words: str, tmp_path: Path) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.examples import EXPLORED, soak
+from tests.examples import EXPLORED, slow, soak
 from tests.simulation.raft.seeds import run_seed
 
 CHUNK = 20
@@ -12,7 +12,7 @@ MORE_SEEDS = [first for first in range(0, 180 + EXPLORED, CHUNK) if first not in
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("first", [*FIRST_SEEDS, *soak(MORE_SEEDS)])
+@pytest.mark.parametrize("first", [*slow(FIRST_SEEDS[:-1]), FIRST_SEEDS[-1], *soak(MORE_SEEDS)])
 def test_no_seed_breaks_consensus(first: int) -> None:
     answered = 0
     for seed in range(first, first + CHUNK):

@@ -9,6 +9,7 @@ from tests.simulation.releases.week import week
 from tests.simulation.virtual_time import run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4))
 def test_a_week_keeps_the_invariants(seed):
     run(week(seed))
@@ -24,6 +25,7 @@ def violated(seed):
     return name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_an_invariant_finds_the_bug(bug, monkeypatch):
     replacements, invariant, first = BUGS[bug]

@@ -132,9 +132,8 @@ BUGS = {
 }
 
 
-@pytest.mark.parametrize(
-    "bug", [one if one == "IgnoresMarks" else pytest.param(one, marks=pytest.mark.slow) for one in BUGS]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS)
 def test_a_storm_finds_the_bug(bug, monkeypatch):
     first, replacements = BUGS[bug]
     for replacement in replacements:

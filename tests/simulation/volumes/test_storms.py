@@ -145,13 +145,8 @@ def broken_promise(seed):
     return found
 
 
-# The first seeds catch these bugs. The search for the others can take minutes when the managers' timing changes.
-_FREQUENT = ("NewLeaderDoesNotWait", "PromotesBesideAWriter", "StatesTooYoungAnAge")
-
-
-@pytest.mark.parametrize(
-    "bug", [one if one in _FREQUENT else pytest.param(one, marks=pytest.mark.slow) for one in BUGS]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS)
 def test_a_storm_finds_the_bug(bug, monkeypatch):
     first, promise, replacements = BUGS[bug]
     for where, name, other in replacements:

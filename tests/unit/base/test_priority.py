@@ -21,7 +21,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root may raise a priority")
+@pytest.mark.needs("CAP_SYS_NICE")
 def test_children_get_the_original_priority():
     output = subprocess.run([sys.executable, "-c", PARENT], capture_output=True, check=True, timeout=60).stdout
     former = os.getpriority(os.PRIO_PROCESS, 0)

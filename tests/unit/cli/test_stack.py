@@ -301,6 +301,7 @@ def test_ctrl_c_during_a_dependency_wait_lists_the_undeployed_services(swarm: Da
     swarm.until(lambda: names_of(swarm, "services") == {"shop_db", "shop_web"})
 
 
+@pytest.mark.slow
 def test_concurrent_deploys_all_succeed(working: Daemon, shop: Path) -> None:
     command = [sys.executable, "-m", "flota.cli", "-H", working.host, "stack", "deploy", "-q", "-c", str(shop), "shop"]
     runs = [subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) for _ in range(3)]

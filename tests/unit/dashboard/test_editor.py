@@ -45,6 +45,7 @@ def registry(site: Site) -> None:
     site.daemon.agent.registry = {"shop/web:1": digest(1), "shop/web:2": digest(2), "shop/db:1": digest(3)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_piped", [False, True])
 async def test_only_a_changed_tag_is_resolved_again(site: Site, tmp_path: Path, is_piped: bool) -> None:
     (file := tmp_path / "compose.yml").write_text(SHOP)

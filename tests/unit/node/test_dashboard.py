@@ -101,6 +101,7 @@ async def through_a_front_door(flota, folder: Path, port: int, direct: aiohttp.C
         relay.close()
 
 
+@pytest.mark.slow
 async def test_a_manager_serves_the_dashboard_and_enforces_roles(
     daemon: Daemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -129,6 +129,7 @@ def test_an_alias_bomb_is_refused() -> None:
         read_document("\n".join(lines), "c.yml")
 
 
+@pytest.mark.slow
 def test_a_merge_key_bomb_is_refused() -> None:
     lines = ["a0: &a0 {" + ", ".join(f"k{n}: 1" for n in range(50)) + "}"]
     lines += [f"a{n}: &a{n} {{p: *a{n - 1}, q: *a{n - 1}, r: *a{n - 1}, <<: *a{n - 1}}}" for n in range(1, 15)]

@@ -47,6 +47,7 @@ def test_names_are_limited_to_255_characters() -> None:
         ImageReference.parse("a/" * 128 + "a")
 
 
+@pytest.mark.slow
 @given(
     host=st.sampled_from(["docker.io", "localhost", "a.b", "UP", "r:5000"]),
     path=st.from_regex(r"[a-z0-9]{1,3}([._-][a-z0-9]{1,2})?(/(library|[a-z0-9.]{0,2}[a-z])){0,2}", fullmatch=True),

@@ -108,6 +108,7 @@ async def test_an_image_from_docker_save_is_found_by_name_and_id(store: ImageSto
             await store.find(reference)
 
 
+@pytest.mark.needs("CAP_SYS_ADMIN")
 async def test_layers_are_shared_and_can_be_mounted_with_overlayfs(store: ImageStore) -> None:
     await load(store, saved("two:1", image=TWO))
     two = await store.find("two:1")

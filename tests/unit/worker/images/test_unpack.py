@@ -98,6 +98,7 @@ def test_extended_attributes_are_kept_except_trusted_and_unsupported_ones(target
     assert os.getxattr(target / "ping", "user.odd") == odd
 
 
+@pytest.mark.needs("CAP_SYS_ADMIN")
 def test_whiteouts_and_opaque_directories(target: Path) -> None:
     put(
         target,
@@ -116,6 +117,7 @@ def test_whiteouts_and_opaque_directories(target: Path) -> None:
     assert sorted(os.listdir(target)) == ["etc", "var"]
 
 
+@pytest.mark.needs("CAP_SYS_ADMIN")
 @pytest.mark.parametrize("first", ["whiteout", "directory"])
 def test_a_path_with_both_a_whiteout_and_an_entry_shows_only_this_layers_content(target: Path, first: str) -> None:
     hiding: Entries = [(".wh.data", b""), (".wh.file", b"")]
@@ -126,6 +128,7 @@ def test_a_path_with_both_a_whiteout_and_an_entry_shows_only_this_layers_content
     assert (target / "file").read_bytes() == b"own"
 
 
+@pytest.mark.needs("CAP_SYS_ADMIN")
 def test_a_directory_without_an_entry_after_its_whiteout_is_opaque(target: Path) -> None:
     put(target, [(".wh.data", b""), ("data/own", b"")])
     assert is_opaque(target / "data")
@@ -171,6 +174,7 @@ def test_implicit_directories_inherit_their_attributes_from_lower_layers(target:
     assert stat.S_IMODE((target / "new").stat().st_mode) == 0o755
 
 
+@pytest.mark.needs("CAP_SYS_ADMIN")
 def test_implicit_directories_inherit_nothing_from_hidden_lower_directories(target: Path, tmp_path: Path) -> None:
     base = lower(tmp_path, "base", [directory("gone", uid=9), directory("opaque/in", uid=9), directory("file", uid=9)])
     middle = lower(tmp_path, "middle", [(".wh.gone", b""), ("opaque/.wh..wh..opq", b""), ("file", b"")], (base,))
@@ -204,6 +208,7 @@ def test_hard_links_into_a_lower_layer_share_one_copy_with_their_target(target: 
         put(target, [hard_link("x", "bin/none")], (base,))
 
 
+@pytest.mark.needs("CAP_SYS_ADMIN")
 @pytest.mark.parametrize("hiding", ["bin/.wh.tool", ".wh.bin", "bin/.wh..wh..opq"])
 def test_a_hard_link_does_not_bring_back_a_deleted_target(target: Path, tmp_path: Path, hiding: str) -> None:
     put(target, [hard_link("a", "bin/tool"), (hiding, b"")], (lower(tmp_path, "base", [("bin/tool", b"tool")]),))

@@ -156,6 +156,7 @@ def test_a_log_stays_bounded_across_container_restarts(conmon: Conmon) -> None:
     again.close()
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     steps=st.lists(st.sampled_from(["write", "write", "rotate", "arrange", "compress", "read"]), max_size=40),

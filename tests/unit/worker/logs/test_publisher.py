@@ -140,6 +140,7 @@ async def test_the_last_lines_of_a_deleted_task_are_delivered(scene: Scene) -> N
     follower.go()
 
 
+@pytest.mark.slow
 async def test_a_subscriber_that_does_not_read_blocks_only_itself(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:

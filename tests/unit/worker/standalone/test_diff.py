@@ -60,7 +60,7 @@ def test_a_directory_that_was_only_copied_up_is_unchanged(layers: tuple[Path, Pa
     assert found(layers) == {"/etc": MODIFIED}
 
 
-@pytest.mark.needs("root")
+@pytest.mark.needs("root", "CAP_SYS_ADMIN")
 def test_an_opaque_directory_reports_its_former_files_as_deleted(layers: tuple[Path, Path]) -> None:
     upper, _ = layers
     (upper / "srv/old").mkdir(parents=True)

@@ -269,7 +269,7 @@ def test_filling_does_not_write_through_another_containers_symlinks(tmp_path: Pa
     assert (outside / "passwd").read_text() == "the node's"
 
 
-@pytest.mark.needs("root")
+@pytest.mark.needs("root", "CAP_SYS_ADMIN")
 async def test_mount_options_are_applied_and_credentials_are_split_off(calls: VolumeCalls, tmp_path: Path) -> None:
     await create(calls, "memory", type="tmpfs", device="tmpfs", o="size=1m,mode=0710")
     data = await use(calls, "one", "memory", tmp_path)
@@ -318,7 +318,7 @@ def share(device: Path, options: str = "bind") -> Mount:
     return Mount(type=Mount.TYPE_VOLUME, source="share", volume_driver=driver)
 
 
-@pytest.mark.needs("root")
+@pytest.mark.needs("root", "CAP_SYS_ADMIN")
 async def test_new_options_are_adopted_only_if_they_mount_and_removal_keeps_the_shares_files(tmp_path: Path) -> None:
     old, new, real, nothing = (tmp_path / name for name in ("old", "new", "real", "nothing"))
     for directory in (old, new, real):
@@ -371,7 +371,7 @@ async def test_a_volume_that_a_service_refers_to_counts_as_in_use(calls: VolumeC
     await calls.RemoveVolume(RemoveVolumeRequest(name="spare"), NO_CONTEXT)
 
 
-@pytest.mark.needs("root")
+@pytest.mark.needs("root", "CAP_SYS_ADMIN")
 async def test_a_hanging_share_accepts_new_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new, nothing = (tmp_path / name for name in ("old", "new", "nothing"))
     old.mkdir()
