@@ -67,16 +67,16 @@ def deploy_changes(
 
 
 def removal_changes(there: StackState, detach: bool) -> list[StackChange]:
-    """Return the changes that remove a stack. With `detach`, wait for tasks only if a network's removal needs it."""
+    """Return the changes that remove a stack. With `detach`, wait for tasks only if a later removal needs it."""
     generated = sorted(name for name, secret in there.secrets.items() if is_generated(secret))
     steps = [
         Step(kind, name, "remove", object_id=thing.id)
-        for kind in ("service", "secret", "config", "network")
+        for kind in ("secret", "config", "network")
         for name, thing in sorted(getattr(there, f"{kind}s").items())
         if kind != "secret" or name not in generated
     ]
-    changes = [_removal(step, "", may_fail=True) for step in steps if step.kind == "service"]
-    changes += _object_removals(steps, [change.object_id for change in changes], detach, "")
+    changes = list(_service_removals(there.services))
+    changes += _object_removals(steps, [service.id for service in there.services.values()], detach, "")
     changes += [
         _warning(f"the generated secret {name} is kept, as volumes are (`flota secret rm` removes it)")
         for name in generated
@@ -145,6 +145,27 @@ def dependency_wait(name: str, dependencies: Sequence[Dependency]) -> StackChang
         dependencies=dependencies,
         message=f"Waiting until {conditions}, for {name}",
     )
+
+
+def _service_removals(services: Mapping[str, Service]) -> Iterator[StackChange]:
+    """Remove each service only when its dependents have stopped, because they may need it while they shut down."""
+    dependents: dict[str, set[str]] = {name: set() for name in services}
+    for name, service in services.items():
+        for dependency in service.spec.depends_on:
+            if dependency.service in services:
+                dependents[dependency.service].add(name)
+    remaining = set(services)
+    while remaining:
+        # Concurrent updates can store a cycle, which must not prevent the removal.
+        batch = sorted([name for name in remaining if remaining.isdisjoint(dependents[name])] or remaining)
+        stopping = {services[dependent].id for name in batch for dependent in dependents[name] - remaining}
+        if stopping:
+            yield StackChange(
+                action=StackChange.ACTION_WAIT_FOR_TASKS, service_ids=sorted(stopping), stopped_is_enough=True
+            )
+        for name in batch:
+            yield _removal(Step("service", name, "remove", object_id=services[name].id), "", may_fail=True)
+        remaining.difference_update(batch)
 
 
 def _object_removals(
