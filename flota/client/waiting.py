@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from flota.client.compat.calls import unless_unimplemented
-from flota.client.compat.rollouts import watch_with_rollouts
+from flota.client.compat.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.errors import NotConverged
 from flota.client.logs import last_lines
 from flota.client.reconnect import until_answered
@@ -88,8 +88,9 @@ class Waiter:
             if task.service_id in self._services:
                 self._services[task.service_id].remember_history([task])
 
-    async def run(self) -> None:
-        """Return when all services are stable. Raises NotConverged."""
+    async def run(self, warn: Callable[[str], None] | None = None) -> None:
+        """Return when all services are stable. `warn` defaults to that of the session. Raises NotConverged."""
+        warn = warn or self._session.warn
         ids = list(self._services)
         selectors = [Selector(kind="service", ids=ids), Selector(kind="task", service_ids=ids), Selector(kind="node")]
         try:
@@ -104,15 +105,15 @@ class Waiter:
         for id, convergence in self._services.items():
             if convergence.service.spec_version.index != self._spec_versions[id]:
                 name = convergence.service.spec.annotations.name
-                self._session.warn(f"service {name} was changed again meanwhile, and has converged to that later spec")
+                warn(f"service {name} was changed again meanwhile, and has converged to that later spec")
             for warning in convergence.warnings():
-                self._session.warn(warning)
+                warn(warning)
 
     def _is_stable(self, view: View) -> bool:
         for service_id, convergence in self._services.items():
             if service_id not in view.services:
                 raise NotConverged(f"service {convergence.service.spec.annotations.name} was removed")
-            convergence.service, convergence.stored = view.services[service_id], view.rollouts.get(service_id)
+            convergence.service = view.services[service_id]
             convergence.nodes = view.nodes
             if view.is_first:
                 convergence.tasks.clear()
@@ -120,7 +121,10 @@ class Waiter:
             thing = message.object
             if thing.task.service_id in self._services:
                 self._services[thing.task.service_id].observe_task(thing.task, message.kind == StoreAction.KIND_REMOVE)
-        return self._stability.check(time.monotonic(), self._display)
+        now = time.monotonic()
+        for service_id, convergence in self._services.items():
+            convergence.stored = stored_or_evaluated(view.rollouts.get(service_id), convergence, now)
+        return self._stability.check(now, self._display)
 
     def _next_check(self) -> float | None:
         """Seconds until the next timeout check or redraw, or None if neither is pending."""

@@ -6,7 +6,7 @@ import time
 import click
 
 from flota.cli.output.problems import problem_line
-from flota.client.compat.rollouts import watch_with_rollouts
+from flota.client.compat.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.problems import list_problems
 from flota.client.session import Session
 from flota.client.waiting import are_confirmed
@@ -84,7 +84,6 @@ class Outcome:
                 self._waits[service.id] = convergence, Stability({service.id: convergence}, now, self._stall_timeout)
             convergence = self._waits[service.id][0]
             convergence.service, convergence.nodes = service, view.nodes
-            convergence.stored = view.rollouts.get(service.id)
             if view.is_first:
                 convergence.tasks.clear()
         for message in view.changes:
@@ -94,6 +93,8 @@ class Outcome:
         self.running.clear()
         for service in view.services.values():
             if service.spec.annotations.name not in self.failed:
+                convergence = self._waits[service.id][0]
+                convergence.stored = stored_or_evaluated(view.rollouts.get(service.id), convergence, now)
                 self._judge(service, now)
         decided = self.running | self.failed.keys() | self.skipped.keys() | self.ended_jobs.keys()
         return all(service.spec.annotations.name in decided for service in view.services.values())

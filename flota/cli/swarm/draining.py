@@ -17,7 +17,7 @@ import grpc
 
 from flota.cli.failures import CommandFailed
 from flota.client.compat.calls import unless_unimplemented
-from flota.client.compat.rollouts import watch_with_rollouts
+from flota.client.compat.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.summaries import display_name
 from flota.client.waiting import failure_report
 from flota.client.watch import Selector, View, watch_until
@@ -25,6 +25,7 @@ from flota.specs.node_names import node_name
 from flota.specs.rollout.drains import Drain, drain_of
 from flota.specs.services.convergence import Convergence
 from flota.specs.services.service_tasks import is_job, reason
+from flota.specs.services.task_warnings import about_killed, was_killed
 from flota.v1.control_pb2 import ListFilters, ListTasksRequest
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.reboots_pb2 import PlanMaintenanceRequest, PlannedTask
@@ -75,6 +76,9 @@ async def wait_until_empty(session: Session, node: Node, service_ids: Collection
         session.warn(f"node {node_name(node)} is unreachable: {_counted(count)} may still run there until it returns")
     else:
         click.echo(f"Node {node_name(node)} runs no tasks.")
+    for killed in tasks.killed.values():
+        for warning in about_killed(killed, {node.id: node}):
+            session.warn(warning)
     time_left = _MAX_VERIFY if limit is None else min(_MAX_VERIFY, began + limit - time.monotonic())
     for warning in await _shortfalls(session, service_ids, max(time_left, _POLL)) if service_ids else ():
         session.warn(warning)
@@ -86,6 +90,8 @@ class _Tasks:
     def __init__(self, session: Session, node: Node, service_ids: Collection[str]) -> None:
         self._session, self._node, self._service_ids = session, node, service_ids
         self.drain = Drain()
+        # By service id: the tasks that outlasted their grace period.
+        self.killed = defaultdict[str, list[Task]](list)
         # The time at which each status line first appeared.
         self._since: dict[str, float] = {}
         self._shown: set[str] = set()
@@ -117,6 +123,9 @@ class _Tasks:
 
     def _is_over(self, view: View) -> bool:
         before, now = len(self.drain.left), time.monotonic()
+        for task in filter(None, (view.tasks.get(task.id) for task, _ in self.drain.left)):
+            if was_killed(task):
+                self.killed[task.service_id].append(task)
         node = view.nodes.get(self._node.id)
         self.drain = drain_of(node, view.tasks.values()) if node is not None else Drain()
         left = self.drain.left
@@ -150,8 +159,8 @@ async def _shortfalls(session: Session, service_ids: Collection[str], seconds: f
         for service in (one for one in view.services.values() if not is_job(one)):
             convergence = followed.setdefault(service.id, Convergence(service))
             convergence.service, convergence.nodes = service, view.nodes
-            convergence.stored = view.rollouts.get(service.id)
             convergence.tasks = tasks[service.id]
+            convergence.stored = stored_or_evaluated(view.rollouts.get(service.id), convergence, now)
             progress = convergence.progress(now)
             if shortfall := convergence.shortfall(progress):
                 warnings.append(shortfall)

@@ -20,6 +20,7 @@ from flota.base.wall_time import wall_time
 from flota.client.compat.calls import is_unimplemented
 from flota.client.compat.deploy_lock import deploy_lock, who
 from flota.client.compat.removed_tasks import wait_until_gone
+from flota.client.compat.rollouts import stored_or_evaluated
 from flota.client.compat.routes import fit_to_managers
 from flota.client.errors import ClientError, NotConverged, Refused
 from flota.client.retry import retry_on_conflict
@@ -246,6 +247,8 @@ class _Executor:
         states = {service.id: Convergence(service, nodes=nodes) for service in self._deployed.values()}
         for task in await tasks_of(self._session, list(states)):
             states[task.service_id].observe_task(task)
+        for convergence in states.values():
+            convergence.stored = stored_or_evaluated(None, convergence, 0.0)
         waited = [each.service for id, each in states.items() if id in self._changed or not each.progress().converged]
         try:
             await self._wait(planned.convergence_event(waited))

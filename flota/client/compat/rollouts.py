@@ -7,9 +7,26 @@ from typing import TYPE_CHECKING
 
 from flota.client.errors import status_of
 from flota.client.watch import Selector, View, watch_until
+from flota.specs.rollout import status, updates
 
 if TYPE_CHECKING:
     from flota.client.session import Session
+    from flota.specs.services.convergence import Convergence
+    from flota.v1.rollouts_pb2 import Rollout
+
+
+def stored_or_evaluated(stored: Rollout | None, convergence: Convergence, now: float) -> Rollout:
+    """Return the leader's rollout. If it has none, evaluate the objects in `convergence` as a leader would."""
+    service = convergence.service
+    if stored is not None and not _is_incomplete(stored, convergence):
+        return stored
+    return status.evaluate(service, convergence.tasks.values(), convergence.nodes, convergence.stored, now).rollout
+
+
+def _is_incomplete(stored: Rollout, convergence: Convergence) -> bool:
+    """Whether the rollout lacks `apart_from_update`, because a leader of release 0.4.0 has stored it."""
+    needs_it = status.is_about(stored, convergence.service) and updates.is_unsuccessful(convergence.service)
+    return needs_it and not stored.HasField("apart_from_update")
 
 
 async def watch_with_rollouts(

@@ -75,6 +75,7 @@ class RunWatcher:
         self._session, self._run_id, self._reporter = session, run_id, reporter
         self._reported, self._wants_rollback = known_events, wants_rollback
         self._showing: asyncio.Task[None] | None = None
+        self._warned: set[str] = set()
 
     async def run(self) -> None:
         """Return when the run has succeeded. Raises NotConverged or ClientError for a failure, or Unavailable."""
@@ -115,6 +116,10 @@ class RunWatcher:
         for event in run.events[self._reported :]:
             await self._end_display(lag)
             self._reported += 1
+            if event.kind == StackEvent.KIND_WARNING:
+                if event.text in self._warned:
+                    continue
+                self._warned.add(event.text)
             if (display := self._reporter.report(event)) is not None:
                 self._showing = asyncio.create_task(self._show(run, event, display))
         if not run.waiting:
@@ -125,7 +130,13 @@ class RunWatcher:
             found = {service.id: service for service in await services_of(self._session, run.stack)}
             services = [found[each.id] for each in run.deployed if each.id in event.waits_for and each.id in found]
             created = {each.id for each in run.deployed if each.created}
-            await wait_for(self._session, event, services, created, display, None)
+            await wait_for(self._session, event, services, created, display, None, self._warn_once)
+
+    def _warn_once(self, text: str) -> None:
+        """The display's wait and the leader's wait find the same warnings."""
+        if text not in self._warned:
+            self._warned.add(text)
+            self._reporter.warn(text)
 
     async def _end_display(self, timeout_seconds: float) -> None:
         showing = self._showing

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -86,6 +86,7 @@ async def wait_for(
     created: Collection[str],
     display: Display,
     stall_timeout: float | None,
+    warn: Callable[[str], None] | None = None,
 ) -> None:
     """Show the wait that `event` starts. For the services in `created`, failures from before the wait count too."""
     goals = None
@@ -93,4 +94,4 @@ async def wait_for(
         goals = {id: goal_of(dependency) for id, dependency in event.waits_for.items()}
     waiter = Waiter(session, services, display, goals=goals, stall_timeout=stall_timeout)
     waiter.history(await tasks_of(session, [service.id for service in services if service.id not in created]))
-    await waiter.run()
+    await waiter.run(warn)

@@ -1,12 +1,13 @@
 """Evaluates the progress of a service's latest change. All other code relies on this evaluation. Pure.
 
 The leader stores the result as the service's `Rollout` (manager/orchestrator/rollout/results.py). A swarm below feature
-level 6 stores no rollouts, so clients call `evaluate` on the objects that they watch.
+level 6 stores no rollouts, so client/compat/rollouts.py calls `evaluate` on the objects that a client watches.
 
 Updates, release commands and canaries record their results in `UpdateStatus`. `evaluate` reads that status, and judges
 the tasks itself when no update is in progress.
 """
 
+import copy
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -59,7 +60,8 @@ class Evaluation:
     @property
     def next_check(self) -> float | None:
         """When to evaluate again even if no object changes: the end of the monitor time, or None if not monitoring."""
-        return seconds_of(self.rollout.stable_at) if is_monitoring(self.rollout) else None
+        rollout = apart_from_update(self.rollout)
+        return seconds_of(rollout.stable_at) if is_monitoring(rollout) else None
 
 
 def says_it_awaits_a_volume(task: Task) -> bool:
@@ -67,26 +69,9 @@ def says_it_awaits_a_volume(task: Task) -> bool:
     return MOVES_TO in task.status.error
 
 
-def evaluate(
-    service: Service,
-    tasks: Iterable[Task],
-    nodes: Nodes,
-    previous: Rollout | None,
-    now: float,
-    *,
-    update_counts: bool | None = None,
-    awaits_volume: Callable[[Task], bool] = says_it_awaits_a_volume,
-) -> Evaluation:
-    """Compute a service's rollout from all its tasks. `previous` is the last result and must use the clock of `now`.
-
-    If `update_counts` is true, the result is taken from the service's paused or rolled back update instead of its
-    tasks. It defaults to `updates.is_unsuccessful(service)`.
-    """
-    return at_once(
-        evaluate_in_steps(
-            service, tasks, nodes, previous, now, update_counts=update_counts, awaits_volume=awaits_volume
-        )
-    )
+def evaluate(service: Service, tasks: Iterable[Task], nodes: Nodes, previous: Rollout | None, now: float) -> Evaluation:
+    """Compute a service's rollout from all its tasks. `previous` is the last result and must use the clock of `now`."""
+    return at_once(evaluate_in_steps(service, tasks, nodes, previous, now))
 
 
 def evaluate_in_steps(
@@ -96,7 +81,6 @@ def evaluate_in_steps(
     previous: Rollout | None,
     now: float,
     *,
-    update_counts: bool | None = None,
     awaits_volume: Callable[[Task], bool] = says_it_awaits_a_volume,
 ) -> Steps[Evaluation]:
     """Like `evaluate`, but yields so as not to block a manager. `tasks` must not change between the steps."""
@@ -114,11 +98,16 @@ def evaluate_in_steps(
     rollout.ready = sum(slot.phase == Rollout.PHASE_SUCCEEDED for slot in found.slots)
     rollout.phase, rollout.step = Rollout.PHASE_PROGRESSING, _step_of(service)
     yield from _note_progress(rollout, service, own, nodes, awaits_volume)
-    if _is_decided_by_update(service, found, update_counts):
+    unjudged = copy.deepcopy(rollout)
+    if _is_held_by_update(service, found):
         _take_update_result(rollout, service)
     elif not (yield from _note_wait(rollout, service, own, found, nodes)):
         rollout.skipped.extend((yield from _skipped(service, own, found, nodes)))
-        yield from _monitor(rollout, service, found, previous, now)
+        yield from _monitor(rollout, service, found, apart_from_update(previous), now)
+    if updates.is_unsuccessful(service):
+        unjudged.apart_from_update.CopyFrom(rollout)
+        rollout = unjudged
+        _take_update_result(rollout, service)
     if previous.HasField("succeeded_at"):
         rollout.succeeded_at.CopyFrom(previous.succeeded_at)
     elif rollout.phase == Rollout.PHASE_SUCCEEDED:
@@ -134,6 +123,11 @@ def attempt_of(service: Service) -> str:
 def is_about(rollout: Rollout, service: Service) -> bool:
     """Whether the rollout describes the service's latest change."""
     return rollout.spec_version == service.spec_version and rollout.attempt == attempt_of(service)
+
+
+def apart_from_update(rollout: Rollout) -> Rollout:
+    """Return the state of the service, leaving aside that its last update was paused or rolled back."""
+    return rollout.apart_from_update if rollout.HasField("apart_from_update") else rollout
 
 
 def is_monitoring(rollout: Rollout) -> bool:
@@ -209,9 +203,7 @@ def _note_progress(
     rollout.expected_pause.FromNanoseconds(round(pause * 1e9))
 
 
-def _is_decided_by_update(service: Service, found: Survey, update_counts: bool | None) -> bool:
-    if updates.is_unsuccessful(service) if update_counts is None else update_counts:
-        return True
+def _is_held_by_update(service: Service, found: Survey) -> bool:
     # A paused update with outdated tasks blocks convergence, even if it was paused before the latest change.
     is_unfinished = bool(service.gate.stage) or not all(slot.is_updated for slot in found.slots)
     return updates.is_paused(service) and is_unfinished

@@ -1,20 +1,39 @@
-"""Converts one service's rollout (specs/rollout/status.py) into the progress shown while waiting for the service."""
+"""Converts the rollout that the leader has stored into the progress shown while waiting for a service."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from flota.specs.incremental import Steps, at_once
+from flota.specs.incremental import Steps, at_once, select
 from flota.specs.rollout import status, updates
 from flota.specs.rollout.slots import Goal as Goal
-from flota.specs.rollout.slots import Nodes, Slot, Survey, count_at, describe, host_of, is_met, is_ready, state_word
+from flota.specs.rollout.slots import (
+    Nodes,
+    Slot,
+    Survey,
+    count_at,
+    describe,
+    host_of,
+    is_met,
+    is_ready,
+    state_word,
+    survey_in_steps,
+)
 from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled, reason
+from flota.specs.services.task_warnings import about_closed_ports, about_killed, was_killed
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_terminal, is_wanted
 from flota.v1.types_pb2 import RolloutCause, TaskState
 
+# Seconds that the countdown shows until the leader has stored the end of the monitor time.
+_LAST_MOMENT = 0.1
+_ABORTED = Rollout(
+    phase=Rollout.PHASE_FAILED,
+    cause=RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK,
+    message="service rolled back: its update was aborted",
+)
 # The length of the progress bar for each task state, in tenths.
 _STEPS = {
     TaskState.TASK_STATE_NEW: 1,
@@ -71,14 +90,18 @@ class Convergence:
     goal: Goal = Goal.STABLE
     tasks: dict[str, Task] = field(default_factory=dict)
     nodes: Nodes = field(default_factory=dict[str, Node])
-    # The rollout stored by the leader. None below feature level 6.
-    stored: Rollout | None = None
-    awaits_volume: Callable[[Task], bool] = status.says_it_awaits_a_volume
+    # The leader's verdict. Tasks and nodes only supply details, and the conditions of `depends_on`.
+    stored: Rollout = field(default_factory=Rollout)
     # Ids of tasks that their nodes did not confirm as running in time. They count as not ready until confirmed.
     doubted: set[str] = field(default_factory=set)
     # The rollout used by the last call of `progress`.
     rollout: Rollout = field(default_factory=Rollout)
-    _own: status.Evaluation = field(default_factory=lambda: status.Evaluation(Rollout(), Survey([], 0, [])))
+    _survey: Survey = field(default_factory=lambda: Survey([], 0, []))
+    # When the monitor time is expected to end, on the caller's clock.
+    _stable_at: float = 0.0
+    # The ids of the tasks that were last seen stopping, and the tasks that were killed during the wait.
+    _stopping: set[str] = field(default_factory=set)
+    _killed: list[Task] = field(default_factory=list)
 
     def remember_history(self, tasks: Iterable[Task]) -> None:
         """Ignore tasks that have already failed."""
@@ -97,11 +120,20 @@ class Convergence:
 
     def progress_in_steps(self, now: float = 0.0, *, lines: bool = True) -> Steps[Progress]:
         """Like `progress`, but yields so as not to block a manager's event loop."""
-        yield from self._read(now)
-        service, rollout, found = self.service, self.rollout, self._own.survey
+        yield from self._note_kills()
+        service = self.service
+        found = self._survey = yield from survey_in_steps(service, self.tasks.values(), self.nodes)
+        if is_scheduled(service):
+            found = self._survey = Survey([], 0, [])
+        done, wanted = sum(slot.phase == Rollout.PHASE_SUCCEEDED for slot in found.slots), found.desired
+        rollout = self._verdict()
+        if rollout.stable_at != self.rollout.stable_at:
+            self._stable_at = now + status.monitor_time(service)
+        self.rollout = rollout
         is_replicated_job = service.spec.HasField("replicated_job") or is_scheduled(service)
-        done, wanted = self._own.rollout.ready, found.desired
-        converged = status.is_converged(rollout) and not (self.doubted and any(map(self._is_unconfirmed, found.slots)))
+        # The leader stores a rollout shortly after the tasks, so it may still count a task that has just failed.
+        is_doubted = done < rollout.ready or bool(self.doubted and any(map(self._is_unconfirmed, found.slots)))
+        converged = status.is_converged(rollout) and not is_doubted
         if self.goal is not Goal.STABLE and not is_idle(service) and not is_scheduled(service):
             done, converged = count_at(service, found.slots, self.goal), is_met(service, found, self.goal)
             wanted = min(1, wanted) if is_job(service) and self.goal is not Goal.COMPLETED else wanted
@@ -118,25 +150,21 @@ class Convergence:
             rollout.failed_task_id,
         )
 
-    def _read(self, now: float) -> Steps[None]:
-        """Use the leader's stored rollout, or evaluate it locally if it is missing or out of date."""
-        service, stored = self.service, self.stored
+    def _note_kills(self) -> Steps[None]:
+        self._killed += filter(was_killed, filter(None, map(self.tasks.get, self._stopping)))
+        stopping = yield from select(self.tasks.values(), lambda task: not is_wanted(task) and not is_terminal(task))
+        self._stopping = {task.id for task in stopping}
+
+    def _verdict(self) -> Rollout:
+        """Return the part of the stored rollout that concerns this wait."""
+        service = self.service
+        if not status.is_about(self.stored, service):
+            return Rollout(phase=Rollout.PHASE_PROGRESSING)
         is_unwanted = updates.is_paused(service) or (updates.is_rolled_back(service) and not self.rollback_wanted)
-        counts = is_unwanted and self._update_is_news
-        self._own = yield from status.evaluate_in_steps(
-            service,
-            self.tasks.values(),
-            self.nodes,
-            self._own.rollout,
-            now,
-            update_counts=counts,
-            awaits_volume=self.awaits_volume,
-        )
-        self.rollout = own = self._own.rollout
-        if stored is None or not status.is_about(stored, service) or counts != updates.is_unsuccessful(service):
-            return
-        if (stored.last_progress_at, stored.cause, stored.step) == (own.last_progress_at, own.cause, own.step):
-            self.rollout = stored
+        if not (is_unwanted and self._update_is_news):
+            return status.apart_from_update(self.stored)
+        # Another user's rollback is a success for the leader, but has undone the awaited change.
+        return self.stored if updates.is_unsuccessful(service) else _ABORTED
 
     def _has_failed(self) -> bool:
         rollout = self.rollout
@@ -147,14 +175,14 @@ class Convergence:
 
     def seconds_left(self, now: float) -> float:
         """Return the remaining monitor time of a converged service, in seconds on the caller's clock."""
-        if self.goal is not Goal.STABLE or Rollout.PHASE_SUCCEEDED in (self.rollout.phase, self._own.rollout.phase):
+        if self.goal is not Goal.STABLE or not status.is_monitoring(self.rollout):
             return 0.0
-        return max(0.0, status.seconds_of(self._own.rollout.stable_at) - now)
+        return max(_LAST_MOMENT, self._stable_at - now)
 
     def standing(self, progress: Progress) -> str:
         """Describe the progress: the number of ready tasks, and the state of the first task that is not running."""
         text = f"{progress.done} of {progress.wanted} {progress.word} are there"
-        for line in map(self._line, sorted(self._own.survey.slots, key=_order)):
+        for line in map(self._line, sorted(self._survey.slots, key=_order)):
             if line.tenths < _STEPS[TaskState.TASK_STATE_RUNNING]:
                 note = f": {line.note}" if line.note else ""
                 return f"{text}, {self.service.spec.annotations.name}.{line.place} is {line.state}{note}"
@@ -162,7 +190,7 @@ class Convergence:
 
     def shortfall(self, progress: Progress) -> str:
         """A warning if the service has fewer ready tasks than it should; otherwise empty."""
-        survey, name = self._own.survey, self.service.spec.annotations.name
+        survey, name = self._survey, self.service.spec.annotations.name
         unready = [slot for slot in survey.slots if not is_ready(slot.task, slot.node)]
         if progress.done >= progress.wanted or not unready:
             return ""
@@ -179,17 +207,20 @@ class Convergence:
         """Return the ids of tasks to confirm with their nodes. A stored RUNNING state may be stale."""
         if self.goal is not Goal.STABLE or not status.monitor_time(self.service):
             return []
-        ready = (slot.task for slot in self._own.survey.slots if slot.phase == Rollout.PHASE_SUCCEEDED)
+        ready = (slot.task for slot in self._survey.slots if slot.phase == Rollout.PHASE_SUCCEEDED)
         return [task.id for task in ready if not is_terminal(task) and task.id not in self.doubted]
 
     def warnings(self) -> list[str]:
-        """Return warnings about the slots and nodes that a successful wait skipped."""
-        return [f"service {self.service.spec.annotations.name}: {text}" for text in self._own.rollout.skipped]
+        """Return warnings about what a successful wait has skipped, and about programs that misbehaved."""
+        texts = [*self.rollout.skipped, *about_killed(self._killed, self.nodes)]
+        if self.goal is Goal.STABLE and self.rollout.phase == Rollout.PHASE_SUCCEEDED:
+            texts += about_closed_ports(self.service, self._survey.slots, self.nodes)
+        return [f"service {self.service.spec.annotations.name}: {text}" for text in texts]
 
     def advice(self) -> list[str]:
         """Return hints, each ending with a command, on how to proceed after a failure."""
-        is_wanted = self.rollback_wanted and updates.is_rolled_back(self.service)
-        applies = updates.is_paused(self.service) or (self._update_is_news and not is_wanted)
+        was_asked_for = self.rollback_wanted and updates.is_rolled_back(self.service)
+        applies = updates.is_paused(self.service) or (self._update_is_news and not was_asked_for)
         return updates.advice(self.service) if applies else []
 
     @property

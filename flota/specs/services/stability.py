@@ -150,7 +150,7 @@ class Stability:
         if progress.converged and rollout.phase == Rollout.PHASE_SUCCEEDED and rollout.cause:
             observer.note(f"{self._name(id)}: {rollout.message}")
             return
-        is_quiet = self._now >= self._moved[id][1] + _EXPLAIN_AFTER
-        if is_quiet and rollout.message and not progress.converged and not progress.failure:
+        is_waiting = rollout.phase == Rollout.PHASE_BLOCKED or self._now >= self._moved[id][1] + _EXPLAIN_AFTER
+        if is_waiting and rollout.message and not progress.converged and not progress.failure:
             progress = replace(progress, message=rollout.message)
         observer.show(self._name(id), progress, self._seconds_left(id) if progress.converged else None)

@@ -23,9 +23,7 @@ from flota.manager.controllers.stacks.planning import state_of
 from flota.manager.controllers.stacks.verdict import Failure, Observation, Wait
 from flota.manager.operations import Operation, Operations
 from flota.manager.operations.routes import resolution_warnings
-from flota.manager.orchestrator.rollout.results import evaluation_steps
 from flota.manager.store import Conflict, Transaction, TransactionTooLarge
-from flota.manager.time_slicing import result_of
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable
 from flota.specs.networks.policy import policy_warnings
@@ -289,8 +287,13 @@ class Runner:
             rolls_back = run.release.on_failure == ON_FAILURE_ROLLBACK and not self._is_first(run)
             created = [id for id, member in judged.items() if not member.before and not rolls_back]
             wait = replace(wait, judged=judged, may_crash=created)
+
+        async def until_over() -> None:
+            warnings = await waits.until_over(self._store, self._clock, run, wait, partial(self._report, run))
+            self._unreported += warnings
+
         try:
-            await self._renewing(run, waits.until_over(self._store, self._clock, run, wait, partial(self._report, run)))
+            await self._renewing(run, until_over())
         except Failure as failure:
             if not failure.is_final:
                 await self._create_independent(run, failure.service_id)
@@ -352,10 +355,6 @@ class Runner:
             event = changes.convergence_event(await self._services_to_judge(run))
             await self._begin_wait(run, event)
         await self._wait(run, Wait(dict.fromkeys(sorted(event.waits_for), Goal.STABLE)))
-        for service in list(filter(None, map(self._store.services.get, sorted(event.waits_for)))):
-            skipped = (await result_of(evaluation_steps(self._store, service, self._clock.now()))).rollout.skipped
-            self._unreported += [f"service {service.spec.annotations.name}: {text}" for text in skipped]
-            await asyncio.sleep(0)
 
         def step(tx: Transaction, op: Operation, run: StackRun) -> None:
             _end_wait(tx, op, run)

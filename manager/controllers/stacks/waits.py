@@ -15,12 +15,14 @@ from flota.manager.store import Event, Store, WatchClosed
 from flota.manager.time_slicing import result_of
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import Unavailable
+from flota.specs.rollout.status import evaluate_in_steps
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.convergence import Convergence, Goal
 from flota.specs.services.stability import Stability, Stuck
 from flota.specs.stack_releases import is_active
 from flota.specs.syntax.units import NANO, nanoseconds_of
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import StackRun
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState
@@ -33,7 +35,7 @@ _REST, _REST_PER_TASK = 0.01, 0.0002
 def convergence_of(store: Store, service: Service, deployed: StackRun.DeployedService | None) -> Convergence:
     """The current state of a service. `deployed` is the run's record of it, if the run has written it."""
     mark = update_mark(service) if deployed is None else deployed.update_mark
-    convergence = Convergence(service, old_update=mark, nodes=store.nodes, awaits_volume=partial(awaits_volume, store))
+    convergence = Convergence(service, old_update=mark, nodes=store.nodes)
     _refresh(store, convergence)
     if deployed is None or not deployed.created:
         convergence.remember_history(convergence.tasks.values())
@@ -42,22 +44,30 @@ def convergence_of(store: Store, service: Service, deployed: StackRun.DeployedSe
 
 async def has_converged(store: Store, service: Service, deployed: StackRun.DeployedService) -> bool:
     """Whether all tasks of the service are ready."""
-    return (await result_of(convergence_of(store, service, deployed).progress_in_steps(lines=False))).converged
+    convergence = convergence_of(store, service, deployed)
+    convergence.stored = await _evaluate(store, convergence, 0.0)
+    return (await result_of(convergence.progress_in_steps(lines=False))).converged
+
+
+async def _evaluate(store: Store, convergence: Convergence, now: float) -> Rollout:
+    service, tasks, waits = convergence.service, convergence.tasks.values(), partial(awaits_volume, store)
+    steps = evaluate_in_steps(service, tasks, store.nodes, convergence.stored, now, awaits_volume=waits)
+    return (await result_of(steps)).rollout
 
 
 def _refresh(store: Store, convergence: Convergence) -> None:
-    """Read the service, its tasks and its rollout again. Raises Failure."""
+    """Read the service and its tasks again. Raises Failure."""
     id = convergence.service.id
     if (service := store.services.get(id)) is None:
         raise _removed(id, convergence.service.spec.annotations.name)
-    convergence.service, convergence.stored = service, store.rollouts.get(id)
+    convergence.service = service
     convergence.tasks = {task.id: task for task in store.tasks.by("service", id)}
 
 
 async def until_over(
     store: Store, clock: Clock, run: StackRun, wait: Wait, report: Callable[[Observation], Awaitable[None]]
-) -> None:
-    """Return when the wait is over, and report each observation until then. Raises Failure."""
+) -> list[str]:
+    """Report each observation until the wait is over, and return the warnings for the user. Raises Failure."""
     timeout = nanoseconds_of(run.stall_timeout) / NANO if run.HasField("stall_timeout") else None
     while True:
         with suppress(WatchClosed), store.watch("service", "task", "node", "rollout") as changes:
@@ -65,8 +75,10 @@ async def until_over(
             judge = Judge(store, wait, services, clock.now(), timeout)
             while True:
                 changes.drain()
-                for convergence in services.values():
+                for id, convergence in services.items():
                     _refresh(store, convergence)
+                    # A swarm below feature level 6 stores no rollouts.
+                    convergence.stored = store.rollouts.get(id) or await _evaluate(store, convergence, clock.now())
                 if (seen := await result_of(judge.check(clock.now()))) is not None:
                     await report(seen)
                     await asyncio.sleep(_REST + _REST_PER_TASK * sum(len(each.tasks) for each in services.values()))
@@ -75,7 +87,7 @@ async def until_over(
                             while not any(_concerns(services, event) for event in await changes.next()):
                                 pass
                 elif await _is_confirmed(store, clock, judge.stability):
-                    return
+                    return [text for id in wait.goals for text in services[id].warnings()]
 
 
 async def _is_confirmed(store: Store, clock: Clock, stability: Stability) -> bool:

@@ -14,7 +14,7 @@ from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.incremental import Steps, at_once
 from flota.specs.rollout.slots import is_global
-from flota.specs.rollout.status import Evaluation, evaluate_in_steps, is_about
+from flota.specs.rollout.status import Evaluation, apart_from_update, evaluate_in_steps, is_about
 from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
@@ -150,6 +150,7 @@ def _time() -> float:
 
 
 def _outline(rollout: Rollout) -> tuple[int, int, int]:
+    rollout = apart_from_update(rollout)
     return rollout.phase, rollout.step, rollout.cause
 
 

@@ -94,6 +94,7 @@ class Rollout(_message.Message):
     EXPECTED_PAUSE_FIELD_NUMBER: _builtins.int
     STABLE_AT_FIELD_NUMBER: _builtins.int
     SUCCEEDED_AT_FIELD_NUMBER: _builtins.int
+    APART_FROM_UPDATE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The service's id."""
     attempt: _builtins.str
@@ -137,6 +138,12 @@ class Rollout(_message.Message):
     def succeeded_at(self) -> _timestamp_pb2.Timestamp:
         """When this attempt first succeeded. It stays set if tasks fail later, while the phase follows them."""
 
+    @_builtins.property
+    def apart_from_update(self) -> Global___Rollout:
+        """Set while a paused or rolled back update decides `phase`: the state of the service apart from that result. A wait
+        that began after the update reads this. Unset before 0.5.0.
+        """
+
     def __init__(
         self,
         *,
@@ -158,10 +165,11 @@ class Rollout(_message.Message):
         expected_pause: _duration_pb2.Duration | None = ...,
         stable_at: _timestamp_pb2.Timestamp | None = ...,
         succeeded_at: _timestamp_pb2.Timestamp | None = ...,
+        apart_from_update: Global___Rollout | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["expected_pause", b"expected_pause", "last_progress_at", b"last_progress_at", "meta", b"meta", "spec_version", b"spec_version", "stable_at", b"stable_at", "succeeded_at", b"succeeded_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["apart_from_update", b"apart_from_update", "expected_pause", b"expected_pause", "last_progress_at", b"last_progress_at", "meta", b"meta", "spec_version", b"spec_version", "stable_at", b"stable_at", "succeeded_at", b"succeeded_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cause", b"cause", "desired", b"desired", "expected_pause", b"expected_pause", "failed_task_id", b"failed_task_id", "id", b"id", "last_progress_at", b"last_progress_at", "message", b"message", "meta", b"meta", "phase", b"phase", "ready", b"ready", "skipped", b"skipped", "spec_version", b"spec_version", "stable_at", b"stable_at", "step", b"step", "succeeded_at", b"succeeded_at", "updated", b"updated", "working", b"working"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apart_from_update", b"apart_from_update", "attempt", b"attempt", "cause", b"cause", "desired", b"desired", "expected_pause", b"expected_pause", "failed_task_id", b"failed_task_id", "id", b"id", "last_progress_at", b"last_progress_at", "message", b"message", "meta", b"meta", "phase", b"phase", "ready", b"ready", "skipped", b"skipped", "spec_version", b"spec_version", "stable_at", b"stable_at", "step", b"step", "succeeded_at", b"succeeded_at", "updated", b"updated", "working", b"working"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,8 +10,8 @@ from flota.manager.clock import timestamp
 from flota.manager.control.event_summaries import summarize
 from flota.manager.operations import runs, secrets_and_configs, services
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, OutOfSequence, PermissionDenied
+from flota.specs.rollout.status import evaluate, is_converged
 from flota.specs.schedules import schedule_warnings
-from flota.specs.services.convergence import Convergence
 from flota.v1.specs_pb2 import SecretSpec
 from flota.v1.types_pb2 import Annotations, NodeState, TaskState
 from flota.v1.users_pb2 import User, UserRole
@@ -88,7 +88,7 @@ async def test_creating_updating_restarting_and_rolling_back_start_no_run():
     async with jobs() as world:
         created = await world.add()
         assert created.schedule_status.next_at.seconds == at("2026-01-01T01:00Z")
-        assert Convergence(created).progress().converged
+        assert is_converged(evaluate(created, [], {}, None, 0).rollout)
         for text in (NEW, "task { force_update: 1 }", "stopped: true", "stopped: false"):
             await world.edit(text)
             await asyncio.sleep(10)

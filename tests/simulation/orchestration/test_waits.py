@@ -179,7 +179,8 @@ class Cell:
         stability, began = Stability({service.id: convergence}, world.clock.now(), TIMEOUT), world.clock.now()
         explained_after = None
         while True:
-            convergence.service, convergence.stored = world.service(NAME), world.store.rollouts.get(service.id)
+            convergence.service = world.service(NAME)
+            convergence.stored = world.store.rollouts.get(service.id) or convergence.stored
             convergence.tasks = {task.id: task for task in world.tasks(service.id)}
             try:
                 if stability.check(world.clock.now(), result):

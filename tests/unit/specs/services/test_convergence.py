@@ -4,6 +4,8 @@ from typing import Any
 
 import pytest
 
+from flota.client.compat.rollouts import stored_or_evaluated
+from flota.specs.rollout.status import evaluate
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.convergence import Convergence, Goal
 from flota.specs.services.service_tasks import reason
@@ -55,8 +57,16 @@ class Tasks:
         return task
 
 
+class Evaluated(Convergence):
+    """Evaluates its rollout before each use, as a leader without delay would."""
+
+    def progress_in_steps(self, now=0.0, *, lines=True):
+        self.stored = stored_or_evaluated(None, self, now)
+        return super().progress_in_steps(now, lines=lines)
+
+
 def watch(of: Service, *tasks: Task, **more: Any) -> Convergence:
-    made = Convergence(of, **more)
+    made = Evaluated(of, **more)
     for task in tasks:
         made.observe_task(task)
     return made
@@ -113,7 +123,7 @@ def test_failures_from_before_the_wait_are_ignored() -> None:
     web = service(1)
     task = Tasks(web)
     failed = [task(1, FAILED, SHUTDOWN) for _ in range(5)]
-    convergence = Convergence(web)
+    convergence = Evaluated(web)
     convergence.remember_history(failed)
     for each in failed:
         convergence.observe_task(each)
@@ -128,7 +138,7 @@ def test_the_wait_fails_sooner_when_the_restart_policy_is_exhausted(
     web.spec.task.restart.condition = RestartPolicy.Condition.Value(f"CONDITION_{condition}")
     web.spec.task.restart.max_attempts = attempts
     task = Tasks(web)
-    convergence = Convergence(web)
+    convergence = Evaluated(web)
     for count in range(1, tolerated + 1):
         assert convergence.progress().failure == ""
         convergence.observe_task(task(1, FAILED, SHUTDOWN))
@@ -169,7 +179,7 @@ def test_a_task_that_will_not_restart_is_a_failure_even_if_it_predates_the_wait(
     task = Tasks(web)
     failed = [task(1, FAILED, SHUTDOWN), task(1, FAILED, SHUTDOWN, error="exit code 3")]
     web.spec_version.index += 1
-    convergence = Convergence(web)
+    convergence = Evaluated(web)
     convergence.remember_history(failed)
     for each in failed:
         convergence.observe_task(each)
@@ -349,9 +359,84 @@ def test_a_stable_service_schedules_no_wakeup_while_another_is_pending() -> None
     there, missing = service(1), service(1)
     there.spec.update.monitor.SetInParent()
     missing.id = "s2"
-    services = {"s": Convergence(there), "s2": Convergence(missing)}
+    services = {"s": Evaluated(there), "s2": Evaluated(missing)}
     services["s"].observe_task(Tasks(there)(1))
     stability = Stability(services, 0.0, None)
     assert stability.check(0.0) is False
     timeout_seconds = stability.next_check(0.0)
     assert timeout_seconds is None or timeout_seconds > 0.5
+
+
+def test_only_the_stored_rollout_ends_a_wait() -> None:
+    web = service(1)
+    running = Tasks(web)(1)
+    convergence = Convergence(web, tasks={running.id: running})
+    stability = Stability({web.id: convergence}, 0.0, None)
+    assert not stability.check(0.0)
+    convergence.stored = evaluate(web, [running], {}, None, 7000.0).rollout
+    assert not stability.check(1.0)
+    assert convergence.seconds_left(2.0) == 4.0
+    assert not stability.check(100.0)
+    convergence.stored = evaluate(web, [running], {}, convergence.stored, 7005.0).rollout
+    assert stability.check(100.0)
+    web.spec_version.index += 1
+    assert not stability.check(100.0), "the rollout is that of an earlier change"
+    web.spec_version.index -= 1
+    running.status.state = FAILED
+    assert not stability.check(100.0), "the leader has yet to count the failure"
+
+
+@pytest.mark.parametrize("leader", ["0.4.0", "current"])
+def test_a_wait_that_begins_after_an_automatic_rollback_succeeds(leader: str) -> None:
+    web = service(1)
+    web.update_status.state, web.update_status.failure = UpdateStatus.STATE_ROLLBACK_COMPLETED, "task t0 failed"
+    running = Tasks(web)(1)
+    convergence = Convergence(web, old_update=update_mark(web), tasks={running.id: running})
+    stability, stored = Stability({web.id: convergence}, 0.0, None), None
+    for now in (0.0, 5.0):
+        stored = evaluate(web, [running], {}, stored, 7000 + now).rollout
+        assert stored.phase == stored.PHASE_FAILED
+        if leader == "0.4.0":
+            stored.ClearField("apart_from_update")
+        convergence.stored = stored_or_evaluated(stored, convergence, now)
+        assert stability.check(now) == (now == 5.0)
+
+
+@pytest.mark.parametrize(("code", "error", "warns"), [(137, "killed", True), (137, "", False), (0, "pre_stop", False)])
+def test_a_wait_warns_of_programs_that_were_killed_during_it(code: int, error: str, warns: bool) -> None:
+    web = service(0)
+    task = Tasks(web)
+    earlier, stopping = task(1, SHUTDOWN, REMOVE, error=error), task(2, RUNNING, REMOVE, error=error)
+    earlier.status.container.exit_code = stopping.status.container.exit_code = code
+    convergence = watch(web, earlier, stopping)
+    convergence.progress()
+    stopping.status.state, stopping.service_annotations.name = SHUTDOWN, "web"
+    convergence.progress()
+    convergence.observe_task(stopping, removed=True)
+    convergence.progress()
+    assert [text.partition(";")[0] for text in convergence.warnings()] == ["service web: task web.2: killed"] * warns
+
+
+@pytest.mark.parametrize(
+    ("ports", "worker", "monitor", "closed"),
+    [
+        ([81, 82], "0.4.0", 5, []),
+        ([81], "0.4.0", 5, ["82"]),
+        ([], "0.4.0", 5, ["81"]),
+        ([], "0.3.0", 5, []),
+        ([], "0.4.0", 0, []),
+    ],
+)
+def test_a_wait_warns_of_closed_ports(ports: list[int], worker: str, monitor: int, closed: list[str]) -> None:
+    web = service(1)
+    web.spec.update.monitor.seconds = monitor
+    web.spec.endpoint.ports.add(target_port=81)
+    web.spec.endpoint.ports.add(target_port=53, protocol="PROTOCOL_UDP")
+    web.spec.routes.add(port=82)
+    web.spec.routes.add(redirect="https://example.com")
+    running = Tasks(web)(1)
+    running.status.container.pid, running.status.container.listening_ports[:] = 7, ports
+    convergence = watch(web, running, nodes={"n1": Node(id="n1", description={"engine": {"version": worker}})})
+    convergence.progress(0.0)
+    convergence.progress(5.0)
+    assert [text.partition(";")[0].split()[-1] for text in convergence.warnings()] == closed

@@ -1,0 +1,63 @@
+"""Warnings about the programs of a change that has succeeded. Pure."""
+
+import signal
+from collections.abc import Iterable, Iterator, Sequence
+
+from flota.specs.rollout import status
+from flota.specs.rollout.slots import Nodes, Slot, host_of
+from flota.v1 import features
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.route_order import backend_port
+from flota.v1.types_pb2 import PortConfig, TaskState
+
+_KILLED = 128 + signal.SIGKILL
+# With a shorter monitor time in seconds, a wait may end before the worker has reported a task's ports.
+_MIN_MONITOR_TIME = 2.0
+# Workers report at most this many ports of a task.
+_MAX_PORTS = 100
+
+
+def was_killed(task: Task) -> bool:
+    """Whether the task was asked to stop, and its program outlasted the grace period."""
+    # A worker reports no error if the spec itself asks for SIGKILL, by its stop signal or a grace period of 0.
+    is_stopped = task.status.state == TaskState.TASK_STATE_SHUTDOWN
+    return is_stopped and task.status.container.exit_code == _KILLED and bool(task.status.error)
+
+
+def about_killed(killed: Sequence[Task], nodes: Nodes) -> Iterator[str]:
+    """Yield one warning for all tasks that were killed."""
+    if killed:
+        yield (
+            f"{_named(killed, nodes)}: {killed[0].status.error}; "
+            "let the program handle its stop signal, or use --init or a longer --stop-grace-period"
+        )
+
+
+def about_closed_ports(service: Service, slots: Iterable[Slot], nodes: Nodes) -> Iterator[str]:
+    """Yield one warning if running tasks do not listen on a published or routed TCP port."""
+    spec = service.spec
+    ports = {backend_port(route) for route in spec.routes if not route.maintenance} - {0}
+    ports |= {port.target_port for port in spec.endpoint.ports if port.protocol == PortConfig.PROTOCOL_TCP}
+    if not ports or status.monitor_time(service) < _MIN_MONITOR_TIME:
+        return
+    known = (slot.task for slot in slots if _has_known_ports(slot))
+    tasks = [task for task in known if not ports.issubset(task.status.container.listening_ports)]
+    if tasks:
+        port = min(ports.difference(tasks[0].status.container.listening_ports))
+        yield (
+            f"{_named(tasks, nodes)}: does not listen on the published or routed port {port}; "
+            "the program may still be starting, use another port, or be bound to 127.0.0.1"
+        )
+
+
+def _has_known_ports(slot: Slot) -> bool:
+    container = slot.task.status.container
+    is_running = slot.task.status.state == TaskState.TASK_STATE_RUNNING and bool(container.pid)
+    is_complete = len(container.listening_ports) < _MAX_PORTS
+    return is_running and is_complete and features.supports(slot.node, features.LISTENING_PORTS)
+
+
+def _named(tasks: Sequence[Task], nodes: Nodes) -> str:
+    first = min(tasks, key=lambda task: (task.slot, task.node_id))
+    name = f"task {first.service_annotations.name}.{first.slot or host_of(first, nodes.get(first.node_id))}"
+    return name if len(tasks) == 1 else f"{name} and {len(tasks) - 1} more"
