@@ -84,6 +84,7 @@ nav:
           - reference/contexts.md
       - Workloads:
           - reference/services.md
+          - reference/lifecycle.md
           - reference/memory.md
           - reference/shares.md
           - reference/host.md

@@ -34,7 +34,7 @@ WAITS = frozenset({
     "UpdateStatus.retried_at", "UpdateStatus.started_at", "VolumeMove.began_at",
     "VolumeMove.ready_at", "VolumeMove.since", "VolumeMove.stopped_at",
     "Task.confirmation_asked_at", "Task.confirmed_until", "NodeReboot.since", "NodeReboot.back_since",
-    "Rollout.last_progress_at", "Rollout.stable_at",
+    "Rollout.last_progress_at", "Rollout.stable_at", "Task.recovered_at", "Task.blocked_since",
 })  # fmt: skip
 # Expiry times of credentials. Unlike waits, they must never be restarted.
 EXPIRIES = frozenset({"BrowserSession.expires_at", "Invitation.expires_at"})
@@ -57,7 +57,7 @@ DISPLAY = frozenset({
     "Node.obsolete_copies", "NodeUsage.measured_at", "ScheduleStatus.succeeded_at", "Service.asleep_since",
     "Service.rebalance_asked", "ServiceRevision.since", "Task.running_since_on_node", "TaskStatus.timestamp",
     "User.created_at", "User.renewed_at", "Volume.created_at", "VolumeLineage.created_at", "Rollout.succeeded_at",
-    "Recovery.finished_at", "LostVolume.synced_at",
+    "Recovery.finished_at", "LostVolume.synced_at", "Task.unhealthy_at_on_node",
 })  # fmt: skip
 # Object kinds whose `meta` timestamps are clamped too, because timeouts and delays are measured from them.
 _TIMED_BY_META = (Task, Notifier, StackRun, StackBatch)

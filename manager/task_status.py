@@ -1,11 +1,18 @@
 """Derived fields that the managers set on a task when they store its new status. Pure."""
 
 from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import is_terminal, is_unhealthy
 from flota.v1.types_pb2 import TaskState
 
 
 def note_start(stored: Task, changed: Task) -> None:
-    """Record in `changed` when the task started to run, since the next status overwrites this one's times."""
+    """Record in `changed` when the task started, turned unhealthy and recovered. Each status overwrites the last."""
+    was_restarted = changed.status.container.local_restarts > stored.status.container.local_restarts
+    if is_unhealthy(changed):
+        if not changed.HasField("unhealthy_at_on_node"):
+            changed.unhealthy_at_on_node.CopyFrom(changed.status.timestamp)
+    elif (is_unhealthy(stored) or was_restarted) and not is_terminal(changed):
+        changed.recovered_at.CopyFrom(changed.status.applied_at)
     if changed.HasField("running_since"):
         return
     # Check the stored status first, because an older release may have recorded the start.

@@ -15,6 +15,7 @@ from flota.client.formatting import natural, seconds_of, short_image
 from flota.client.summaries import display_name, mode_words, ports_text, state_word_of, waiting_note
 from flota.specs.docker_api.values import word
 from flota.specs.rollout import updates
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.status import evaluate
 from flota.specs.schedules import FAILURES, last_result, state_word
 from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
@@ -311,7 +312,7 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         style = "leaving"
     elif state < _RUNNING:
         style = "waiting" if not task.node_id else "starting"
-    elif task.status.unready or task.status.container.unhealthy:
+    elif classify(task) is Phase.UNHEALTHY:
         style = "unready"
     elif updating:
         style = "old" if is_outdated(service, task, nodes.get(task.node_id)) else "new"

@@ -7,6 +7,7 @@ running or completed ones (docker/cli, cli/command/service/progress).
 import copy
 from collections.abc import Collection, Mapping
 
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.status import is_updating
 from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -46,7 +47,10 @@ def with_readiness(tasks: Collection[Task], services: Mapping[str, Service], nod
         elif task.proven:
             has_proven.add(service.id)
     in_first_batch = has_outdated - has_proven
-    return [_as_starting(task) if task.status.unready or task.service_id in in_first_batch else task for task in tasks]
+    return [
+        _as_starting(task) if classify(task) is Phase.UNHEALTHY or task.service_id in in_first_batch else task
+        for task in tasks
+    ]
 
 
 def _as_starting(task: Task) -> Task:

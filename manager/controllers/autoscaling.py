@@ -12,10 +12,9 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.restart import ended_by_itself
-from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import is_unschedulable, serves
 from flota.manager.orchestrator.update import update_status
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable
+from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.replicas import cpu_base, replicas_of, within_bounds
 from flota.specs.services.service_tasks import is_asleep
 from flota.v1.objects_pb2 import Service, Task
@@ -83,7 +82,7 @@ def _cpus_by_slot(tasks: Iterable[Task], load: Load, now: float) -> Collection[f
     """Return the CPU use per slot. A slot with two tasks during an update counts once."""
     used: dict[int, float] = {}
     for task in tasks:
-        counts = is_replica(task) and serves(task) and not (task.status.unready or task.on_trial)
+        counts = is_replica(task) and classify(task) is Phase.READY
         if counts and now - ran_since(task) >= _WARM_UP and (cpus := load.cpus(task.id)) is not None:
             used[task.slot] = max(cpus, used.get(task.slot, 0.0))
     return used.values()

@@ -23,6 +23,7 @@ from flota.manager.operations.references import resolve
 from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.registry_logins import login_for
 from flota.manager.operations.revisions import go_to, is_scaling, record, revision_of
+from flota.manager.operations.rollback_targets import carry_standing, is_first_run, is_proven, standing_of
 from flota.manager.operations.rollbacks import has_unsigned_target
 from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
@@ -49,8 +50,6 @@ from flota.v1.task_states import REPLICAS, is_wanted
 from flota.v1.types_pb2 import Mount, UpdateStatus, Version
 
 _LARGEST_AS_GIVEN = 256 << 10
-# Update states in which the current spec has not reached all tasks, or has failed.
-_NOT_COMPLETED = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
 
 
 def create_service(
@@ -147,6 +146,7 @@ def update_service(
             changed.ClearField("update_status")
     else:
         changed = _with_update_status(changed, stored, op.now())
+    carry_standing(tx, changed, stored)
     if changed.spec != stored.spec:
         _begin_update(tx, op, changed, stored)
         _note_follower(tx, op, changed, stored)
@@ -280,11 +280,9 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
     if _keeps_rollback_target(tx, op, changed.spec, stored):
         scale_rollback_target(changed, stored)
     else:
-        changed.previous_spec.CopyFrom(stored.spec)
-        changed.previous_spec_version.CopyFrom(stored.spec_version)
+        _set_rollback_target(changed, None if standing_of(tx, stored) == Service.STANDING_FAILED else stored)
     if has_unsigned_target(tx, op, changed):
-        changed.ClearField("previous_spec")
-        changed.ClearField("previous_spec_version")
+        _set_rollback_target(changed, None)
     changed.spec_version.index = op.next_version()
     runs.follow_spec(tx, op, changed, stored)
     if becomes_job(stored.spec, changed.spec):
@@ -293,6 +291,15 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
         _begin_run(changed, op.now())
     elif is_job(changed) and _without_login(changed.spec.task) != _without_login(stored.spec.task):
         _begin_run(changed, op.now())
+
+
+def _set_rollback_target(changed: Service, target: Service | None) -> None:
+    if target is None:
+        changed.ClearField("previous_spec")
+        changed.ClearField("previous_spec_version")
+    else:
+        changed.previous_spec.CopyFrom(target.spec)
+        changed.previous_spec_version.CopyFrom(target.spec_version)
 
 
 def _without_login(spec: TaskSpec) -> TaskSpec:
@@ -304,13 +311,12 @@ def _without_login(spec: TaskSpec) -> TaskSpec:
 
 
 def _keeps_rollback_target(tx: Transaction, op: Operation, spec: ServiceSpec, stored: Service) -> bool:
-    """Whether `previous_spec` stays the rollback target, because the stored spec has not finished rolling out.
+    """Whether `previous_spec` stays the rollback target, because the stored spec is not proven.
 
     A failed update rolls back automatically. A caller whose change could fail the update must therefore be allowed to
     deploy `previous_spec`.
     """
-    is_completed = stored.update_status.state not in _NOT_COMPLETED and not gate_status.is_closed(stored)
-    if not stored.HasField("previous_spec") or is_completed:
+    if not stored.HasField("previous_spec") or (is_proven(tx, stored) and not is_first_run(stored, spec)):
         return False
     if spec.update == stored.spec.update and not first_difference(spec, stored.spec):
         return True
@@ -371,25 +377,20 @@ def _go_back(tx: Transaction, op: Operation, changed: Service, stored: Service, 
         changed.spec_version.index = op.next_version()
         record(tx, changed, "updated", op.now())
     runs.follow_spec(tx, op, changed, stored)
-    _begin_rollback(op, changed, stored, revision)
+    _begin_rollback(tx, op, changed, stored, revision)
     _note_follower(tx, op, changed, stored)
     tx.update(changed)
     return changed
 
 
-def _begin_rollback(op: Operation, changed: Service, stored: Service, revision: int) -> None:
+def _begin_rollback(tx: Transaction, op: Operation, changed: Service, stored: Service, revision: int) -> None:
     changed.ClearField("asleep_since")
     changed.ClearField("update_status")
     changed.ClearField("repeated_spec_version")
     keep_scale(changed, stored)
     update_status.leave_gate(changed)
-    if stored.update_status.state == UpdateStatus.STATE_PAUSED or gate_status.is_closed(stored):
-        # A second rollback must not return to the failed spec. `rollback --to` still can.
-        changed.ClearField("previous_spec")
-        changed.ClearField("previous_spec_version")
-    else:
-        changed.previous_spec.CopyFrom(stored.spec)
-        changed.previous_spec_version.CopyFrom(stored.spec_version)
+    # A second rollback must not return to a failed or interrupted update. `rollback --to` still can.
+    _set_rollback_target(changed, stored if is_proven(tx, stored) else None)
     if is_job(changed):
         _begin_run(changed, op.now())
         return

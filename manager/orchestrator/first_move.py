@@ -9,9 +9,8 @@ import math
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from flota.manager.orchestrator.restart import ended_by_itself, ran_for
-from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import is_unschedulable, serves
+from flota.specs.rollout.lifecycle import is_unschedulable
+from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.updates import monitor_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_wanted
@@ -28,9 +27,9 @@ class Unproven(NamedTuple):
 
 
 def has_failed_move(service: Service, task: Task) -> bool:
-    """Whether a moved task, or a retry after a failed move, terminated on its own within the monitor time."""
-    is_early = ended_by_itself(task) and (ran_for(task) or 0.0) < monitor_of(service.spec.update)
-    return (task.moves or task.failed_move) and is_early
+    """Whether a moved task, or a retry after a failed move, has failed within the monitor time."""
+    period = monitor_of(service.spec.update)
+    return (task.moves or task.failed_move) and period > 0 and monitor(task, period, 0.0).result is Result.FAILED
 
 
 def unproven_moves(service: Service, tasks: Iterable[Task], now: float) -> Unproven:
@@ -38,22 +37,18 @@ def unproven_moves(service: Service, tasks: Iterable[Task], now: float) -> Unpro
 
     Return no slots if any moved task has recently passed that check. `tasks` are the slots' live tasks.
     """
-    monitor = monitor_of(service.spec.update)
+    period = monitor_of(service.spec.update)
     slots, until = set(), math.inf
-    for task in tasks if monitor else ():
+    for task in tasks if period else ():
         if not (task.moves or task.failed_move):
             continue
-        if not serves(task):
-            is_retry = task.failed_move and is_wanted(task) and not is_unschedulable(task)
-            if is_retry or has_failed_move(service, task):
+        observation = monitor(task, period, now)
+        match observation.result:
+            case Result.PASSED if observation.until <= now < observation.until + period + _PROOF_LASTS:
+                return Unproven()
+            case Result.WATCHING | Result.FAILED:
                 slots.add(task.slot)
-            continue
-        proven_at = ran_since(task) + monitor
-        expires_at = proven_at + monitor + _PROOF_LASTS
-        if now >= expires_at:
-            continue
-        if now >= proven_at and not task.status.unready:
-            return Unproven()
-        slots.add(task.slot)
-        until = min(until, proven_at if now < proven_at else expires_at)
+                until = min(until, observation.until)
+            case Result.UNKNOWN if task.failed_move and is_wanted(task) and not is_unschedulable(task):
+                slots.add(task.slot)
     return Unproven(frozenset(slots), until)

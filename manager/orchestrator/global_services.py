@@ -5,7 +5,8 @@ manager/orchestrator/global, which ignores platforms and so leaves a pending tas
 """
 
 from flota.manager.availability import availability
-from flota.manager.orchestrator.slots import Decision, World, by_slot, drop, end_trials, fill, give_up, reconcile
+from flota.manager.orchestrator.disruption import Budget
+from flota.manager.orchestrator.slots import Decision, Slot, World, by_slot, drop, end_trials, fill, give_up, reconcile
 from flota.manager.orchestrator.task_version import awaits_update, version_for_new_slots
 from flota.manager.orchestrator.tasks import must_leave
 from flota.manager.orchestrator.update import updater
@@ -19,6 +20,7 @@ def decide(service: Service, world: World) -> Decision:
     """Return the writes that move the service towards one task per eligible node."""
     decision = Decision()
     slots = by_slot(service, world.tables.tasks.by("service", service.id), per_node=True)
+    budget = Budget(service, list(slots.values()), world, decision)
     live, at_rest = [], []
     version = version_for_new_slots(service, world.tables)
     for node in world.tables.nodes:
@@ -27,15 +29,15 @@ def decide(service: Service, world: World) -> Decision:
         if must_leave(node) or not fits:
             if slot is not None:
                 why = "its node does not take the service's tasks any longer"
-                give_up(service, slot.live, world, decision, why)
+                give_up(service, slot, world, decision, budget.acquire, why)
             continue
         if node.id in world.undecided:
             continue
         if availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE:
             # A paused node gets no new tasks or updates, but an existing replacement task may still start.
             if slot is not None and not end_trials(service, slot, world, decision):
-                slot.live = [task for task in slot.live if task.desired_state == TaskState.TASK_STATE_READY]
-                reconcile(service, slot, world, decision)
+                waiting = [task for task in slot.live if task.desired_state == TaskState.TASK_STATE_READY]
+                reconcile(service, Slot(slot.key, slot.tasks, waiting), world, decision, budget.acquire)
             continue
         if slot is None or not slot.live:
             if version is not None and may_run_on(version.spec.task, node):
@@ -43,10 +45,10 @@ def decide(service: Service, world: World) -> Decision:
                 decision.groups.append(fill(version, node.id, world, node.id, why))
             continue
         live.append(slot)
-        if not reconcile(service, slot, world, decision):
+        if not reconcile(service, slot, world, decision, budget.acquire):
             at_rest.append(slot)
     for slot in slots.values():
         # The node was removed, so no worker will report that these tasks have stopped.
         decision.groups += drop(service, slot.tasks, TaskState.TASK_STATE_REMOVE, world)
-    updater.decide(service, live, at_rest, world, decision)
+    updater.decide(service, live, at_rest, world, decision, budget)
     return decision

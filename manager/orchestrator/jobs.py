@@ -6,6 +6,7 @@ for the rest of the iteration. Slots are numbered from 1. Otherwise based on Swa
 """
 
 from flota.manager.availability import availability
+from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.replicated import lowest_free
 from flota.manager.orchestrator.slots import (
     Decision,
@@ -21,7 +22,7 @@ from flota.manager.orchestrator.slots import (
 from flota.manager.orchestrator.tasks import must_leave
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
-from flota.specs.rollout.slots import may_run
+from flota.specs.rollout.lifecycle import may_run
 from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
@@ -32,6 +33,7 @@ from flota.v1.types_pb2 import NodeAvailability, TaskState
 def decide_replicated(service: Service, world: World) -> Decision:
     """Run up to `max_concurrent` tasks at a time until `total_completions` have completed."""
     decision = Decision()
+    budget = Budget(service, (), world, decision)
     slots = _slots(service, world, decision, per_node=False)
     if _stops_earlier_run(service, decision):
         return decision
@@ -40,7 +42,7 @@ def decide_replicated(service: Service, world: World) -> Decision:
     going = [slot for slot in open_slots if slot.live[0].desired_state <= TaskState.TASK_STATE_COMPLETE]
     given_up = len(open_slots) - len(going)
     for slot in going:
-        reconcile(service, slot, world, decision)
+        reconcile(service, slot, world, decision, budget.acquire)
     job = service.spec.replicated_job
     total = job.total_completions
     room = (job.max_concurrent or total) - len(going)
@@ -55,6 +57,7 @@ def decide_replicated(service: Service, world: World) -> Decision:
 def decide_global(service: Service, world: World) -> Decision:
     """Run the job once on every available node that matches the constraints and platforms."""
     decision = Decision()
+    budget = Budget(service, (), world, decision)
     slots = _slots(service, world, decision, per_node=True)
     if _stops_earlier_run(service, decision):
         return decision
@@ -64,9 +67,9 @@ def decide_global(service: Service, world: World) -> Decision:
             continue
         if must_leave(node) or not may_run_on(service.spec.task, node):
             if slot is not None:
-                give_up(service, slot.live, world, decision, "")
+                give_up(service, slot, world, decision, budget.acquire, "")
         elif slot is not None and slot.live:
-            reconcile(service, slot, world, decision)
+            reconcile(service, slot, world, decision, budget.acquire)
         elif availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE:
             why = f"{node_name(node)} has not completed this run"
             decision.groups.append(fill(service, node.id, world, node.id, why))

@@ -14,8 +14,7 @@ from random import Random
 
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.changes import Group, commit
-from flota.manager.clock import Clock
-from flota.manager.confirmations import asked
+from flota.manager.clock import Clock, timestamp
 from flota.manager.orchestrator import dependencies, global_services, jobs, one_offs, replicated, runs
 from flota.manager.orchestrator.inline_scheduling import Equipment
 from flota.manager.orchestrator.lost_nodes import returned
@@ -27,10 +26,12 @@ from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
+from flota.specs.rollout.lifecycle import classify
 from flota.specs.services.service_tasks import (
     STOP,
     is_asleep,
     is_idle,
+    is_job,
     is_outdated,
     is_scheduled,
     place_of,
@@ -106,38 +107,35 @@ def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decis
         gate.decide(service, own, decision)
     if service is not before and not any(isinstance(each, Service) for g in decision.groups for each in g.update):
         decision.groups.append(Group(service.id, update=[service]))
-    _update_in_place(service, tasks, world, decision)
-    _ask_nodes(service, world, decision)
+    if not is_job(service):
+        decision.amendments += filter(None, (updated_in_place(service, task, world.tables) for task in tasks))
+    _record_blocked_stops(tasks, world, decision)
+    _add_amendments(service, world, decision)
     decision.waits = bool(waiting)
     if returns.wake_at is not None:
         decision.wake(returns.wake_at)
     return decision
 
 
-def _update_in_place(service: Service, tasks: Iterable[Task], world: World, decision: Decision) -> None:
-    """Apply the spec changes that need no restart to the service's tasks."""
-    if mode_of(service.spec) not in ("replicated", "global") or is_scheduled(service):
-        return
-    busy = {changed.id for group in decision.groups for changed in group.update}
+def _record_blocked_stops(tasks: Iterable[Task], world: World, decision: Decision) -> None:
+    """Store in the tasks what their planned stops wait for."""
     for task in tasks:
-        changed = updated_in_place(service, task, world.tables)
-        if changed is not None and task.id in busy:
+        if (cause := decision.blocked.get(task.id, "")) != task.blocked_by:
+            changed = copy.deepcopy(task)
+            changed.blocked_by = cause
+            changed.blocked_since.CopyFrom(timestamp(world.now))
+            decision.amendments.append(changed)
+
+
+def _add_amendments(service: Service, world: World, decision: Decision) -> None:
+    """Turn the amendments into writes. A decision writes a task only once."""
+    written = {changed.id for group in decision.groups for changed in group.update}
+    for task in decision.amendments:
+        if task.id in written:
             decision.wake(world.now)
-        elif changed is not None:
-            decision.groups.append(Group(service.id, update=[changed]))
-
-
-def _ask_nodes(service: Service, world: World, decision: Decision) -> None:
-    """Add the writes that ask nodes to confirm that the tasks in `decision.questions` are still running.
-
-    A task that `decision` already updates is deferred to the next decision.
-    """
-    busy = {changed.id for group in decision.groups for changed in group.update}
-    for task_id in sorted(decision.questions):
-        if task_id in busy:
-            decision.wake(world.now)
-        elif (task := world.tables.tasks.get(task_id)) is not None:
-            decision.groups.append(Group(service.id, update=[asked(task, world.now)]))
+        else:
+            written.add(task.id)
+            decision.groups.append(Group(service.id, update=[task]))
 
 
 def _is_held(service: Service, tables: ReadTables) -> bool:
@@ -199,6 +197,8 @@ class Orchestrator(WatchLoop):
         # Maps a dependency's name to the ids of the services that wait for it.
         self._waited_for: dict[str, set[str]] = {}
         self._waiting: set[str] = set()
+        # The services in which a planned stop waits for other tasks.
+        self._paced: set[str] = set()
         # Maps the ids of unscheduled move tasks to their service ids. A change to any node can affect these tasks.
         self._unplaced_moves: dict[str, str] = {}
 
@@ -258,6 +258,9 @@ class Orchestrator(WatchLoop):
             if decision.wake_at is not None:
                 self._set_alarm(service_id, decision.wake_at)
             self._set_waiting(service_id, decision.waits)
+            self._paced.discard(service_id)
+            if decision.is_paced:
+                self._paced.add(service_id)
         refused, failed = await self._commit(groups)
         for service_id in sorted(refused | failed):
             self._enqueue(service_id)
@@ -346,10 +349,7 @@ class Orchestrator(WatchLoop):
         self._enqueue_dependents(task.service_annotations.name)
         if task.moves:
             self._note_move(task)
-        if event.kind == StoreAction.KIND_REMOVE:
-            self._enqueue(task.service_id)
-            return
-        if not isinstance(old, Task):
+        if event.kind == StoreAction.KIND_REMOVE or not isinstance(old, Task):
             self._enqueue(task.service_id)
             return
         moved = old.status.state != task.status.state
@@ -358,12 +358,13 @@ class Orchestrator(WatchLoop):
         told = (
             moved
             or old.status.error != task.status.error
-            or old.status.unready != task.status.unready
+            or old.recovered_at != task.recovered_at
+            or classify(old) is not classify(task)
             or old.room_after != task.room_after
             or old.confirmed_until != task.confirmed_until
         )
         is_moved = task.moves or task.failed_move
-        awaited = told and (is_moved or task.standby or task.on_trial or self._is_updating(task.service_id))
+        awaited = told and (is_moved or task.standby or task.on_trial or self._is_changing(task.service_id))
         # After an unreachable node returns, the states of both the presumed-lost task and its replacement decide which
         # of them keeps running.
         contested = old.HasField("set_aside") or (moved and bool(task.replaces) and self._is_contested(task))
@@ -383,10 +384,9 @@ class Orchestrator(WatchLoop):
         in_slot = self._store.tasks.by("slot", (task.service_id, task.slot or task.node_id))
         return any(is_presumed_lost(one) and not is_gone(one, self._store.nodes.get(one.node_id)) for one in in_slot)
 
-    def _is_updating(self, service_id: str) -> bool:
+    def _is_changing(self, service_id: str) -> bool:
         service = self._store.services.get(service_id)
-        state = service.update_status.state if service is not None else UpdateStatus.STATE_UNSPECIFIED
-        return state in (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+        return service_id in self._paced or (service is not None and update_status.is_under_way(service))
 
     def _note_node(self, node: Node, event: Event) -> None:
         old = event.old

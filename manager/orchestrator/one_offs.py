@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.slots import Decision, World, drop
-from flota.manager.orchestrator.tasks import may_run
+from flota.manager.orchestrator.tasks import is_over_for_good
 from flota.manager.store import tasks_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import ONE_OFFS, is_one_off, is_terminal, slot_name
@@ -44,6 +44,6 @@ def _why_over(task: Task, world: World, decision: Decision) -> str:
         decision.wake(deadline)
         return ""
     node = world.node(task.node_id)
-    if node is None or not may_run(task, node):
+    if node is None or is_over_for_good(task, node):
         return "its node was lost"
     return "its node is drained" if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN else ""

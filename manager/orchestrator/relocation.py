@@ -1,45 +1,37 @@
 """Moves running tasks to other nodes, using their service's update order and pace. Pure.
 
 This module starts the moves for drains, reboots and evictions (see relocation_policy.py). rebalance/loop.py starts
-rebalancing moves. The new task (`Task.moves`) is on standby until it has a node and parallelism allows it to proceed.
-At most `parallelism` slots change at a time, counting both moves and updates. A slot counts until `delay` after its new
-task starts, and the first moves count until they have been ready for the monitor time (first_move.py).
+rebalancing moves. The new task (`Task.moves`) is on standby until it has a node and the service can spare the old one
+(disruption.py). The first moves keep their turn until they have been ready for the monitor time (first_move.py).
 
 With stop-first, the old task is shut down, and the restart rules start the new task once it has stopped.
 
-With start-first, the old task stops once the new task has started (start_time.py). If the new task fails, the old task
+With start-first, the old task stops once the new task has started. If the new task fails, the old task
 keeps running. A drain or an eviction then retries after the restart delay, but a rebalance does not.
 
 Only tasks of replicated services move, because a global service's task belongs to its node. Docker's drain stops all
 tasks at once (moby#34139).
 """
 
-import math
+from collections.abc import Collection
 
 from flota.manager.availability import awaits_reboot
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import MOVE, short
+from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.first_move import unproven_moves
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
-from flota.manager.orchestrator.restart import (
-    ended_by_itself,
-    link_replacement,
-    ran_for,
-    schedule,
-    stopped_at,
-    waits,
-    why_ended,
-)
+from flota.manager.orchestrator.restart import link_replacement, schedule, waits, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_ended, new_replacement_task
-from flota.manager.orchestrator.start_time import ran_since
 from flota.manager.orchestrator.task_version import awaits_gate
-from flota.manager.orchestrator.tasks import is_unschedulable, with_desired_state
+from flota.manager.orchestrator.tasks import is_shutting_down, with_desired_state
 from flota.manager.orchestrator.update import standby
-from flota.manager.orchestrator.update.plan import Plan
-from flota.manager.orchestrator.update.update_status import has_failed, is_paused, is_under_way
+from flota.manager.orchestrator.update.update_status import has_failed, is_paused
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable
+from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.rollout.updates import monitor_of
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
@@ -62,11 +54,11 @@ def pair_of(slot: Slot) -> tuple[Task, Task] | None:
 
 def failed_to_move(task: Task, since: float) -> bool:
     """Whether the task was created by a move and failed soon after starting, later than the Unix time `since`."""
-    failed = task.moves and ended_by_itself(task) and task.status.state != TaskState.TASK_STATE_COMPLETE
+    failed = task.moves and classify(task) is Phase.FAILED
     return failed and (ran_for(task) or 0.0) < STABLE_AFTER and stopped_at(task) > since
 
 
-def advance(service: Service, live: list[Slot], world: World, decision: Decision) -> list[Slot]:
+def advance(service: Service, live: list[Slot], world: World, decision: Decision, budget: Budget) -> list[Slot]:
     """Begin, continue and finish moves. Returns the slots that this decision leaves unchanged."""
     pairs = [(slot, pair) for slot in live if len(slot.live) > 1 and (pair := pair_of(slot)) is not None]
     paired = {slot.key for slot, _ in pairs}
@@ -86,26 +78,21 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
         if task.moves and task.node_id and is_unschedulable(task)
     }
     if pairs or leaving:
-        plan = Plan.of(service)
-        changing = {slot.key for slot in live if is_changing(service, slot, plan, world, decision)}
-        free = (plan.parallelism or math.inf) - len(changing)
         # Exclude the slots that must move, so that a slot's previous move does not block its next one.
         to_move = paired | {slot.key for slot, _ in leaving}
         others = (task for slot in live if slot.key not in to_move for task in slot.live)
         unproven = unproven_moves(service, others, world.now)
         decision.wake(unproven.until)
-        held = len(unproven.slots - changing)
         for slot, (old, new) in pairs:
             if slot.key not in groups:
-                may_go = _has_turn(old, free, held, world)
+                # A task that the scheduler has not processed yet takes its turn, because it will soon have a node.
+                is_due = new.desired_state == _READY and (standby.has_place(new) or not is_unschedulable(new))
+                may_go = is_due and _has_turn(slot, old, unproven.slots, world, budget)
                 groups[slot.key] = _continue(service, slot, old, new, may_go, world, decision)
-                # A task that the scheduler has not processed yet also counts, because it will soon be ready.
-                free -= new.standby and (standby.has_place(new) or not is_unschedulable(new))
         for slot, old in leaving:
             if len(slot.live) > 1:
                 groups[slot.key] = _clear_the_way(service, slot, old, world)
-            elif _has_turn(old, free, held, world):
-                free -= 1
+            elif _has_turn(slot, old, unproven.slots, world, budget):
                 groups[slot.key] = [begin(service, old, world, "", _why(service, old, world))]
     decision.groups += [group for some in groups.values() for group in some]
     return [slot for slot in live if not groups.get(slot.key)]
@@ -125,37 +112,9 @@ def begin(service: Service, old: Task, world: World, node_id: str, why: str) -> 
     )
 
 
-def is_changing(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> bool:
-    """Whether the slot counts against parallelism, because a move or the current update is in progress in it."""
-    for task in slot.live:
-        if task.desired_state > _RUNNING or not (task.moves or (task.replaces and is_under_way(service))):
-            continue
-        if task.standby:
-            if not task.moves and (standby.has_place(task) or not is_unschedulable(task)):
-                return True
-        elif task.status.state != _RUNNING:
-            if not is_unschedulable(task) or task.room_after:
-                return True
-        elif task.on_trial:
-            return True
-        elif (calm := ran_since(task) + plan.delay) > world.now:
-            decision.wake(calm)
-            return True
-    return False
-
-
-def _has_turn(old: Task, free: float, held: int, world: World) -> bool:
-    """Whether `old` may move now.
-
-    `free` is the unused parallelism, and `held` is the part reserved for moves that are still being monitored. A task
-    on an unreachable node may use the reserved part.
-    """
-    return free > (0 if is_away(world.node(old.node_id)) else held) or _cannot_wait(old, world)
-
-
-def _cannot_wait(old: Task, world: World) -> bool:
-    node = world.node(old.node_id)
-    return node is not None and node.description.shutting_down
+def _has_turn(slot: Slot, old: Task, unproven: Collection[int], world: World, budget: Budget) -> bool:
+    """Whether `old` may move now. A task on an unreachable node does not wait for the monitor time of other moves."""
+    return budget.acquire(slot, () if is_away(world.node(old.node_id)) else unproven)
 
 
 def _why(service: Service, old: Task, world: World) -> str:
@@ -199,14 +158,11 @@ def _continue(
     handed_over = [standby.hand_over(service, new, [old], world, f"moved: {short(new.id)} takes its place", MOVE)]
     if new.desired_state == _RUNNING:
         return handed_over if decision.has_started(new, monitor_of(service.spec.update), world) else []
-    if seconds(new.not_before) > world.now:
-        decision.wake(seconds(new.not_before))
-        return []
-    if not may_go or not standby.has_place(new):
+    if not decision.has_passed(seconds(new.not_before), world) or not may_go or not standby.has_place(new):
         return []
     if new.on_trial and not new.room_after:
         return [Group(service.id, update=[with_desired_state(new, _RUNNING, world.now)])]
-    return [] if standby.awaits_images(new, [old]) and not _cannot_wait(old, world) else handed_over
+    return [] if standby.awaits_images(new, [old]) and not is_shutting_down(world.node(old.node_id)) else handed_over
 
 
 def _give_up(service: Service, slot: Slot, old: Task, new: Task, needed: bool, world: World) -> Group:

@@ -4,6 +4,7 @@ Based on SwarmKit's manager/orchestrator/replicated.
 """
 
 from flota.manager.orchestrator import relocation
+from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.scale_down import keep_order
 from flota.manager.orchestrator.slots import Decision, Key, World, by_slot, drop, fill, reconcile
 from flota.manager.orchestrator.task_version import version_for_new_slots
@@ -34,14 +35,16 @@ def decide(service: Service, world: World) -> Decision:
     elif missing < 0:
         ordered = keep_order(service, live, world)
         live, cut = ordered[:missing], ordered[missing:]
-        for slot in cut:
+        remaining = Budget(service, live, world, decision)
+        for slot in filter(remaining.may_remove, cut):
             why = f"scaled down to {replicas_of(service)}"
             decision.groups += drop(service, slot.tasks, TaskState.TASK_STATE_REMOVE, world, why)
     for slot in dead.values():
         decision.groups += drop(service, slot.tasks, TaskState.TASK_STATE_REMOVE, world)
-    unmoved = relocation.advance(service, live, world, decision)
-    at_rest = [slot for slot in unmoved if not reconcile(service, slot, world, decision)]
-    updater.decide(service, live, at_rest, world, decision)
+    budget = Budget(service, live, world, decision)
+    unmoved = relocation.advance(service, live, world, decision, budget)
+    at_rest = [slot for slot in unmoved if not reconcile(service, slot, world, decision, budget.acquire)]
+    updater.decide(service, live, at_rest, world, decision, budget)
     return decision
 
 

@@ -19,6 +19,8 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator.tasks import is_gone, serves
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import ended_by_itself
+from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER, backoff_after, delay_after, delay_of, short_runs_after
 from flota.specs.services.service_tasks import has_done_its_work, is_job
 from flota.specs.volumes.writers import is_written_storage
@@ -29,33 +31,7 @@ from flota.v1.types_pb2 import NodeState, RestartPolicy, TaskState
 # TaskTimeout, which ignores the grace period.
 STOP_TIMEOUT = 60.0
 
-_BY_ITSELF = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
-
 NodeOf = Callable[[str], Node | None]
-
-
-def stopped_at(task: Task) -> float:
-    """Return the time at which the managers learned that the task had stopped, on the managers' clock."""
-    status = task.status
-    return seconds(status.applied_at if status.HasField("applied_at") else status.timestamp)
-
-
-def ran_for(task: Task) -> float | None:
-    """Return how many seconds a terminated task ran, or None if it never started.
-
-    Uses the node's clock, so that reports delayed by a leader election do not lengthen the run.
-    """
-    if not task.HasField("running_since_on_node"):
-        return None
-    container = task.status.container
-    ran_once = container.HasField("first_ended_at") and not container.local_restarts
-    end = container.first_ended_at if ran_once else task.status.timestamp
-    return max(0.0, seconds(end) - seconds(task.running_since_on_node))
-
-
-def ended_by_itself(task: Task) -> bool:
-    """Whether the task exited or failed to start, rather than being shut down or lost with its node."""
-    return task.status.state in _BY_ITSELF and not (task.interrupted or task.status.lost)
 
 
 def _attempts(task: Task, slot: Iterable[Task]) -> tuple[int, list[float]]:

@@ -3,10 +3,11 @@
 from collections import Counter
 
 from flota.manager.orchestrator.slots import Slot, World, has_ended
-from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import is_node_ready, is_unschedulable, serves
+from flota.manager.orchestrator.tasks import is_node_ready, serves
 from flota.manager.volumes.bind_homes import paths_of, stored_home
 from flota.manager.volumes.homes import local_volumes, own_home
+from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable
+from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
@@ -53,7 +54,7 @@ def _use(task: Task, world: World) -> int:
         return _NO_NODE
     if not serves(task):
         return _ENDED if has_ended(task, world) or task.restarts.short_runs else _STARTS
-    if task.status.unready or not is_node_ready(node):
+    if classify(task) is Phase.UNHEALTHY or not is_node_ready(node):
         return _UNREACHABLE
     if task.restarts.short_runs and world.now - ran_since(task) < STABLE_AFTER:
         return _CRASHES

@@ -12,32 +12,27 @@ from random import Random
 
 from flota.manager.changes import Group
 from flota.manager.clock import seconds, timestamp
-from flota.manager.confirmations import is_asked, is_confirmed
+from flota.manager.confirmations import asked, is_asked, is_confirmed
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
 from flota.manager.orchestrator.first_move import has_failed_move
 from flota.manager.orchestrator.lost_nodes import replacing
 from flota.manager.orchestrator.ports import PortChoices
 from flota.manager.orchestrator.relocation_policy import is_moved, leaves_with_its_volume
 from flota.manager.orchestrator.restart import (
-    ended_by_itself,
     may_start_at,
     no_restart_in_words,
     restarts_in_words,
     schedule,
     should_keep_running,
     should_restart,
-    stopped_at,
     stopping,
     waits,
     why_ended,
 )
-from flota.manager.orchestrator.start_time import ran_since, started_at
 from flota.manager.orchestrator.task_version import awaits_gate, version_for
 from flota.manager.orchestrator.tasks import (
     Desired,
-    is_gone,
     is_node_ready,
-    is_unschedulable,
     must_leave,
     new_task,
     serves,
@@ -46,6 +41,8 @@ from flota.manager.orchestrator.tasks import (
 )
 from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.store import ReadTables
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_ready, is_unschedulable
+from flota.specs.rollout.monitoring import monitor, ready_since, started_at, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import (
     ended_as_expected,
@@ -54,10 +51,11 @@ from flota.specs.services.service_tasks import (
     was_stopped_with_its_service,
 )
 from flota.specs.sort_keys import slot_order
+from flota.specs.volumes.writers import written_mounts
 from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
-from flota.v1.types_pb2 import Mount, NodeState, TaskState, UpdateStatus
+from flota.v1.types_pb2 import NodeState, TaskState, UpdateStatus
 
 Key = int | str
 
@@ -109,31 +107,35 @@ class Decision:
     wake_at: float | None = None
     # Whether the service is waiting for its dependencies (dependencies.py).
     waits: bool = False
-    # Ids of the tasks that their nodes should be asked to confirm as running.
-    questions: set[str] = field(default_factory=set)
+    # Changed tasks whose writes can wait for the next decision, if this one writes them for another reason.
+    amendments: list[Task] = field(default_factory=list)
+    # Whether a task waits until the service can spare it (disruption.py), and the causes to show, by task id.
+    is_paced: bool = False
+    blocked: dict[str, str] = field(default_factory=dict)
 
     def wake(self, at: float) -> None:
         """Request another decision at `at` or earlier."""
         if at < (math.inf if self.wake_at is None else self.wake_at):
             self.wake_at = at
 
+    def has_passed(self, at: float, world: World) -> bool:
+        """Whether the Unix time `at` has come. If not, request another decision for then."""
+        if at > world.now:
+            self.wake(at)
+        return at <= world.now
+
     def has_confirmation(self, task: Task, until: float, world: World) -> bool:
         """Whether the node has confirmed that the task ran until `until`. If not, request a confirmation."""
         if is_confirmed(task, until, world.tables):
             return True
         if not is_asked(task):
-            self.questions.add(task.id)
+            self.amendments.append(asked(task, world.now))
         return False
 
-    def has_started(self, task: Task, monitor: float, world: World) -> bool:
-        """Whether the task counts as started (start_time.py). If that time is still ahead, schedule a wake-up."""
-        at = started_at(task, monitor)
-        if at is None:
-            return False
-        if at > world.now:
-            self.wake(at)
-            return False
-        return at == ran_since(task) or self.has_confirmation(task, at, world)
+    def has_started(self, task: Task, period: float, world: World) -> bool:
+        """Whether the task may take over from another, given the monitor time."""
+        at = started_at(task, period)
+        return self.has_passed(at, world) and (at == ready_since(task) or self.has_confirmation(task, at, world))
 
 
 @dataclass
@@ -147,6 +149,10 @@ class Slot:
     @property
     def newest(self) -> Task:
         return self.tasks[-1]
+
+
+# `Budget.acquire` of disruption.py.
+MayStop = Callable[[Slot], bool]
 
 
 def by_slot(service: Service, tasks: Iterable[Task], per_node: bool) -> dict[Key, Slot]:
@@ -189,7 +195,9 @@ def _ended_in_this_attempt(service: Service, task: Task) -> bool:
 def _is_tried_again(service: Service, task: Task) -> bool:
     """Whether the task failed during an update that a user has since resumed."""
     status = service.update_status
-    if status.state != UpdateStatus.STATE_UPDATING or task.proven or ended_as_expected(service, task):
+    if status.state != UpdateStatus.STATE_UPDATING or ended_as_expected(service, task):
+        return False
+    if task.proven and classify(task) is not Phase.FAILED:
         return False
     is_new = seconds(task.meta.created_at) >= seconds(status.started_at) and not is_outdated(service, task, None)
     return is_new and stopped_at(task) < seconds(status.retried_at)
@@ -200,14 +208,9 @@ def _age(task: Task) -> tuple[int, int, int, str]:
 
 
 def _serves_beside(slot: Slot, task: Task, world: World) -> bool:
-    """Whether another task in the slot is receiving traffic."""
-    return any(
-        other.status.state == TaskState.TASK_STATE_RUNNING
-        and not other.on_trial
-        and not is_gone(other, world.node(other.node_id))
-        for other in slot.live
-        if other is not task
-    )
+    """Whether another task holds the slot. One that fails its health check may recover, and keeps it."""
+    others = ((other, world.node(other.node_id)) for other in slot.live if other is not task and not other.on_trial)
+    return any(node and classify(other, node) in (Phase.READY, Phase.UNHEALTHY) for other, node in others)
 
 
 def end_trials(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
@@ -236,7 +239,7 @@ def _awaited_until(service: Service, task: Task, world: World) -> float:
     node = world.node(task.node_id) if task.node_id else None
     if node is None or node.status.state == NodeState.NODE_STATE_READY:
         return 0.0
-    if not replacing.is_away(node) or not replacing.may_run(task) or is_presumed_lost(task):
+    if not replacing.is_away(node) or not replacing.may_have_started(task) or is_presumed_lost(task):
         return 0.0
     at = replacing.lost_at(service, node, world.cluster)
     if task.desired_state <= TaskState.TASK_STATE_COMPLETE and node.status.HasField("silent_since"):
@@ -246,16 +249,16 @@ def _awaited_until(service: Service, task: Task, world: World) -> float:
     return max(at, world.found_by) if is_open and seconds(node.status.since) < world.leads_since else at
 
 
-def give_up(service: Service, tasks: Iterable[Task], world: World, decision: Decision, why: str) -> None:
+def give_up(service: Service, slot: Slot, world: World, decision: Decision, may_stop: MayStop, why: str) -> None:
     """Shut down tasks that are tied to their node.
 
     Tasks on an unreachable node are marked as presumed lost instead, once their `lost-after` time has passed.
     """
-    for task in tasks:
+    for task in slot.live:
         if task.desired_state > TaskState.TASK_STATE_COMPLETE:
             continue
-        if (at := _awaited_until(service, task, world)) > world.now:
-            decision.wake(at)
+        at = _awaited_until(service, task, world)
+        if not decision.has_passed(at, world) or _is_needed(slot, task, world, may_stop):
             continue
         stopped = with_desired_state(
             task, TaskState.TASK_STATE_SHUTDOWN, world.now, "its node is unreachable" if at else why
@@ -265,7 +268,13 @@ def give_up(service: Service, tasks: Iterable[Task], world: World, decision: Dec
         decision.groups.append(Group(service.id, update=[stopped]))
 
 
-def reconcile(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
+def _is_needed(slot: Slot, task: Task, world: World, may_stop: MayStop) -> bool:
+    """Whether a task that has to leave its node is ready, and its service cannot spare it yet."""
+    node = world.node(task.node_id)
+    return is_node_ready(node) and is_ready(task, node) and not may_stop(slot)
+
+
+def reconcile(service: Service, slot: Slot, world: World, decision: Decision, may_stop: MayStop) -> bool:
     """Replace the terminated tasks of a live slot, and start replacements that are due.
 
     Returns True if the updater must skip the slot: it has uncommitted writes, or waits for an unreachable node.
@@ -283,22 +292,19 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision) ->
             busy = True
             decision.wake(at)
         elif has_ended(task, world):
-            if awaits_gate(service, task, world.tables):
+            if awaits_gate(service, task, world.tables) or _is_needed(slot, task, world, may_stop):
                 continue
             if waits(task, world.now):
-                decision.wake(task.not_before.seconds + task.not_before.nanos / 1e9)
+                decision.wake(seconds(task.not_before))
                 continue
             busy = True
-            decision.groups.append(_succeed(service, slot, task, world))
+            decision.groups.append(_restart(service, slot, task, world))
         elif task.desired_state == TaskState.TASK_STATE_READY:
             in_slot = world.in_slot(service.id, slot.key)
             at = may_start_at(task, in_slot, world.node, world.tables.waits_restart_at)
-            at = max(at, _stopped_by(service, in_slot, world))
-            if at <= world.now:
+            if decision.has_passed(max(at, _stopped_by(service, in_slot, world)), world):
                 busy = True
                 decision.groups.append(Group(service.id, update=[with_desired_state(task, running, world.now)]))
-            else:
-                decision.wake(at)
     return busy
 
 
@@ -316,7 +322,7 @@ def _stopped_by(service: Service, in_slot: Iterable[Task], world: World) -> floa
     return max((_awaited_until(service, task, world) for task in unwanted), default=0.0)
 
 
-def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
+def _restart(service: Service, slot: Slot, task: Task, world: World) -> Group:
     why = told = why_ended(task, world.node(task.node_id))
     replaced_already = any(
         other is not task
@@ -353,7 +359,7 @@ def _takes_over(service: Service, other: Task, task: Task, world: World) -> bool
     """Whether `other` already serves as the replacement for `task`. False if `other` is outdated or stuck."""
     if other.moves and other.replaces == task.id:
         return True
-    is_stable = serves(other) and world.now - ran_since(other) >= STABLE_AFTER
+    is_stable = monitor(other, STABLE_AFTER, world.now).until <= world.now
     stuck = is_unschedulable(other) or ((other.restarts.short_runs or has_failed(service)) and not is_stable)
     return not stuck and not is_outdated(service, other, world.node(other.node_id))
 
@@ -384,7 +390,7 @@ def fill(service: Service, key: Key, world: World, node_id: str = "", why: str =
     service waits only if the two tasks could write to the same files.
     """
     running = TaskState.TASK_STATE_COMPLETE if is_job(service) else TaskState.TASK_STATE_RUNNING
-    at_once = service.spec.HasField("sleep_after") and not _writes_to_shared_files(service)
+    at_once = service.spec.HasField("sleep_after") and not written_mounts(service.spec.task.container.mounts)
     before = [] if at_once else stopping("", world.in_slot(service.id, key), world.node)
     before += [one for one in world.in_slot(service.id, key) if _awaited_until(service, one, world) > world.now]
     task = new_slot_task(service, key, world, TaskState.TASK_STATE_READY if before else running, node_id, why)
@@ -395,14 +401,6 @@ def fill(service: Service, key: Key, world: World, node_id: str = "", why: str =
         # A resumed update or a rollback is retrying the slot. The new task must pass the same checks as the last one.
         task.replaces_running = should_keep_running(last)
     return Group(service.id, create=[task])
-
-
-def _writes_to_shared_files(service: Service) -> bool:
-    """Whether two tasks of one slot could write to the same files, which would corrupt a database."""
-    return any(
-        mount.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and mount.source and not mount.read_only
-        for mount in service.spec.task.container.mounts
-    )
 
 
 def drop(

@@ -11,6 +11,7 @@ from flota.manager.availability import availability, awaits_reboot, is_given_up,
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, note
 from flota.specs.constraints import affinities_of
+from flota.specs.rollout.lifecycle import is_down, may_run
 from flota.specs.services.health_checks import health_host
 from flota.specs.services.hooks import runs_service_steps_in_task
 from flota.specs.services.task_templates import slice_ends_in
@@ -140,18 +141,19 @@ def serves(task: Task) -> bool:
     return task.status.state == task.desired_state == TaskState.TASK_STATE_RUNNING
 
 
-def is_unschedulable(task: Task) -> bool:
-    """Whether the allocator or scheduler has tried and failed to place the task."""
-    return task.status.state <= TaskState.TASK_STATE_PENDING and bool(task.status.error)
+def is_active(node: Node | None) -> bool:
+    """Whether the node takes new tasks: it is neither paused nor drained."""
+    return node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+
+
+def is_shutting_down(node: Node | None) -> bool:
+    """Whether the node's machine is shutting down, so that its tasks cannot wait."""
+    return node is not None and node.description.shutting_down
 
 
 def must_leave(node: Node | None) -> bool:
     """Whether tasks cannot stay on this node: it is gone, down, or drained (SwarmKit's InvalidNode)."""
-    return (
-        node is None
-        or node.status.state == NodeState.NODE_STATE_DOWN
-        or availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN
-    )
+    return node is None or is_down(node) or availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN
 
 
 def is_news_for_tasks(old: Node, node: Node) -> bool:
@@ -175,16 +177,13 @@ def is_news_for_tasks(old: Node, node: Node) -> bool:
 
 def is_gone(task: Task, node: Node | None) -> bool:
     """Whether other tasks no longer need to wait for this one: it is not running, or its node is down or removed."""
-    if is_terminal(task) or task.status.state < TaskState.TASK_STATE_ASSIGNED:
-        return True
-    return node is None or node.status.state == NodeState.NODE_STATE_DOWN
+    return not may_run(task) or node is None or is_down(node)
 
 
-def may_run(task: Task, node: Node | None) -> bool:
-    """Whether the task runs or may yet run: it has not ended, and its node has not been given up."""
-    if is_terminal(task) or task.status.state < TaskState.TASK_STATE_ASSIGNED:
-        return not is_terminal(task)
-    return node is not None and not (node.status.state == NodeState.NODE_STATE_DOWN and is_given_up(node))
+def is_over_for_good(task: Task, node: Node | None) -> bool:
+    """Whether the task has ended, or its node was removed or given up."""
+    is_node_lost = node is None or (is_down(node) and is_given_up(node))
+    return is_terminal(task) or (may_run(task) and is_node_lost)
 
 
 def is_node_ready(node: Node | None) -> bool:

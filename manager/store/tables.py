@@ -22,6 +22,7 @@ from flota.v1.objects_pb2 import (
     Task,
     VolumeHome,
 )
+from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun
 from flota.v1.task_states import TaskKind, of_kinds
 
@@ -177,6 +178,8 @@ class ReadTables(Protocol):
     def stack_runs(self) -> Reader[StackRun]: ...
     @property
     def stack_batches(self) -> Reader[StackBatch]: ...
+    @property
+    def rollouts(self) -> Reader[Rollout]: ...
 
 
 def tasks_of(tables: ReadTables, service_id: str, kinds: Collection[TaskKind]) -> list[Task]:

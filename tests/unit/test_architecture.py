@@ -231,3 +231,45 @@ def test_readers_of_rollouts_do_not_interpret_the_state_of_an_update() -> None:
     # This one only prints the status.
     readers.remove(ROOT / "flota/cli/output/pretty_service.py")
     assert [file for file in readers if "UpdateStatus.STATE_" in file.read_text()] == []
+
+
+# The modules that may use a stored flag of a task's life cycle, besides the classification (specs/rollout/lifecycle.py)
+# and the monitor time (monitoring.py). They carry out the flag's transitions. All other code matches on a Phase.
+_REPLACING = "tasks slots restart relocation update.replacement update.standby update.updater"
+LIFECYCLE_FLAGS = {
+    "status.unready": "",
+    "container.unhealthy": "rollout.status",
+    "unhealthy_at_on_node": "task_status",
+    "recovered_at": "task_status loop",
+    "interrupted": "tasks update.updater streams.one_off",
+    "proven": "slots restart update.updater update.verdicts rollout.slots stacks.members docker_api.progress",
+    "failed_move": "slots first_move loop rollout.drains",
+    "on_trial": f"{_REPLACING} loop rollout.canary lost_nodes.returned scheduler.flapping scheduler.replacement_fit",
+    "standby": f"{_REPLACING} loop disruption update.verdicts services.service_tasks scheduler.flapping "
+    "scheduler.replacement_fit",
+}
+
+
+def test_only_the_life_cycle_uses_the_flags_of_a_task() -> None:
+    # Workers produce the reports, and flota.v1 defines which tasks get traffic.
+    exempt = ("flota.worker", "flota.v1", "flota.specs.rollout.lifecycle", "flota.specs.rollout.monitoring")
+    uses = re.compile(
+        rf"(?<!update)(?<!Task)\.({'|'.join(LIFECYCLE_FLAGS)})\b|\b(status\.unready|container\.unhealthy)\b"
+    )
+    wrong = set()
+    for module, file in modules().items():
+        name = re.sub(r"^flota\.(manager\.(orchestrator\.|controllers\.)?|specs\.|cli\.)?", "", module)
+        flags = () if module.startswith(exempt) else map("".join, uses.findall(file.read_text()))
+        wrong |= {f"{module} uses {flag}" for flag in flags if name not in LIFECYCLE_FLAGS[flag].split()}
+    assert sorted(wrong) == []
+
+
+def test_one_module_defines_each_rule_of_the_life_cycle() -> None:
+    rules = {
+        r"[<>]=? CRASH_LOOP_FAILURES|restarts\.short_runs\)? [<>]": {"monitoring.py"},
+        # The size of the first batch, of a rebalance's plan, and of a shortfall that raises no alert.
+        r"(plan|Plan\.of\(\w+\))\.parallelism": {"disruption.py", "updater.py", "loop.py", "services.py"},
+    }
+    sources = [(file.name, file.read_text()) for file in modules().values()]
+    for pattern, owners in rules.items():
+        assert {name for name, source in sources if re.search(pattern, source)} <= owners

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from flota.cli.doctor.finding import Finding, failure, ok, warning
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.v1.checks_pb2 import CheckedWay, NetworkReport
 from flota.v1.control_pb2 import NetworkUse
 from flota.v1.objects_pb2 import Node, Task
@@ -147,10 +148,7 @@ def expected(tasks: Iterable[Task], own: Task) -> set[str]:
     return {
         address.partition("/")[0]
         for task in tasks
-        if task.service_id == own.service_id
-        and task.status.state == TaskState.TASK_STATE_RUNNING
-        and task.desired_state <= TaskState.TASK_STATE_COMPLETE
-        and not task.status.container.unhealthy
+        if task.service_id == own.service_id and classify(task) is Phase.READY
         for one in task.networks
         if one.network_id == network
         for address in one.addresses

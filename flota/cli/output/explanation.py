@@ -10,6 +10,7 @@ from flota.client.formatting import since
 from flota.client.rollout import release_facts
 from flota.client.summaries import mode_words
 from flota.specs.docker_api.values import word
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.schedules import schedule_facts
 from flota.specs.services.service_tasks import at_rest, awaits_restart, is_asleep, is_to_restart
 from flota.v1.checks_pb2 import ListRefusalsResponse
@@ -148,7 +149,7 @@ def _task_name(task: Task, names: Mapping[str, str]) -> str:
 def _task(task: Task, names: Mapping[str, str]) -> str:
     where = f" on {names.get(task.node_id, task.node_id)}" if task.node_id else ""
     status = task.status
-    state = short_name(status.state).lower() + (", not ready" if status.unready else "")
+    state = short_name(status.state).lower() + (", not ready" if classify(task) is Phase.UNHEALTHY else "")
     if short_name(task.desired_state) != short_name(status.state):
         state += ", to restart" if is_to_restart(task) else f", wanted {short_name(task.desired_state).lower()}"
     if awaits_restart(task):

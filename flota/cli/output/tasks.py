@@ -15,6 +15,7 @@ from flota.cli.output.tables import Column, print_rows
 from flota.client.formatting import capital, ellipsis, natural, short_id, short_image, since
 from flota.client.summaries import address_text, display_name, protocol_word
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.service_tasks import awaits_restart, is_to_restart
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node, Task
@@ -100,7 +101,7 @@ def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
     status = task.status
     error = status.error if no_trunc else _short_error(status.error)
     moment = status.timestamp if status.HasField("timestamp") else task.meta.created_at
-    note = " (not ready)" if status.unready else " (given up)" if given_up else ""
+    note = " (not ready)" if classify(task) is Phase.UNHEALTHY else " (given up)" if given_up else ""
     return {
         "ID": short_id(task.id, no_trunc),
         "Image": short_image(task.spec.container.image, no_trunc),

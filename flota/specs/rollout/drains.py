@@ -3,11 +3,13 @@
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from flota.specs.rollout.slots import CRASH_LOOP_FAILURES, has_failed, is_down, may_run, state_word
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_down, may_run
+from flota.specs.rollout.monitoring import is_crash_looping
+from flota.specs.rollout.slots import state_word
 from flota.specs.services.service_tasks import reason
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.task_states import is_wanted
+from flota.v1.task_states import is_terminal, is_wanted
 from flota.v1.types_pb2 import TaskState
 
 
@@ -32,14 +34,16 @@ def drain_of(node: Node, tasks: Collection[Task]) -> Drain:
     for task in tasks:
         replacements.get(task.replaces, []).append(task)
     drain, failed_moves = Drain(), _failed_moves(tasks)
+    blocked_by = {task.service_id: task.blocked_by for task in tasks if task.blocked_by}
     for task in own:
         tried = sorted(replacements[task.id], key=slot_order)
         if not tried and is_wanted(task) and task.slot and (holder := failed_moves.get(task.service_id)):
             _note_hold(drain, task, *holder)
             continue
-        failed = next(filter(has_failed, reversed(tried)), None)
-        drain.left.append((task, _awaited(task, tried[-1] if tried else None, failed)))
-        is_looping = bool(tried) and tried[-1].restarts.short_runs >= CRASH_LOOP_FAILURES
+        failed = next(filter(ended_by_itself, reversed(tried)), None)
+        cause = task.blocked_by or blocked_by.get(task.service_id, "")
+        drain.left.append((task, _awaited(task, tried[-1] if tried else None, failed, cause)))
+        is_looping = bool(tried) and is_crash_looping(tried[-1], tried)
         if failed is not None and is_looping and task.desired_state <= TaskState.TASK_STATE_COMPLETE:
             drain.crash_loops.append((task, failed))
     return drain
@@ -65,24 +69,26 @@ def _failed_moves(tasks: Collection[Task]) -> dict[str, tuple[Task, Task]]:
 
 
 def _is_coming(task: Task) -> bool:
-    return task.status.state < TaskState.TASK_STATE_RUNNING or task.on_trial
+    return not is_terminal(task) and classify(task) is not Phase.READY
 
 
 def _is_given_up(task: Task) -> bool:
-    return task.desired_state == TaskState.TASK_STATE_SHUTDOWN and has_failed(task)
+    return task.desired_state == TaskState.TASK_STATE_SHUTDOWN and ended_by_itself(task)
 
 
 def _note_hold(drain: Drain, task: Task, holder: Task, failed: Task) -> None:
     name = f"{holder.service_annotations.name}.{holder.slot}"
     why = f"it waits for task {name}, which has moved, to keep running (--update-monitor 0 turns this off)"
     drain.left.append((task, why))
-    if _is_given_up(holder) or holder.restarts.short_runs >= CRASH_LOOP_FAILURES:
+    if _is_given_up(holder) or is_crash_looping(holder, [failed]):
         drain.crash_loops.append((task, failed))
 
 
-def _awaited(task: Task, replacement: Task | None, failed: Task | None) -> str:
+def _awaited(task: Task, replacement: Task | None, failed: Task | None, blocked_by: str) -> str:
     if task.desired_state > TaskState.TASK_STATE_COMPLETE:
         return task.status.error or "it is stopping"
+    if blocked_by:
+        return f"it waits for {blocked_by}"
     if replacement is None:
         return task.status.error or "it waits for its turn"
     if failed is not None:

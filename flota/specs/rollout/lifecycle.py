@@ -1,7 +1,7 @@
 """Classifies a task. Every rule that depends on how a task is doing matches on the result. Pure.
 
 A task's phase follows from its stored fields and from its node. The first row of `_RULES` that applies decides, as in
-Nomad's scheduler/reconciler/filters.go.
+Nomad's scheduler/reconciler/filters.go. docs/reference/lifecycle.md has the state diagram.
 """
 
 from collections.abc import Callable
@@ -33,6 +33,7 @@ class Phase(Enum):
     ON_TRIAL = auto()
     # The task gets traffic. No other phase does.
     READY = auto()
+    # The program runs, but fails its health check, or has not opened its ports in time.
     UNHEALTHY = auto()
     # The task may still run, but its node cannot say so.
     UNREACHABLE = auto()
@@ -59,8 +60,8 @@ _RULES: tuple[tuple[Phase, Callable[[Task, Node | None], bool]], ...] = (
     (Phase.UNSCHEDULABLE, lambda task, _: task.status.state < _ASSIGNED and bool(task.status.error)),
     (Phase.PENDING, lambda task, _: task.status.state < _ASSIGNED),
     (Phase.STANDBY, lambda task, _: task.standby),
+    (Phase.UNHEALTHY, lambda task, _: task_states.is_unhealthy(task) or task_states.failed_to_listen(task)),
     (Phase.STARTING, lambda task, _: task.status.state < _RUNNING),
-    (Phase.UNHEALTHY, lambda task, _: task_states.is_unhealthy(task)),
 )
 
 
@@ -75,6 +76,21 @@ def classify(task: Task, node: Node | None = None) -> Phase:
 def is_ready(task: Task, node: Node | None) -> bool:
     """Whether the task gets traffic."""
     return classify(task, node) is Phase.READY
+
+
+def is_unschedulable(task: Task) -> bool:
+    """Whether the allocator or scheduler has tried and failed to place the task."""
+    return classify(task) is Phase.UNSCHEDULABLE
+
+
+def ended_by_itself(task: Task) -> bool:
+    """Whether the task exited or failed to start, rather than being shut down or lost with its node."""
+    return classify(task) in (Phase.COMPLETED, Phase.FAILED)
+
+
+def may_run(task: Task) -> bool:
+    """Whether the task is assigned to a node and has not been reported as terminated."""
+    return _ASSIGNED <= task.status.state <= _RUNNING
 
 
 def is_down(node: Node | None) -> bool:

@@ -1,4 +1,4 @@
-"""Computes the phase and cause of each slot of a service, and defines when a task is ready. Pure.
+"""Computes the phase and cause of each slot of a service. Pure.
 
 The slots of a global service are its nodes. status.py combines the slots into the service's rollout.
 """
@@ -12,6 +12,8 @@ from flota.specs.incremental import Steps, at_once
 from flota.specs.node_availability import availability
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_down, is_ready
+from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.services.health_checks import is_checked
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import (
@@ -29,19 +31,13 @@ from flota.specs.services.task_images import may_run_on
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, short_name
-from flota.v1.types_pb2 import Dependency, NodeAvailability, NodeState, RestartPolicy, RolloutCause, TaskState
+from flota.v1.task_states import failed_to_listen, is_presumed_lost, is_replica, is_terminal, short_name
+from flota.v1.types_pb2 import Dependency, NodeAvailability, RestartPolicy, RolloutCause, TaskState
 
-# A slot is in a crash loop after this many failed tasks.
-CRASH_LOOP_FAILURES = 3
-# Failures count towards a crash loop only since the last task that ran for this many seconds.
-_LONG_RUN = 600
 RUN_ONCE = 'if it is meant to run once, set restart: "no" in its Compose file, or --restart-condition none'
 
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
-_FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
-# Looking up a value of a protobuf enum is slow, and these are needed for every task.
-_REMOVE, _DOWN = TaskState.TASK_STATE_REMOVE, NodeState.NODE_STATE_DOWN
+_REMOVE = TaskState.TASK_STATE_REMOVE
 _UNAVAILABLE = (RolloutCause.ROLLOUT_CAUSE_NO_NODE, RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE)
 
 
@@ -105,22 +101,6 @@ class Survey:
     paused: list[Node]
     # Nodes that are down and have no up-to-date task of a global service.
     down: list[Node] = field(default_factory=list)
-
-
-def is_down(node: Node | None) -> bool:
-    """Whether the node is unreachable, in which case the stored states of its tasks may be stale."""
-    return node is not None and node.status.state == _DOWN
-
-
-def is_ready(task: Task, node: Node | None) -> bool:
-    """Whether the task runs, is wanted, passes its health check, and is on a node that is not down."""
-    runs = task.status.state == _RUNNING and task.desired_state <= _COMPLETE
-    return runs and not task.status.unready and not is_down(node)
-
-
-def may_run(task: Task) -> bool:
-    """Whether the task is assigned to a node and has not been reported as terminated."""
-    return TaskState.TASK_STATE_ASSIGNED <= task.status.state <= _RUNNING
 
 
 def is_global(service: Service) -> bool:
@@ -220,52 +200,36 @@ def _representative(service: Service, job: bool, tasks: list[Task], nodes: Nodes
 
 def _count_failures(slot: Slot) -> None:
     task = slot.task
-    ended = [one for one in slot.history if has_failed(one)]
+    ended = [one for one in slot.history if ended_by_itself(one)]
     slot.failed = max(ended, key=lambda one: (slot_order(one), one.meta.version.index), default=None)
     # The restart counters stay correct when the task history limit has removed older tasks.
-    counted = max(task.restarts.attempts, task.restarts.short_runs) + has_failed(task)
+    counted = max(task.restarts.attempts, task.restarts.short_runs) + ended_by_itself(task)
     slot.failures = max(counted, sum(one.spec_version == task.spec_version for one in ended))
-
-
-def has_failed(task: Task) -> bool:
-    """Whether the task terminated on its own, with any exit code, rather than being interrupted or lost."""
-    return task.status.state in (*_FAILED, _COMPLETE) and not task.interrupted and not task.status.lost
 
 
 def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
     """Return the reason why the slot cannot become ready, or UNSPECIFIED if it is not blocked."""
-    task, state = slot.task, slot.task.status.state
+    task, phase = slot.task, classify(slot.task, slot.node)
     is_wanted = task.desired_state <= _COMPLETE
-    if not is_terminal(task) and is_down(slot.node) and (is_wanted or is_presumed_lost(task)):
+    if phase is Phase.UNREACHABLE and is_down(slot.node) and (is_wanted or is_presumed_lost(task)):
         return RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE
-    if is_wanted and state <= TaskState.TASK_STATE_PENDING and task.status.error:
+    if phase is Phase.UNSCHEDULABLE:
         return RolloutCause.ROLLOUT_CAUSE_NO_NODE
     if not slot.is_updated or was_stopped_with_its_service(task):
         return RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
     policy = task.spec.restart
     # A replacement is created in the transaction that shuts down its predecessor, so an unwanted task here will never
     # be replaced.
-    is_given_up = policy.condition == RestartPolicy.CONDITION_NONE or (policy.max_attempts and has_failed(task))
+    is_given_up = policy.condition == RestartPolicy.CONDITION_NONE or (policy.max_attempts and ended_by_itself(task))
     if is_terminal(task) and not is_wanted and is_given_up:
         return RolloutCause.ROLLOUT_CAUSE_TASK_FAILED
-    if state == _RUNNING:
-        return RolloutCause.ROLLOUT_CAUSE_UNHEALTHY if task.status.unready else RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
+    if phase is Phase.UNHEALTHY:
+        return RolloutCause.ROLLOUT_CAUSE_UNHEALTHY
     # The orchestrator has not yet decided whether to restart a task that has just terminated.
     has_just_ended = is_terminal(task) and task.desired_state in (_RUNNING, _COMPLETE)
-    if slot.failures >= CRASH_LOOP_FAILURES and not has_just_ended and not _has_recovered(service, slot):
+    if task.status.state != _RUNNING and not has_just_ended and is_crash_looping(task, slot.history):
         return RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP
     return RolloutCause.ROLLOUT_CAUSE_UNSPECIFIED
-
-
-def _has_recovered(service: Service, slot: Slot) -> bool:
-    """Whether the slot had a long-running task, and the failures since then are below the crash loop threshold."""
-    failures = 0
-    for task in sorted(slot.history, key=slot_order, reverse=True) if not is_job(service) else ():
-        failures += has_failed(task)
-        has_run = is_terminal(task) and task.HasField("running_since")
-        if has_run and task.status.applied_at.seconds - task.running_since.seconds >= _LONG_RUN:
-            return max(failures, slot.task.restarts.short_runs) < CRASH_LOOP_FAILURES
-    return False
 
 
 def host_of(task: Task, node: Node | None) -> str:
@@ -293,7 +257,7 @@ def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
                 again = f"flota service update --force {service.spec.annotations.name}"
                 text += f" (if the task no longer runs there, run the job again: {again})"
             return text
-        case RolloutCause.ROLLOUT_CAUSE_UNHEALTHY:
+        case RolloutCause.ROLLOUT_CAUSE_UNHEALTHY if not failed_to_listen(task):
             return f"{name}{where} fails its health check"
         case RolloutCause.ROLLOUT_CAUSE_TASK_FAILED if task.spec_version != service.spec_version or not slot.failures:
             return f"{name} has ended and will not be restarted: {reason(task)}"

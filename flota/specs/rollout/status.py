@@ -11,22 +11,13 @@ import copy
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
-from google.protobuf.timestamp_pb2 import Timestamp
-
 from flota.specs.incremental import Steps, at_once, first, select
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
-from flota.specs.rollout.slots import (
-    Nodes,
-    Slot,
-    Survey,
-    describe,
-    host_of,
-    is_down,
-    is_global,
-    may_run,
-    survey_in_steps,
-)
+from flota.specs.rollout.lifecycle import is_down, may_run
+from flota.specs.rollout.monitoring import Result, monitor
+from flota.specs.rollout.monitoring import seconds_of as seconds_of
+from flota.specs.rollout.slots import Nodes, Slot, Survey, describe, host_of, is_global, survey_in_steps
 from flota.specs.services.service_tasks import is_idle, is_job, is_outdated, is_scheduled
 from flota.specs.services.task_images import may_run_on
 from flota.v1.objects_pb2 import Service, Task
@@ -151,10 +142,6 @@ def monitor_time(service: Service) -> float:
     return 0.0 if is_job(service) or is_idle(service) else updates.monitor_of(service.spec.update)
 
 
-def seconds_of(stamp: Timestamp) -> float:
-    return stamp.seconds + stamp.nanos / 1e9
-
-
 def _step_of(service: Service) -> "Rollout.Step.ValueType":
     if service.gate.stage and not is_idle(service):
         is_canary = service.gate.stage == Gate.STAGE_CANARY or service.gate.step > 0
@@ -249,6 +236,8 @@ def _note_wait(rollout: Rollout, service: Service, tasks: Collection[Task], foun
         _block(rollout, RolloutCause.ROLLOUT_CAUSE_NO_NODE, "no available node satisfies its constraints and platforms")
         if is_job(service) and not any(may_run_on(service.spec.task, node) for node in nodes.values()):
             rollout.phase, rollout.message = Rollout.PHASE_FAILED, f"the job has not run: {rollout.message}"
+    elif (updating or has_surplus) and (blocked := (yield from first(tasks, lambda task: bool(task.blocked_by)))):
+        _block(rollout, RolloutCause.ROLLOUT_CAUSE_AVAILABILITY, f"waits for {blocked.blocked_by}")
     elif worst is not None:
         rollout.phase, rollout.cause, rollout.message = worst.phase, worst.cause, describe(service, worst, nodes)
         rollout.failed_task_id = worst.failed.id if worst.failed is not None and worst.cause in _CAUSES[:2] else ""
@@ -320,13 +309,14 @@ def _is_awaitable(task: Task, nodes: Nodes) -> bool:
 
 def _monitor(rollout: Rollout, service: Service, found: Survey, previous: Rollout, now: float) -> Steps[None]:
     """Apply the monitor time once all tasks are ready, unless an update has already monitored them."""
-    is_proven, newest, completed = True, 0.0, 0
+    period, is_proven, newest, completed = monitor_time(service), True, 0.0, 0
     for slot in found.slots:
-        is_proven &= slot.task.proven or slot.phase != Rollout.PHASE_SUCCEEDED
+        # `now` may be a client's time, so only a result that needs no clock can spare the wait.
+        is_proven &= slot.phase != Rollout.PHASE_SUCCEEDED or monitor(slot.task, period, 0.0).result is Result.PASSED
         newest = max(newest, seconds_of(slot.task.running_since))
         completed += is_terminal(slot.task)
         yield
-    stable_at = now + (0.0 if is_proven else monitor_time(service))
+    stable_at = now + (0.0 if is_proven else period)
     # A newly started task restarts the monitor time. An old task that stops does not.
     if is_converged(previous) and newest <= seconds_of(previous.last_progress_at):
         stable_at = min(stable_at, seconds_of(previous.stable_at))

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from flota.specs.incremental import Steps, at_once, select
 from flota.specs.rollout import status, updates
+from flota.specs.rollout.lifecycle import is_ready
 from flota.specs.rollout.slots import Goal as Goal
 from flota.specs.rollout.slots import (
     Nodes,
@@ -16,7 +17,6 @@ from flota.specs.rollout.slots import (
     describe,
     host_of,
     is_met,
-    is_ready,
     state_word,
     survey_in_steps,
 )

@@ -115,6 +115,11 @@ def is_only_writer(spec: ServiceSpec, mount: Mount) -> bool:
     return max_replicas(spec) <= 1
 
 
+def has_storage_per_slot(spec: ServiceSpec) -> bool:
+    """Whether each slot keeps its own data, as the members of a replicated database do."""
+    return not is_global(spec) and any(".Task.Slot" in source for source in written_storage(spec))
+
+
 def written_alone(spec: ServiceSpec) -> list[Mount]:
     """Return the volume mounts, local or shared, that only one task writes to."""
     return [mount for mount in lasting_volumes(spec.task.container.mounts) if is_only_writer(spec, mount)]

@@ -3,15 +3,17 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from flota.manager.orchestrator import disruption
 from flota.manager.orchestrator.relocation_policy import moves_before_reboot
-from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import is_node_ready, serves
+from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.constraints import service_fits
 from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_idle, is_job
@@ -97,7 +99,7 @@ def refusal(node: Node, tables: ReadTables, facts: Facts) -> str:
     return ""
 
 
-def waits(node: Node, tables: ReadTables, facts: Facts) -> Iterator[str]:
+def waits(node: Node, tables: ReadTables, facts: Facts, now: float) -> Iterator[str]:
     """Yield the temporary reasons that delay the node's reboot, other than a lack of capacity for its tasks."""
     if not is_node_ready(node):
         yield "it is not ready"
@@ -113,6 +115,18 @@ def waits(node: Node, tables: ReadTables, facts: Facts) -> Iterator[str]:
         elif _went_before(other, node) and not is_node_ready(other):
             yield f"{node_name(other)}, which was rebooted before it, is not ready any longer"
     yield from _work_in_progress(node, tables, facts)
+    yield from _needed_replicas(node, tables, now)
+
+
+def _needed_replicas(node: Node, tables: ReadTables, now: float) -> Iterator[str]:
+    """Yield the reasons why services cannot spare the replicas that go down with the node."""
+    staying = [
+        task
+        for service, task in tasks_on(node, tables)
+        if not is_job(service) and is_wanted(task) and not moves_before_reboot(service, task, node, tables)
+    ]
+    if cause := disruption.waits_for(staying, tables, now):
+        yield f"it waits for {cause}"
 
 
 def _is_needed_by(other: Node, node: Node) -> bool:
@@ -175,8 +189,8 @@ def yet_to_leave(node: Node, tables: ReadTables) -> list[Task]:
 
 def ready_tasks(service: Service, tables: ReadTables) -> list[Task]:
     """Return one ready, serving task per slot, counting only tasks on ready nodes."""
-    tasks = (task for task in tasks_of(tables, service.id, REPLICAS) if serves(task))
-    ready = (task for task in tasks if not task.status.unready and is_node_ready(tables.nodes.get(task.node_id)))
+    tasks = (task for task in tasks_of(tables, service.id, REPLICAS) if classify(task) is Phase.READY)
+    ready = (task for task in tasks if is_node_ready(tables.nodes.get(task.node_id)))
     return list({task.slot or task.node_id: task for task in ready}.values())
 
 

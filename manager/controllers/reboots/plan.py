@@ -12,7 +12,7 @@ from random import Random
 from flota.manager.clock import Clock
 from flota.manager.controllers.reboots import checks
 from flota.manager.controllers.reboots.checks import Facts
-from flota.manager.orchestrator import relocation
+from flota.manager.orchestrator import disruption, relocation
 from flota.manager.orchestrator.relocation_policy import moves_before_reboot, starts_first
 from flota.manager.orchestrator.slots import World
 from flota.manager.scheduler.loop import Scheduler
@@ -38,7 +38,7 @@ async def plan_reboot(store: Store, clock: Clock, node: Node, facts: Facts, *, u
     """Plan a reboot. With `unattended`, it is refused if it causes downtime for a service that does not allow that."""
     plan = MaintenancePlan(
         refusal=checks.refusal(node, store, facts),
-        waits=checks.waits(node, store, facts),
+        waits=checks.waits(node, store, facts, clock.now()),
         quorum=str(checks.quorum_without(node, store, facts) or ""),
     )
     held = copy.deepcopy(node)
@@ -115,6 +115,8 @@ class _Forecast:
     def _why_not_moved(self, service: Service, task: Task) -> PlannedTask | None:
         if is_one_off(task) or is_job(service):
             reason = "it is interrupted" if self._is_drain else "the reboot waits for its end"
+            if self._is_drain and not is_one_off(task):
+                reason += f" unless it ends within {disruption.JOB_TIMEOUT / 60:g} minutes"
             return PlannedTask(outcome=_STOPS, reason=reason)
         if task.spec.restart.condition == RestartPolicy.CONDITION_NONE:
             return PlannedTask(outcome=_STOPS, reason="its restart condition is none")

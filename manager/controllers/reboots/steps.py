@@ -120,7 +120,7 @@ def _move(node: Node, at: Situation, plan: MaintenancePlan | None) -> Step:
     if left:
         others = f" and {len(left) - 1} more tasks have" if len(left) > 1 else " has"
         return Step(_wait(entry, at, f"{checks.short_name(left[0])}{others} not left it"))
-    if why := checks.missing_tasks(node, at.tables) or next(checks.waits(node, at.tables, at.facts), ""):
+    if why := checks.missing_tasks(node, at.tables) or next(checks.waits(node, at.tables, at.facts, at.now), ""):
         return Step(_wait(entry, at, why))
     if entry.unattended and (plan is None or plan.refusal):
         return Step(entry if plan is None else _wait(entry, at, plan.refusal))
@@ -134,7 +134,7 @@ def _reboot(node: Node, at: Situation) -> Step:
         return Step(_wait(node.reboot, at, "it has not come back"))
     # Repeat the checks. The previous leader may have died before it sent the reboot request, which leaves one voter
     # fewer for the quorum.
-    if why := next(checks.waits(node, at.tables, at.facts), ""):
+    if why := next(checks.waits(node, at.tables, at.facts, at.now), ""):
         return Step(_wait(node.reboot, at, why))
     if _leads(node, at):
         return _transfer(node.reboot, at)

@@ -8,10 +8,11 @@ from random import Random
 from flota.manager.clock import seconds
 from flota.manager.orchestrator import runs
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
-from flota.manager.orchestrator.restart import ended_by_itself, why_ended
+from flota.manager.orchestrator.restart import why_ended
 from flota.manager.orchestrator.slots import World, by_slot
 from flota.manager.orchestrator.tasks import is_node_ready
 from flota.manager.store import ReadTables, tasks_of
+from flota.specs.rollout.lifecycle import ended_by_itself
 from flota.specs.services.service_tasks import reason
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun

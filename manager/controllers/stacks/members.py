@@ -3,10 +3,10 @@
 import copy
 from collections.abc import Iterable
 
+from flota.manager.operations.rollback_targets import asks_for_tasks, is_proven
 from flota.manager.orchestrator.rollout.gate_status import is_new_version
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.rollout import updates
-from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.stack_releases import is_active
 from flota.specs.volumes.writers import written_storage
@@ -98,7 +98,7 @@ def add_written(tables: ReadTables, release: Release, old: Service | None, new: 
         return
     if member is None:
         member = release.members.add(id=new.id, name=name, before=old.spec_version.index)
-        if is_unfinished and old.HasField("previous_spec"):
+        if not is_proven(tables, old) and not updates.is_rolling_back(old) and old.HasField("previous_spec"):
             member.before = old.previous_spec_version.index
             member.fields[:] = [one for one in differing_fields(old.previous_spec, old.spec) if not is_set_by_hand(one)]
     if member.before and has_written_data(tables, old):
@@ -143,10 +143,10 @@ def has_written_data(tables: ReadTables, service: Service) -> bool:
         return False
     if updates.is_completed(service):
         return True
-    if not _asks_for_tasks(service.spec) and not service.gate.stage:
+    if not asks_for_tasks(service.spec) and not service.gate.stage:
         # The service is stopped or scaled to zero, so its tasks may have been removed. Use the spec history instead.
         same_tasks = (spec for _, spec in _kept_specs(tables, service) if not is_new_version(spec, service.spec))
-        return any(map(_asks_for_tasks, same_tasks))
+        return any(map(asks_for_tasks, same_tasks))
     tasks = tables.tasks.by("service", service.id)
     current = [task for task in tasks if is_replica(task) and not is_outdated(service, task, None)]
     if updates.has_failed(service):
@@ -155,10 +155,6 @@ def has_written_data(tables: ReadTables, service: Service) -> bool:
     return any(task.desired_state == TaskState.TASK_STATE_RUNNING and task.node_id for task in current) or any(
         task.HasField("running_since") for task in current
     )
-
-
-def _asks_for_tasks(spec: ServiceSpec) -> bool:
-    return not spec.stopped and max_replicas(spec) > 0
 
 
 def is_reverted(member: Release.Member, service: Service) -> bool:

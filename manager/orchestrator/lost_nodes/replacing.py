@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from flota.manager.availability import is_given_up, is_restarting
 from flota.manager.clock import seconds
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import may_run
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
@@ -64,12 +65,9 @@ def is_away(node: Node | None) -> bool:
     return (unreachable or is_restarting(node)) and not is_given_up(node)
 
 
-def may_run(task: Task) -> bool:
+def may_have_started(task: Task) -> bool:
     """Whether the task's program may have been started, and is not known to have ended."""
-    state = task.status.state
-    return TaskState.TASK_STATE_ASSIGNED <= state <= TaskState.TASK_STATE_RUNNING and (
-        task.desired_state > TaskState.TASK_STATE_READY
-    )
+    return may_run(task) and task.desired_state > TaskState.TASK_STATE_READY
 
 
 def lost_at(service: Service, node: Node, cluster: Cluster | None) -> float:
@@ -83,13 +81,13 @@ def lost_at(service: Service, node: Node, cluster: Cluster | None) -> float:
 
 def set_aside(stopped: Task, before: Task) -> None:
     """Mark `stopped`, an unwanted copy of `before`, as presumed lost, so that its worker is not asked to stop it."""
-    if may_run(before):
+    if may_have_started(before):
         stopped.set_aside.desired_state = before.desired_state
 
 
 def waiting_in_words(task: Task, service: Service | None, node: Node | None, cluster: Cluster | None) -> str:
     """Return the status message for a task on an unreachable node. Empty for other tasks."""
-    if node is None or service is None or not may_run(task):
+    if node is None or service is None or not may_have_started(task):
         return ""
     name = node_name(node)
     if is_presumed_lost(task):

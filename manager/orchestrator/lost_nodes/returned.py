@@ -16,6 +16,7 @@ from flota.manager.orchestrator.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.orchestrator.tasks import is_gone, is_node_ready, must_leave, with_desired_state
 from flota.specs.constraints import task_fits
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.specs.sort_keys import creation_order
 from flota.v1 import features
@@ -133,16 +134,12 @@ def _is_confirmed(task: Task, node: Node) -> bool:
 
 def _serves(task: Task, world: World) -> bool:
     node = world.node(task.node_id)
-    return _is_healthy(task) and node is not None and node.status.state != NodeState.NODE_STATE_DOWN
+    return node is not None and classify(task, node) in (Phase.READY, Phase.ON_TRIAL)
 
 
 def _is_in_doubt(node: Node | None) -> bool:
     """Whether the node may have failed without being DOWN yet, for example if it has not contacted a new leader."""
     return node is not None and not is_node_ready(node) and not is_restarting(node)
-
-
-def _is_healthy(task: Task) -> bool:
-    return task.status.state == _RUNNING and not task.status.container.unhealthy
 
 
 def _is_starting(task: Task) -> bool:
@@ -154,7 +151,8 @@ def _why_replacement_task_stays(service: Service, task: Task, node: Node, replac
 
     Keeping the original restores the service's spread, and preserves a job's progress and a node's local data.
     """
-    if not _is_healthy(task) or not _is_confirmed(task, node):
+    resumed = with_desired_state(task, task.set_aside.desired_state, world.now)
+    if not _serves(resumed, world) or not _is_confirmed(task, node):
         return "this one is not known to be ready"
     if is_outdated(service, task, node) and task.spec_version != replacement_task.spec_version:
         return "it is newer"

@@ -20,12 +20,12 @@ from flota.manager.orchestrator.rebalance.new_nodes import Arrivals
 from flota.manager.orchestrator.rebalance.plan import MAX_MOVES, Move, plan, settled
 from flota.manager.orchestrator.relocation import begin
 from flota.manager.orchestrator.slots import World
-from flota.manager.orchestrator.start_time import ran_since
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.node_names import node_name
+from flota.specs.rollout.monitoring import ran_since
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_wanted

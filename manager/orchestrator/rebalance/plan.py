@@ -33,6 +33,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import follows_volumes
 from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.service_tasks import is_idle
 from flota.v1.network_options import keeps_address
 from flota.v1.objects_pb2 import Service, Task
@@ -76,10 +77,7 @@ def settled(service: Service, tables: ReadTables) -> bool:
     if any(task.desired_state == _RUNNING and is_away(tables.nodes.get(task.node_id)) for task in tasks):
         return False
     slots = by_slot(service, tasks, per_node=False)
-    return all(
-        len(slot.live) == 1 and slot.live[0].status.state == _RUNNING and not slot.live[0].status.unready
-        for slot in slots.values()
-    )
+    return all(len(slot.live) == 1 and classify(slot.live[0]) is Phase.READY for slot in slots.values())
 
 
 async def plan(

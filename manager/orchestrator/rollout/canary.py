@@ -13,14 +13,15 @@ from flota.manager.changes import Group
 from flota.manager.clock import seconds, timestamp
 from flota.manager.confirmations import is_asked
 from flota.manager.orchestrator.decision_log import UPDATE
-from flota.manager.orchestrator.restart import ended_by_itself, why_ended
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, World, drop, has_ended, new_slot_task
-from flota.manager.orchestrator.tasks import is_node_ready, serves, with_traffic
+from flota.manager.orchestrator.tasks import is_node_ready, with_traffic
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
-from flota.manager.orchestrator.update.verdicts import duration, is_overdue
+from flota.manager.orchestrator.update.verdicts import duration, is_overdue, why_failed
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
+from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.sort_keys import creation_order
@@ -47,9 +48,8 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
         return gate_status.opened(service, "", world.now)
     own = [task for task in tasks if is_canary(task) and task.gate_attempt == gate.attempt]
     for task in own:
-        if ended_by_itself(task) or task.status.container.local_restarts:
-            how = why_ended(task, world.node(task.node_id)) if ended_by_itself(task) else task.status.message
-            return _fail(service, f"task {_name(task)} {how}", task.id, world)
+        if monitor(task, math.inf, world.now, since=0.0).result is Result.FAILED:
+            return _fail(service, f"task {_name(task)} {why_failed(task, world.node(task.node_id))}", task.id, world)
     live = [task for task in own if is_wanted(task) and _is_of_use(service, task, world)]
     if gate.HasField("counted_since") and (fault := fault_of(gate, config, at_end=False)):
         return _fail(service, f"the canary is worse: {fault}", live[0].id if live else "", world)
@@ -87,7 +87,7 @@ def _is_of_use(service: Service, task: Task, world: World) -> bool:
 
 
 def _is_ready(task: Task, world: World) -> bool:
-    return serves(task) and not (task.on_trial or task.status.unready) and is_node_ready(world.node(task.node_id))
+    return classify(task) is Phase.READY and is_node_ready(world.node(task.node_id))
 
 
 def _start(service: Service, live: list[Task], needed: int, world: World, decision: Decision) -> None:
@@ -131,8 +131,8 @@ def _count_requests(service: Service, ready: list[Task], world: World, decision:
     service = gate_status.telling(service, f"{_step(service)} gets {step.percent} % of the requests {until}", world.now)
     if not time or update_status.is_paused(service):
         return service
-    if (end := max(seconds(service.gate.counted_since), world.tables.waits_restart_at) + time) > world.now:
-        decision.wake(end)
+    end = max(seconds(service.gate.counted_since), world.tables.waits_restart_at) + time
+    if not decision.has_passed(end, world):
         return service
     unconfirmed = [task for task in ready if not decision.has_confirmation(task, end, world)]
     if not unconfirmed:

@@ -11,7 +11,7 @@ from flota.manager.orchestrator.decision_log import UPDATE
 from flota.manager.orchestrator.restart import why_ended
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, World, drop, new_slot_task
-from flota.manager.orchestrator.tasks import is_node_ready, make_command, may_run
+from flota.manager.orchestrator.tasks import is_node_ready, is_over_for_good, make_command
 from flota.manager.orchestrator.update import update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import TASK_FAILED, Cause
@@ -45,7 +45,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
         return gate_status.at_step(service, 0, "the release command was removed", world.now)
     if update_status.is_paused(service):
         return service
-    if any(may_run(one, world.node(one.node_id)) for one in world.in_slot(service.id, RELEASE_SLOT)):
+    if not all(is_over_for_good(one, world.node(one.node_id)) for one in world.in_slot(service.id, RELEASE_SLOT)):
         service = gate_status.telling(service, "waits for the previous release command to end", world.now)
         limit = Plan.of(service).deadline + _timeout(service)
         if is_overdue(service, seconds(service.gate.since), limit, world, decision):
@@ -86,7 +86,7 @@ def _fault_of(service: Service, task: Task, world: World, decision: Decision) ->
     node = world.node(task.node_id)
     if is_terminal(task) and not task.status.lost:
         return why_ended(task, node)
-    if not may_run(task, node):
+    if is_over_for_good(task, node):
         return "was lost with its node, and may have run"
     runs = task.HasField("running_since")
     since = seconds(task.running_since if runs else task.meta.created_at)

@@ -3,11 +3,11 @@
 import math
 from dataclasses import dataclass
 
-from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
-from flota.specs.rollout.updates import monitor_of
+from flota.specs.defaults import MONITOR_SECONDS, UPDATE_DEADLINE_SECONDS
+from flota.specs.rollout.updates import is_rolling_back, monitor_of
 from flota.specs.volumes.writers import starts_first
 from flota.v1.objects_pb2 import Service
-from flota.v1.types_pb2 import UpdateConfig, UpdateStatus
+from flota.v1.types_pb2 import UpdateConfig
 
 # Tolerance for comparing `max_failure_ratio`. It is a 32-bit float, so a stored 0.7 is slightly less than 7 / 10.
 _RATIO_ROUNDING = 1e-7
@@ -23,6 +23,9 @@ class Plan:
     # (start-first).
     monitor: float
     trial: float
+    # Whether a new task's crash counts until the update ends. Stored specs have the default monitor time written out,
+    # so only another value limits the time in which crashes count.
+    strict: bool
     deadline: float
     action: "UpdateConfig.FailureAction.ValueType"
     ratio: float
@@ -35,8 +38,7 @@ class Plan:
     @classmethod
     def of(cls, service: Service) -> "Plan":
         """Return the service's update configuration, or its rollback configuration during a rollback."""
-        state = service.update_status.state
-        rolling_back = state in (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
+        rolling_back = is_rolling_back(service)
         spec = service.spec
         config = spec.rollback if rolling_back else spec.update
         if not (spec.HasField("rollback") if rolling_back else spec.HasField("update")):
@@ -58,6 +60,7 @@ class Plan:
             # kept.
             monitor=monitor if monitor > delay or not monitor else delay + 1.0,
             trial=monitor,
+            strict=monitor == MONITOR_SECONDS,
             deadline=deadline,
             action=action,
             ratio=config.max_failure_ratio,

@@ -3,12 +3,13 @@
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import UPDATE, short
-from flota.manager.orchestrator.restart import link_replacement, stopped_at
+from flota.manager.orchestrator.restart import link_replacement
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, new_slot_task
-from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import is_gone, is_unschedulable, serves, with_desired_state
+from flota.manager.orchestrator.tasks import is_gone, serves, with_desired_state
 from flota.manager.orchestrator.update import standby
 from flota.manager.orchestrator.update.plan import Plan
+from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable
+from flota.specs.rollout.monitoring import ran_since, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
@@ -28,8 +29,8 @@ def settle(service: Service, slot: Slot, clean: Task, world: World) -> list[Grou
     return [group] if group.update else []
 
 
-def withdraw(service: Service, slot: Slot, world: World) -> list[Group]:
-    """After a failed update, shut down the new tasks that are still waiting next to an old task."""
+def withdraw(service: Service, slot: Slot, world: World, why: str = "its update has failed") -> list[Group]:
+    """Shut down the update's new tasks that are still waiting next to an old task."""
     waiting = [
         task
         for task in slot.live
@@ -37,7 +38,7 @@ def withdraw(service: Service, slot: Slot, world: World) -> list[Group]:
     ]
     if len(waiting) == len(slot.live):
         return []
-    return drop(service, waiting, _SHUTDOWN, world, "its update has failed", UPDATE)
+    return drop(service, waiting, _SHUTDOWN, world, why, UPDATE)
 
 
 def may_free_resources(service: Service, world: World, decision: Decision) -> bool:
@@ -49,10 +50,7 @@ def may_free_resources(service: Service, world: World, decision: Decision) -> bo
     ]
     if not all(is_gone(task, world.node(task.node_id)) for task in old):
         return True
-    heard = max(map(stopped_at, old), default=0.0) + _SCHEDULED_WITHIN
-    if heard > world.now:
-        decision.wake(heard)
-    return heard > world.now
+    return not decision.has_passed(max(map(stopped_at, old), default=0.0) + _SCHEDULED_WITHIN, world)
 
 
 def fall_back_to_stop_first(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:
@@ -83,7 +81,7 @@ def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
     # Keep the old task during the replacement only if it is running or about to run.
     restarts = old.desired_state == _READY and not old.standby and not is_terminal(old)
     worth_keeping = (old.desired_state == _RUNNING or restarts) and old.status.state >= TaskState.TASK_STATE_ASSIGNED
-    new.on_trial = plan.start_first and serves(old)
+    new.on_trial = plan.start_first and classify(old) is Phase.READY
     new.standby = not plan.start_first and worth_keeping and standby.is_known_to_all(world)
     kept = old if new.standby or (plan.start_first and worth_keeping) else None
     group = Group(service.id, create=[new])

@@ -4,7 +4,6 @@ import math
 from dataclasses import dataclass
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.restart import stopped_at
 from flota.manager.orchestrator.slots import Slot, World
 from flota.manager.orchestrator.tasks import is_node_ready, serves
 from flota.manager.orchestrator.update.plan import Plan
@@ -13,10 +12,13 @@ from flota.manager.orchestrator.update.verdicts import deadline_while_unreachabl
 from flota.manager.store import tasks_of
 from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.rollout.monitoring import stopped_at
 from flota.specs.services.task_images import may_run_on
+from flota.specs.volumes.writers import has_storage_per_slot
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.task_states import ORCHESTRATED
-from flota.v1.types_pb2 import Dependency, RolloutCause, TaskState, UpdateStatus
+from flota.v1.types_pb2 import Dependency, RolloutCause, UpdateStatus
 
 
 @dataclass(frozen=True)
@@ -50,8 +52,11 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     if world.held and service.update_status.state == UpdateStatus.STATE_UPDATING:
         return stall_for_others(service, plan, world)
     unreachable = [node for slot in to_do if (node := _unreachable_node(slot, world)) is not None]
-    # A slot without a running task counts against parallelism, and may block all other slots.
-    in_the_way = any(_unreachable_node(slot, world) is not None and not any(map(serves, slot.live)) for slot in to_do)
+    # A slot without a running task, or with its own volume, counts against parallelism, and may block all other slots.
+    is_quorum = has_storage_per_slot(service.spec)
+    in_the_way = any(
+        _unreachable_node(slot, world) and (is_quorum or not any(map(serves, slot.live))) for slot in to_do
+    )
     if len(unreachable) < len(to_do) and not in_the_way:
         return None
     since = max(began, *(seconds(node.status.since) for node in unreachable))
@@ -96,10 +101,7 @@ def _last_progress(service: Service, world: World, with_jobs: bool) -> float:
         if other.waits_for:
             last = max(last, _last_progress(other, world, with_jobs))
         for task in tasks_of(world.tables, other.id, ORCHESTRATED):
-            if (
-                task.status.state == TaskState.TASK_STATE_RUNNING
-                and task.desired_state <= TaskState.TASK_STATE_COMPLETE
-            ):
+            if classify(task) is Phase.READY:
                 return math.inf
             if not task.restarts.short_runs:
                 last = max(last, stopped_at(task))

@@ -2,14 +2,14 @@
 
 Pure and level-triggered: all state is in the service's `update_status` and its tasks. verdicts.py evaluates each slot.
 
-A slot is busy until its new task runs or fails, and then for the configured delay. At most `parallelism` slots are busy
-at once, including moves. Slots without a working task go first, so that a newer spec first takes over the slots that a
-superseded update was changing. No further slot starts until the first batch has been ready for the monitor time. A slot
-whose new task is unschedulable is skipped, unless the update stopped its old task or no other slot can test the
-version.
+A slot is busy until its new task runs or fails, and then for the configured delay. Busy slots count against the
+service's disruption budget (disruption.py). Slots without a working task go first, so that a newer spec first takes
+over the slots that a superseded update was changing. No further slot starts until the first batch has been ready for
+the monitor time. A slot whose new task is unschedulable is skipped, unless the update stopped its old task or no other
+slot can test the version.
 
 With stop-first, the old task stops once the new task is certain to get a node (standby.py). With start-first, it stops
-once the new task has started (start_time.py), or earlier if it holds a resource that the new task needs, such as a host
+once the new task has started (monitoring.py), or earlier if it holds a resource that the new task needs, such as a host
 port. In both orders, no old task stops before the new images are on the service's nodes (prefetch.py).
 
 If the share of failed or late slots exceeds `max_failure_ratio`, the update is paused or rolled back. A failed rollback
@@ -22,16 +22,18 @@ finished and no new ones start.
 Based on SwarmKit's manager/orchestrator/update.
 """
 
+import copy
+from dataclasses import dataclass
+
 from flota.manager.availability import availability
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.decision_log import UPDATE, short
-from flota.manager.orchestrator.relocation import is_changing, pair_of
-from flota.manager.orchestrator.restart import stopped_at
+from flota.manager.orchestrator.disruption import Budget
+from flota.manager.orchestrator.relocation import pair_of
 from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
-from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import is_gone, is_unschedulable, serves, with_desired_state
+from flota.manager.orchestrator.tasks import is_gone, serves
 from flota.manager.orchestrator.update import replacement, standby, update_status
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.prefetch import Prefetch
@@ -48,17 +50,21 @@ from flota.manager.orchestrator.update.verdicts import (
     proof_of,
     reported_by,
 )
+from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable
+from flota.specs.rollout.monitoring import ran_since, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import failed_to_listen, is_terminal
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RolloutCause, TaskState, UpdateConfig, UpdateStatus
 
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 _CLOCK_ROUNDING = 0.001
 
 
-def decide(service: Service, live: list[Slot], at_rest: list[Slot], world: World, decision: Decision) -> None:
+def decide(
+    service: Service, live: list[Slot], at_rest: list[Slot], world: World, decision: Decision, budget: Budget
+) -> None:
     """Add the update's next writes to `decision`.
 
     `live` are all slots. `at_rest` are the slots with no other writes.
@@ -80,20 +86,26 @@ def decide(service: Service, live: list[Slot], at_rest: list[Slot], world: World
         service = update_status.begun_by_now(service, world.now)
     elif service.update_status.state == UpdateStatus.STATE_UPDATING and message != service.update_status.message:
         service = update_status.with_message(service, message, world.now)
-    service = _Step(service, live, dirty, resting, world, decision).take() or service
+    service = _Step(service, live, dirty, resting, world, decision, budget).take() or service
     if service is not stored:
         # Write the service first, so that an update's tasks are never older than its start time.
         decision.groups.insert(0, Group(service.id, update=[service]))
 
 
+@dataclass
 class _Step:
     """One decision for an update in progress."""
 
-    def __init__(
-        self, service: Service, live: list[Slot], dirty: list[Slot], resting: set[Key], world: World, decision: Decision
-    ) -> None:
-        self.service, self.live, self.dirty, self.resting = service, live, dirty, resting
-        self.world, self.decision = world, decision
+    service: Service
+    live: list[Slot]
+    dirty: list[Slot]
+    resting: set[Key]
+    world: World
+    decision: Decision
+    budget: Budget
+
+    def __post_init__(self) -> None:
+        service, live, world, decision = self.service, self.live, self.world, self.decision
         self.plan = Plan.of(service)
         self.prefetch = Prefetch(service, self.plan, world)
         self.verdicts = {
@@ -104,7 +116,7 @@ class _Step:
             for slot in live
             if slot.key in self.verdicts and is_skippable(slot, self.verdicts[slot.key], world)
         }
-        if not self.verdicts.keys() - self.skipped and all(slot.key in self.skipped for slot in dirty):
+        if not self.verdicts.keys() - self.skipped and all(slot.key in self.skipped for slot in self.dirty):
             self.skipped.clear()
         for key in self.skipped:
             del self.verdicts[key]
@@ -134,8 +146,7 @@ class _Step:
                 return self._finish(bad)
             if stall is not None and is_overdue(self.service, stall.since, stall.limit, self.world, self.decision):
                 return self._fail(stall.reason, cause=stall.cause)
-        free = plan.parallelism - len(self.filled) if plan.parallelism else len(self.live)
-        self._advance(to_do, 0 if self._is_held() else free - len(self.busy | self._first_batch()))
+        self._advance(to_do, self.busy | self.filled | self._first_batch())
         self._record_proofs()
         return None
 
@@ -145,9 +156,7 @@ class _Step:
         if verdict is None or verdict.outcome in (Outcome.LATE, Outcome.AWAY, Outcome.LOST):
             return False
         task = verdict.task
-        if verdict.outcome is Outcome.STARTING:
-            return True
-        if task.on_trial and serves(task):
+        if verdict.outcome is Outcome.STARTING or classify(task) is Phase.ON_TRIAL:
             return True
         return not self._has_passed(ran_since(task) + self.plan.delay)
 
@@ -167,10 +176,8 @@ class _Step:
             return set()
         return {key for key, verdict in verdicts.items() if verdict.outcome in (Outcome.WATCHED, Outcome.PROVEN)}
 
-    def _has_passed(self, at: float | None) -> bool:
-        if at is not None and at > self.world.now:
-            self.decision.wake(at)
-        return at is not None and at <= self.world.now
+    def _has_passed(self, at: float) -> bool:
+        return self.decision.has_passed(at, self.world)
 
     def _is_left_behind(self, slot: Slot) -> bool:
         """Whether the update skips a failed slot, in which no new task could replace the old one."""
@@ -178,15 +185,14 @@ class _Step:
         if verdict is None or not verdict.is_bad:
             return False
         clean = _newest_clean(self.service, slot, self.world)
-        if verdict.outcome is Outcome.LATE or clean is None or is_unschedulable(clean):
+        if verdict.outcome is Outcome.LATE or clean is None or is_unschedulable(clean) or failed_to_listen(clean):
             return True
         rejected = verdict.task.status.state == TaskState.TASK_STATE_REJECTED
         return rejected and _serves(slot) and standby.awaits_images(clean, filter(serves, slot.live))
 
-    def _advance(self, to_do: list[Slot], free: int) -> None:
+    def _advance(self, to_do: list[Slot], reserved: set[Key]) -> None:
+        """Begin and continue the slots in `to_do`. The slots in `reserved` have not given up their turn yet."""
         service, plan, world, decision = self.service, self.plan, self.world, self.decision
-        moving = {slot.key for slot in self.live if slot.key not in self.busy and self._is_moving(slot)}
-        free -= len(moving)
         under_way = any(not is_unschedulable(self.verdicts[key].task) for key in self.busy)
         stuck: list[tuple[Slot, Task]] = []
         excluded = {slot.key: slot for slot in to_do if is_excluded(service, slot, world)}
@@ -194,42 +200,43 @@ class _Step:
             if slot.key in excluded:
                 continue
             if slot.key not in self.resting:
-                free -= not _serves(slot) and slot.key not in self.busy and slot.key not in moving
+                if not _serves(slot):
+                    reserved.add(slot.key)
                 continue
             clean = _newest_clean(service, slot, world)
             if clean is None:
-                # A slot that is being moved already counts against parallelism, so it can be updated even if `free` is
-                # 0. This does not apply while the update is paused or waits for a dependency.
-                if slot.key not in self.busy and free + (slot.key in moving and not self._is_held()) > 0:
-                    free -= slot.key not in moving
+                if slot.key not in self.busy and self._begins(slot, reserved):
                     decision.groups.append(replacement.replace(service, slot, plan, world))
                     under_way = True
-            elif pair_of(slot) is not None or (clean.standby and 0 < plan.parallelism <= len(moving)):
+            elif pair_of(slot) is not None:
                 continue
             elif self.prefetch.holds(slot, clean):
                 under_way = True
             elif self._may_take_over(slot, clean):
-                decision.groups += replacement.settle(service, slot, clean, world)
+                self._stop_old_task(slot, clean, replacement.settle(service, slot, clean, world))
                 under_way = True
             elif clean.room_after:
                 stuck.append((slot, clean))
         if stuck and not under_way and not replacement.may_free_resources(service, world, decision):
             # No replacement in progress will free resources for the stuck tasks.
-            decision.groups += [
-                group
-                for slot, clean in stuck
-                for group in replacement.fall_back_to_stop_first(service, slot, clean, world)
-            ]
+            for slot, clean in stuck:
+                self._stop_old_task(slot, clean, replacement.fall_back_to_stop_first(service, slot, clean, world))
         only_these_are_left = bool(excluded) and len(excluded) == len(to_do) and not self.busy
         if only_these_are_left and any(_serves(slot) for slot in self.live if slot.key not in excluded):
-            self._retire(list(excluded.values()), free)
+            self._retire(list(excluded.values()), reserved)
 
-    def _is_moving(self, slot: Slot) -> bool:
-        """Whether a move in the slot counts against parallelism, including a move that this decision advances."""
-        moves = [task for task in slot.live if task.moves]
-        if moves and slot.key not in self.resting:
-            return True
-        return bool(moves) and is_changing(self.service, slot, self.plan, self.world, self.decision)
+    def _begins(self, slot: Slot, reserved: set[Key]) -> bool:
+        """Take a turn for the slot, if one is free."""
+        if self._is_held() or not self.budget.acquire(slot, reserved):
+            return False
+        reserved.add(slot.key)
+        return True
+
+    def _stop_old_task(self, slot: Slot, clean: Task, writes: list[Group]) -> None:
+        """Add `writes`, unless another replica has failed since the slot got its turn. It then begins again later."""
+        if classify(clean) not in (Phase.ON_TRIAL, Phase.READY) and not self.budget.acquire(slot):
+            writes = replacement.withdraw(self.service, slot, self.world, "the service cannot spare the old task now")
+        self.decision.groups += writes
 
     def _is_held(self) -> bool:
         """Whether no further slot may begin: a user paused the update, or it waits for another service."""
@@ -250,13 +257,13 @@ class _Step:
         if verdict is not None and verdict.outcome is Outcome.FAILED and not is_unschedulable(clean):
             # The failure is tolerated, so the update continues once the trial time has passed.
             return self._has_passed(ran_since(verdict.task) + self.plan.trial)
-        if serves(clean) and not clean.on_trial:
+        if classify(clean) is Phase.READY:
             # In a rollback, the original task may never have stopped serving.
             return True
         has_started = self.decision.has_started(clean, self.plan.trial, self.world)
         return has_started and self._has_passed(reported_by(clean, self.world))
 
-    def _retire(self, slots: list[Slot], free: int) -> None:
+    def _retire(self, slots: list[Slot], reserved: set[Key]) -> None:
         """Stop a global service's tasks on the nodes that its new constraints exclude.
 
         These slots come last in the update, and follow its parallelism and delay.
@@ -267,30 +274,27 @@ class _Step:
         for task in world.tables.tasks.by("service", service.id):
             if task.interrupted and task.node_id not in keys and seconds(task.meta.updated_at) >= began:
                 gone = is_gone(task, world.node(task.node_id))
-                free -= not gone or not self._has_passed(stopped_at(task) + self.plan.delay)
+                if not gone or not self._has_passed(stopped_at(task) + self.plan.delay):
+                    reserved.add(task.node_id)
         if any(one.outcome is Outcome.WATCHED for one in self.verdicts.values()):
             return
         why = "its node does not fulfil the service's new constraints or platforms"
-        for slot in [slot for slot in slots if slot.key in self.resting][: max(0, free)]:
-            self.decision.groups += drop(service, slot.live, _SHUTDOWN, world, why, UPDATE)
+        for slot in slots:
+            if slot.key in self.resting and self._begins(slot, reserved):
+                self.decision.groups += drop(service, slot.live, _SHUTDOWN, world, why, UPDATE)
 
     def _record_proofs(self) -> None:
         """Set `proven` on tasks that passed the monitor time, so that the result survives the loss of their node."""
-        written = {thing.id for group in self.decision.groups for thing in group.update}
         for verdict in self.verdicts.values():
             task = verdict.task
             if (
-                verdict.outcome is not Outcome.PROVEN
-                or task.proven
-                or (is_terminal(task) and not task.replaces_running)
+                verdict.outcome is Outcome.PROVEN
+                and not task.proven
+                and (task.replaces_running or not is_terminal(task))
             ):
-                continue
-            if task.id in written:
-                self.decision.wake(self.world.now)
-                continue
-            proven = with_desired_state(task, task.desired_state, self.world.now)
-            proven.proven = True
-            self.decision.groups.append(Group(self.service.id, update=[proven]))
+                proven = copy.deepcopy(task)
+                proven.proven = True
+                self.decision.amendments.append(proven)
 
     def _finish(self, bad: list[Verdict]) -> Service | None:
         """Finish an update with no slots left.
@@ -368,7 +372,9 @@ def _turn(slot: Slot, plan: Plan, world: World) -> tuple[bool, ...]:
     is_paused = node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE
     running = list(filter(serves, slot.live))
     recent = [one for one in running if is_unproven(one, max(plan.monitor, STABLE_AFTER), world.now)]
-    is_failing = any(one.status.unready for one in running) or any(one.restarts.attempts for one in recent)
+    is_failing = any(classify(one) is Phase.UNHEALTHY for one in running) or any(
+        one.restarts.attempts for one in recent
+    )
     return _serves(slot), not has_ended(task, world), not is_failing, is_paused, not recent
 
 

@@ -2,7 +2,8 @@
 
 A slot is judged by its first new task: the first task of the new version created since the update began. A task that
 was lost or shut down before the end of the monitor time says nothing about the version. Its replacement is judged
-instead, or the other slots if the restart policy allows no replacement.
+instead, or the other slots if the restart policy allows no replacement. With the default monitor time, a crash of any
+new task fails its slot.
 """
 
 import math
@@ -13,20 +14,21 @@ from enum import Enum, auto
 from flota.manager.availability import is_given_up
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.lost_nodes.replacing import lost_after
-from flota.manager.orchestrator.restart import STOP_TIMEOUT, ended_by_itself, ran_for, stopped_at, why_ended
+from flota.manager.orchestrator.restart import STOP_TIMEOUT, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World
-from flota.manager.orchestrator.start_time import ran_since
-from flota.manager.orchestrator.tasks import is_node_ready, is_unschedulable, must_leave
+from flota.manager.orchestrator.tasks import is_node_ready, must_leave
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_paused, is_under_way
 from flota.manager.volumes.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
-from flota.specs.rollout.slots import RUN_ONCE, is_ready
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable
+from flota.specs.rollout.monitoring import Observation, Result, monitor, stopped_at
+from flota.specs.rollout.slots import RUN_ONCE
 from flota.specs.rollout.updates import is_rolling_back
-from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end
+from flota.specs.services.service_tasks import ended_as_expected, is_outdated, may_end, reason
 from flota.specs.syntax.units import NANO, format_duration
-from flota.v1.objects_pb2 import Service, Task, VolumeMove
+from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
 from flota.v1.task_states import is_presumed_lost, is_terminal, is_wanted, short_name, slot_name
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import is_moving
@@ -72,7 +74,18 @@ def first_new_task(service: Service, slot: Sequence[Task]) -> Task | None:
         return None
     began = seconds(service.update_status.started_at)
     new = [task for task in slot if seconds(task.meta.created_at) >= began and _is_of_new_version(service, task)]
-    return next((task for task in new if not _is_excused(service, task)), new[-1] if new else None)
+    counted = [task for task in new if not _is_excused(service, task)]
+    if len(counted) > 1 and (plan := Plan.of(service)).strict:
+        counted.sort(key=lambda task: classify(task) is Phase.COMPLETED or not _has_failed(service, task, plan))
+    return next(iter(counted or new[-1:]), None)
+
+
+def _observe(service: Service, task: Task, plan: Plan, now: float) -> Observation:
+    return monitor(task, plan.monitor, now, strict=plan.strict, since=seconds(service.update_status.retried_at))
+
+
+def _has_failed(service: Service, task: Task, plan: Plan) -> bool:
+    return _observe(service, task, plan, 0.0).result is Result.FAILED
 
 
 def _is_of_new_version(service: Service, task: Task) -> bool:
@@ -82,10 +95,9 @@ def _is_of_new_version(service: Service, task: Task) -> bool:
 
 
 def _is_excused(service: Service, task: Task) -> bool:
-    if task.proven:
-        return False
+    """Whether the task says nothing about its version: it was stopped or lost early, or a user has asked to retry."""
     if not ended_by_itself(task):
-        return is_terminal(task) or task.desired_state > TaskState.TASK_STATE_RUNNING
+        return not task.proven and (is_terminal(task) or not is_wanted(task))
     return stopped_at(task) < seconds(service.update_status.retried_at) and not ended_as_expected(service, task)
 
 
@@ -102,11 +114,9 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
     return _judge_task(service, slot, task, plan, world, decision)
 
 
-def is_unproven(task: Task, monitor: float, at: float) -> bool:
-    """Whether the task replaces another, and had not run for `monitor` seconds at the Unix time `at`."""
-    if not task.replaces or task.proven:
-        return False
-    return not task.HasField("running_since") or at - ran_since(task) < monitor
+def is_unproven(task: Task, period: float, at: float) -> bool:
+    """Whether the task replaces another, and had not passed the monitor time at the Unix time `at`."""
+    return bool(task.replaces) and monitor(task, period, at).result is not Result.PASSED
 
 
 def _inherited_task(service: Service, slot: Slot, plan: Plan, world: World) -> Task | None:
@@ -136,12 +146,7 @@ def _judge_task(
         return _without_successor(service, task, plan, world, decision) if task in slot.live else None
     if proof := proof_of(service, task, plan, world, decision):
         return Verdict(proof, task)
-    if is_terminal(task) or _crashed_while_watched(service, task, plan):
-        return Verdict(Outcome.FAILED, task)
     node = world.node(task.node_id)
-    if _is_ready(task, world):
-        decision.wake(_watched_until(task, plan, world))
-        return Verdict(Outcome.WATCHED, task)
     limit = plan.deadline
     if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):
         limit = deadline_while_unreachable(service, plan, world)
@@ -200,34 +205,28 @@ def deadline_while_unreachable(service: Service, plan: Plan, world: World) -> fl
 
 
 def proof_of(service: Service, task: Task, plan: Plan, world: World, decision: Decision) -> Outcome | None:
-    """PROVEN if the task has run for the monitor time, or has completed as its predecessor did.
-
-    WATCHED or LATE if only its node's confirmation is missing; otherwise None.
-    """
-    if task.proven or ended_as_expected(service, task):
+    """Return the outcome of a task that has run. None while it starts, or while its node cannot vouch for it."""
+    if ended_as_expected(service, task):
         return Outcome.PROVEN
-    if _crashed_while_watched(service, task, plan):
-        return None
-    if is_terminal(task):
-        if task.HasField("confirmation_asked_at"):
-            # The task exited without being confirmed as running. Its recorded exit time may be too late, so its run
-            # time proves nothing.
+    observation = _observe(service, task, plan, world.now)
+    match observation.result:
+        case Result.FAILED:
+            return Outcome.FAILED
+        case Result.UNKNOWN:
             return None
-        run = ran_for(task)
-        return Outcome.PROVEN if ended_by_itself(task) and run is not None and run >= plan.monitor else None
-    until = _watched_until(task, plan, world)
-    if not _is_ready(task, world) or until > world.now:
+        case Result.PASSED if task.proven or observation.until == math.inf:
+            return Outcome.PROVEN
+    if not is_node_ready(world.node(task.node_id)):
         return None
+    until = max(observation.until, world.tables.waits_restart_at + plan.monitor)
+    if plan.monitor:
+        until = max(until, reported_by(task, world))
+    if not decision.has_passed(until, world):
+        return Outcome.WATCHED
     if not plan.monitor or decision.has_confirmation(task, until, world):
         return Outcome.PROVEN
     is_late = is_overdue(service, until, deadline_while_unreachable(service, plan, world), world, decision)
     return Outcome.LATE if is_late else Outcome.WATCHED
-
-
-def _is_ready(task: Task, world: World) -> bool:
-    """Whether the task is ready and its node is connected to this leader."""
-    node = world.node(task.node_id)
-    return is_ready(task, node) and is_node_ready(node)
 
 
 def reported_by(task: Task, world: World) -> float:
@@ -238,29 +237,10 @@ def reported_by(task: Task, world: World) -> float:
     return max(seconds(node.status.since), world.leads_since) + _REPORTED_WITHIN
 
 
-def _watched_until(task: Task, plan: Plan, world: World) -> float:
-    since = max(ran_since(task), world.tables.waits_restart_at)
-    return max(since + plan.monitor, reported_by(task, world) if plan.monitor else 0.0)
-
-
-def _crashed_while_watched(service: Service, task: Task, plan: Plan) -> bool:
-    """Whether the task exited within the monitor time and was restarted locally while no manager was reachable."""
-    container = task.status.container
-    is_forgiven = ran_since(task) < seconds(service.update_status.retried_at)
-    return (
-        container.local_restarts > 0
-        and not is_forgiven
-        and (seconds(container.first_ended_at) - seconds(task.running_since_on_node) < plan.monitor)
-    )
-
-
 def is_overdue(service: Service, since: float, limit: float, world: World, decision: Decision) -> bool:
     """Whether `limit` seconds have passed since `since` or the last resume. If not, schedule a decision for then."""
     since = max(since, seconds(service.update_status.resumed_at), world.tables.waits_restart_at)
-    due = max(since + limit, world.leads_since + NEW_LEADER_GRACE)
-    if due > world.now:
-        decision.wake(due)
-    return due <= world.now
+    return decision.has_passed(max(since + limit, world.leads_since + NEW_LEADER_GRACE), world)
 
 
 def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
@@ -283,16 +263,24 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
                 return f"{text}; {RUN_ONCE}"
             flag = "--rollback-monitor" if is_rolling_back(service) else "--update-monitor"
             return f"{text}, in place of a task that kept running; if it is meant to run once, set {flag} 0"
-        restarted = task.status.container.local_restarts and not is_terminal(task)
-        return f"{name} {task.status.message if restarted else why_ended(task, node)}"
+        return f"{name} {why_failed(task, node)}"
     if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):
         return f"{name} is on a node that does not answer"
-    if _is_ready(task, world):
+    if classify(task) in (Phase.READY, Phase.ON_TRIAL):
         return f"{name} was not confirmed as running by its node"
     note = task.status.error or task.status.message
     if task.status.state < TaskState.TASK_STATE_ASSIGNED:
         return f"{name} found no node within {duration(plan.deadline)}: {note}"
     return f"{name} did not start within {duration(plan.deadline)}: {short_name(task.status.state).lower()}, {note}"
+
+
+def why_failed(task: Task, node: Node | None) -> str:
+    """Describe the fault of a task that has failed the monitor time. The task may still run."""
+    if ended_by_itself(task):
+        return why_ended(task, node)
+    if task.status.container.local_restarts:
+        return task.status.message
+    return f"failed: {reason(task)}" if classify(task) is Phase.UNHEALTHY else "failed its health check for a while"
 
 
 def duration(time: float) -> str:

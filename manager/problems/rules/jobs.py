@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.tasks import is_unschedulable
 from flota.manager.problems.model import WARNING, Code, Findings, View, each_service
 from flota.manager.store import tasks_of
+from flota.specs.rollout.lifecycle import is_unschedulable
 from flota.specs.schedules import FAILURES, last_result, run_name, state_word
 from flota.specs.services.service_tasks import given_up, is_job, is_scheduled, reason
 from flota.v1.objects_pb2 import Service, Task

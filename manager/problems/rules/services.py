@@ -5,7 +5,6 @@ from collections.abc import Sequence
 
 from flota.manager.clock import seconds
 from flota.manager.operations.statuses import status_of
-from flota.manager.orchestrator.restart import ended_by_itself, ran_for, stopped_at
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_under_way
@@ -14,7 +13,8 @@ from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.nodes import DOWN
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
-from flota.specs.rollout.slots import is_ready
+from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself
+from flota.specs.rollout.monitoring import is_crash_looping, stopped_at
 from flota.specs.services.service_tasks import (
     at_rest,
     is_idle,
@@ -28,11 +28,6 @@ from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeState, TaskState
-
-# A slot is in a crash loop after _CRASHES crashes, if each run between them was under _MAX_CRASH_INTERVAL seconds.
-_CRASHES, _MAX_CRASH_INTERVAL = 3, 1800.0
-# A crash loop is over once a task has run twice as long as its predecessors, and for at least this many seconds.
-_MIN_RECOVERY = 30.0
 
 REPLICAS = Code(
     "service-replicas",
@@ -75,9 +70,13 @@ def replicas(view: View, service: Service) -> Findings:
         return
     tasks = tasks_of(view.store, service.id, ORCHESTRATED)
     status = status_of(service, tasks, view.store.nodes.get, view.now)
-    ready = sum(is_replica(task) and is_ready(task, view.store.nodes.get(task.node_id)) for task in tasks)
+    phases = [classify(task, view.store.nodes.get(task.node_id)) for task in tasks if is_replica(task)]
+    ready = phases.count(Phase.READY)
     # Tasks in an unknown state may still be serving. `node-disconnected` reports them.
-    unready, wanted = status.running_tasks + status.unknown_tasks - ready, status.desired_tasks
+    unready, wanted = (
+        status.running_tasks + status.unknown_tasks - ready - phases.count(Phase.ON_TRIAL),
+        status.desired_tasks,
+    )
     name = service.spec.annotations.name
     if service.spec.HasField("global"):
         wanted += status.given_up_tasks
@@ -222,7 +221,9 @@ def crashing(view: View, service: Service) -> Findings:
     for task in sorted(filter(_has_crashed, tasks), key=stopped_at):
         if not is_outdated(service, task, None):
             crashes.setdefault(place_of(task), []).append(task)
-    loops = [crashes[place_of(task)] for task in restarted if _loops(task, crashes.get(place_of(task), []), view.now)]
+    loops = [
+        slot for task in restarted if (slot := crashes.get(place_of(task))) and is_crash_looping(task, slot, view.now)
+    ]
     if not loops:
         return
     last, name = max((slot[-1] for slot in loops), key=stopped_at), service.spec.annotations.name
@@ -241,16 +242,6 @@ def crashing(view: View, service: Service) -> Findings:
 
 def _has_crashed(task: Task) -> bool:
     return task.status.state == TaskState.TASK_STATE_FAILED and ended_by_itself(task) and is_replica(task)
-
-
-def _loops(current: Task, crashes: Sequence[Task], now: float) -> bool:
-    """Whether the slot of `current` is in a crash loop. `crashes` are its crashed tasks, the oldest first."""
-    # Also use the restart counter, because the task history limit may be too low to keep all crashed tasks.
-    if not crashes or max(len(crashes), current.restarts.short_runs) < _CRASHES:
-        return False
-    longest = max(ran_for(task) or 0.0 for task in crashes[1 - _CRASHES :])
-    started = current.running_since.seconds if current.HasField("running_since") else now
-    return longest < _MAX_CRASH_INTERVAL and now - started < max(_MIN_RECOVERY, 2 * longest)
 
 
 @each_service

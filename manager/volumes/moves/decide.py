@@ -7,6 +7,7 @@ from flota.base.backoff import doubled
 from flota.manager.availability import availability
 from flota.manager.clock import seconds
 from flota.manager.confirmations import is_asked
+from flota.manager.orchestrator import disruption
 from flota.manager.orchestrator.restart import STOP_TIMEOUT
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
@@ -76,6 +77,8 @@ def decide(move: VolumeMove, tables: ReadTables, now: float, caught_up: bool) ->
         return Step(Action.FAIL, why)
     if move.phase == VolumeMove.PHASE_COPYING:
         why = _not_now(group)
+        if not why and not move.returning:
+            why = disruption.waits_for(group.placed, tables, now)
         return Step(Action.STOP) if caught_up and not why else Step(Action.COPY, why)
     if any(map(is_wanted, group.placed)):
         # A task was assigned just as the others were being stopped.
@@ -211,5 +214,8 @@ def has_turn(group: Group, tables: ReadTables) -> bool:
         return False
     if len({home.move.id for home in running if home.node_id == node.id}) >= AT_ONCE:
         return False
+    if not group.placed:
+        # The move stops no task, and the service's other moves may be waiting for this slot to run again.
+        return True
     writers = {writer for home in group.homes for writer in home.writers}
     return not any(writers.intersection(home.writers) for home in running)

@@ -5,12 +5,12 @@ from dataclasses import dataclass
 
 from flota.manager.clock import seconds
 from flota.manager.confirmations import is_confirmed
-from flota.manager.orchestrator.start_time import ran_since, started_at
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.store import ReadTables
 from flota.manager.volumes.moves.groups import Group
 from flota.manager.volumes.moves.targets import name_of, slot_name
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
+from flota.specs.rollout.monitoring import CRASH_LOOP_FAILURES, is_crash_looping, ran_since, ready_since, started_at
 from flota.specs.services.replicas import replicas_of
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task, VolumeMove
@@ -20,9 +20,6 @@ from flota.v1.types_pb2 import TaskState
 PLACEMENT_TIMEOUT = 60.0
 # The longest time for which a task without a health check must run before it counts as ready.
 _MAX_MONITOR = 30.0
-# A slot counts as failed after this many failed starts. A single failure may only mean that a dependency is still
-# starting.
-_START_ATTEMPTS = 3
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 
 
@@ -72,13 +69,13 @@ def _of_slot(
         # Either the restart policy allows no further attempt, or the slot was removed by scaling down.
         return _failure(failed[-1], "failed", move, tables) if failed and replicas_of(service) else None
     task, plan = wanted[-1], Plan.of(service)
-    started = started_at(task, min(plan.trial, _MAX_MONITOR)) if task.node_id == move.target_id else None
+    started = started_at(task, min(plan.trial, _MAX_MONITOR)) if task.node_id == move.target_id else math.inf
     timeout = plan.deadline if math.isfinite(plan.deadline) else UPDATE_DEADLINE_SECONDS
-    if started is not None:
+    if started < math.inf:
         return _of_running(task, started, max(timeout, UPDATE_DEADLINE_SECONDS), move, tables, now)
-    # The task history may be too short to hold all attempts.
-    if max(len(failed), task.restarts.short_runs) >= _START_ATTEMPTS:
-        return _failure((failed or wanted)[-1], f"failed {_START_ATTEMPTS} times", move, tables)
+    # A single failure may only mean that a dependency is still starting.
+    if is_crash_looping(task, failed, now):
+        return _failure((failed or wanted)[-1], f"failed {CRASH_LOOP_FAILURES} times", move, tables)
     if not task.node_id and not failed:
         timeout = min(timeout, PLACEMENT_TIMEOUT)
     if now < (deadline := max(seconds(move.since), tables.waits_restart_at) + timeout):
@@ -91,7 +88,7 @@ def _of_running(
 ) -> Readiness:
     if started > now:
         return Readiness(task, wait_until=started)
-    if started == ran_since(task) or is_confirmed(task, started, tables):
+    if started == ready_since(task) or is_confirmed(task, started, tables):
         return Readiness(task, running_since=ran_since(task))
     if now < (deadline := max(started, tables.waits_restart_at) + timeout):
         return Readiness(task, wait_until=deadline, is_unconfirmed=True)

@@ -939,6 +939,23 @@ Global___ScheduleStatus: _TypeAlias = ScheduleStatus  # noqa: Y015
 class Service(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Standing:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StandingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Service._Standing.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STANDING_PROVEN: Service._Standing.ValueType  # 0
+        """The version has completed its update, or needed none."""
+        STANDING_UNPROVEN: Service._Standing.ValueType  # 1
+        STANDING_FAILED: Service._Standing.ValueType  # 2
+
+    class Standing(_Standing, metaclass=_StandingEnumTypeWrapper): ...
+    STANDING_PROVEN: Service.Standing.ValueType  # 0
+    """The version has completed its update, or needed none."""
+    STANDING_UNPROVEN: Service.Standing.ValueType  # 1
+    STANDING_FAILED: Service.Standing.ValueType  # 2
+
     @_typing.final
     class CertificateTroublesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
@@ -1087,6 +1104,7 @@ class Service(_message.Message):
     NAME_CLAIMS_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
     SLICE_ENDS_FIELD_NUMBER: _builtins.int
+    STANDING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     waits_for: _builtins.str
     """A human-readable description of what blocks the service's first tasks or its update; empty if nothing does."""
@@ -1096,6 +1114,10 @@ class Service(_message.Message):
     """
     restored: _builtins.bool
     """A stack's rollback has restored this version. It has run before, so it does not wait for jobs to complete."""
+    standing: Global___Service.Standing.ValueType
+    """What was known about the current version at the last change of the spec. Only a proven version becomes
+    `previous_spec`. Feature level 7.
+    """
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1214,10 +1236,11 @@ class Service(_message.Message):
         name_claims: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         restored: _builtins.bool = ...,
         slice_ends: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
+        standing: Global___Service.Standing.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "schedule_status", b"schedule_status", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "schedule_status", b"schedule_status", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1558,6 +1581,10 @@ class Task(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     REPLACES_RUNNING_FIELD_NUMBER: _builtins.int
     FAILED_MOVE_FIELD_NUMBER: _builtins.int
+    UNHEALTHY_AT_ON_NODE_FIELD_NUMBER: _builtins.int
+    RECOVERED_AT_FIELD_NUMBER: _builtins.int
+    BLOCKED_BY_FIELD_NUMBER: _builtins.int
+    BLOCKED_SINCE_FIELD_NUMBER: _builtins.int
     IN_STACK_CGROUP_FIELD_NUMBER: _builtins.int
     SLICE_ENDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -1622,6 +1649,8 @@ class Task(_message.Message):
     """A task that moved in this slot ended within the monitor time. This task restarts it, or is the last one that the
     restart policy allows. It holds up the service's other moves until it has lasted.
     """
+    blocked_by: _builtins.str
+    """For people: what the task's planned stop waits for, and how to go on. Only one replica of a service has it."""
     in_stack_cgroup: _builtins.bool
     """The task's container runs in the control group of its stack, where a downgraded worker would not find it. Feature
     level 6.
@@ -1746,6 +1775,18 @@ class Task(_message.Message):
     def one_off(self) -> Global___OneOff:
         """Set for the tasks of `flota run` and `flota debug`. Feature level 5."""
 
+    @_builtins.property
+    def unhealthy_at_on_node(self) -> _timestamp_pb2.Timestamp:
+        """When the running task first failed its health check, by its node's clock."""
+
+    @_builtins.property
+    def recovered_at(self) -> _timestamp_pb2.Timestamp:
+        """When the managers last learned that the task is healthy again, or was restarted in place."""
+
+    @_builtins.property
+    def blocked_since(self) -> _timestamp_pb2.Timestamp:
+        """When `blocked_by` was set. A drain's wait for a job counts from this time."""
+
     def __init__(
         self,
         *,
@@ -1806,12 +1847,16 @@ class Task(_message.Message):
         kind: Global___Task.Kind.ValueType = ...,
         replaces_running: _builtins.bool = ...,
         failed_move: _builtins.bool = ...,
+        unhealthy_at_on_node: _timestamp_pb2.Timestamp | None = ...,
+        recovered_at: _timestamp_pb2.Timestamp | None = ...,
+        blocked_by: _builtins.str = ...,
+        blocked_since: _timestamp_pb2.Timestamp | None = ...,
         in_stack_cgroup: _builtins.bool = ...,
         slice_ends: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "recovered_at", b"recovered_at", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_stack_cgroup", b"in_stack_cgroup", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "kind", b"kind", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_stack_cgroup", b"in_stack_cgroup", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "kind", b"kind", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -182,6 +182,8 @@ class _RolloutCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RolloutC
     """A task runs, but fails its health check."""
     ROLLOUT_CAUSE_DEADLINE: _RolloutCause.ValueType  # 9
     ROLLOUT_CAUSE_ROLLED_BACK: _RolloutCause.ValueType  # 10
+    ROLLOUT_CAUSE_AVAILABILITY: _RolloutCause.ValueType  # 11
+    """The service cannot spare a ready task, because another replica is not ready."""
 
 class RolloutCause(_RolloutCause, metaclass=_RolloutCauseEnumTypeWrapper):
     """RolloutCause is the reason why a change of a service is blocked or has failed."""
@@ -204,6 +206,8 @@ ROLLOUT_CAUSE_UNHEALTHY: RolloutCause.ValueType  # 8
 """A task runs, but fails its health check."""
 ROLLOUT_CAUSE_DEADLINE: RolloutCause.ValueType  # 9
 ROLLOUT_CAUSE_ROLLED_BACK: RolloutCause.ValueType  # 10
+ROLLOUT_CAUSE_AVAILABILITY: RolloutCause.ValueType  # 11
+"""The service cannot spare a ready task, because another replica is not ready."""
 Global___RolloutCause: _TypeAlias = RolloutCause  # noqa: Y015
 
 class _PlacementStrategy:

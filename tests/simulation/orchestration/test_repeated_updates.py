@@ -85,3 +85,51 @@ async def test_clients_that_take_turns_with_a_bad_version_leave_the_working_repl
             await world.update(web.id, change)
             await world.until(lambda: updates.has_failed(world.service("shop_web")), 200)
             assert "app:1" in running(world, "web")
+
+
+def image(name):
+    return lambda spec: setattr(spec.task.container, "image", name)
+
+
+STEPS = {
+    "bad": image("app:bad"),
+    "good": image("app:2"),
+    "next": image("app:3"),
+    "stop": lambda spec: setattr(spec, "stopped", True),
+    "start": lambda spec: setattr(spec, "stopped", False),
+    "none": lambda spec: setattr(spec.replicated, "replicas", 0),
+    "one": lambda spec: setattr(spec.replicated, "replicas", 1),
+}
+
+
+@pytest.mark.parametrize(
+    ("history", "target"),
+    [
+        ("bad 9 stop 3 start 9", "app:1"),
+        ("bad 9 stop 3 start 9 next", "app:1"),
+        ("bad 1 stop 3 start 9 next", "app:1"),
+        ("bad 1 none 3 one 9 next", "app:1"),
+        ("stop 3 bad start 9 next", "app:1"),
+        ("none 3 bad one 9 next", "app:1"),
+        ("bad next", "app:1"),
+        ("bad 1 rollback 12", ""),
+        ("bad 9 stop 3 start 9 rollback 12", ""),
+        ("good 1 stop 3 start 9 next", "app:2"),
+        ("bad 9 good 12 stop 3 start next", "app:2"),
+        ("good 12 rollback 12", "app:2"),
+    ],
+)
+@on_virtual_time
+async def test_only_a_proven_version_becomes_the_rollback_target(history, target):
+    """A number in `history` lets so many seconds pass."""
+    async with followed(kind=Swarm) as world:
+        await deploy(world, stack(web={}))
+        web = world.service("shop_web").id
+        for step in history.split():
+            if step.isdigit():
+                await asyncio.sleep(int(step))
+            elif step == "rollback":
+                await world.do(services.roll_back_service, web)
+            else:
+                await world.update(web, STEPS[step])
+        assert world.service("shop_web").previous_spec.task.container.image == target

@@ -329,12 +329,14 @@ async def test_a_failed_job_runs_again_with_the_next_deploy():
 async def test_a_job_that_a_drain_has_stopped_for_good_runs_again_with_the_next_deploy():
     text = stack(migrate={"deploy": {"mode": "replicated-job", "restart_policy": {"condition": "none"}}})
     async with followed(kind=Swarm, nodes=2) as world:
-        world.job_seconds = 60
-        first = asyncio.ensure_future(deploy(world, text))
+        world.job_seconds = 1000
+        await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(text)))
         await asyncio.sleep(10)
         [task] = world.tasks(world.service("shop_migrate").id)
         await world.set_availability(task.node_id, NodeAvailability.NODE_AVAILABILITY_DRAIN)
-        assert (await first).end == "fails"
+        await asyncio.sleep(590)
+        assert (await follow(world)).end == "fails"
+        world.job_seconds = 60
         assert (await deploy(world, text)).end == "ok"
         assert _COMPLETE in [one.status.state for one in world.tasks(task.service_id)]
 

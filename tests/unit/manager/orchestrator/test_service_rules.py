@@ -134,6 +134,7 @@ def test_a_global_task_stays_on_a_paused_node_but_not_on_a_drained_or_ineligible
     tables.node("drained", availability=DRAIN, disk="ssd")
     tables.node("other", disk="hdd")
     tables.decide()
+    tables.decide()
     assert [task.node_id for task in tables.wanted()] == ["paused"]
 
 

@@ -137,15 +137,16 @@ def test_a_failure_within_the_monitor_time_pauses() -> None:
     assert update.new().count("bad") == touched < 4
 
 
-def test_a_failure_after_the_monitor_time_does_not_count() -> None:
-    update = Update(1, monitor=5)
+@pytest.mark.parametrize(("monitor", "counts"), [(4, False), (5, True)])
+def test_a_failure_after_the_monitor_time_counts_only_with_the_default(monitor, counts) -> None:
+    update = Update(1, monitor=monitor)
     update.image("bad")
     update.go(rounds=4)
     [new] = update.tables.wanted()
     update.tables.now += 6
     update.tables.turn(new, FAILED)
     update.tables.decide()
-    assert update.state != UpdateStatus.STATE_PAUSED
+    assert (update.state == UpdateStatus.STATE_PAUSED) == counts
 
 
 def test_failures_up_to_the_ratio_of_the_updated_slots_are_tolerated() -> None:
@@ -338,6 +339,7 @@ def test_a_local_restart_within_the_monitor_time_counts_as_a_failure(ran_for, st
     (task,) = update.tables.wanted()
     task.status.container.local_restarts = 1
     task.status.container.first_ended_at.seconds = task.running_since_on_node.seconds + ran_for
+    task.status.timestamp.seconds += ran_for
     update.tables.now += 60
     update.go()
     assert update.state == state
@@ -361,6 +363,7 @@ def test_a_task_whose_start_was_never_reported_is_judged_by_its_run_time(ran_for
     told.status.timestamp.seconds = told.status.applied_at.seconds = began + 60
     told.status.container.running_at.seconds = began
     told.status.container.first_ended_at.seconds = began + ran_for
+    task.status.timestamp.seconds += ran_for
     told.status.container.local_restarts = int(reported == RUNNING)
     note_start(task, told)
     update.tables.tasks.put(told)

@@ -138,11 +138,11 @@ def test_a_reboot_waits_while_a_previously_rebooted_node_is_down_again():
     earlier = Node(id="w1")
     earlier.description.hostname, earlier.status.state, earlier.reboot.phase = "w1", DOWN, NodeReboot.PHASE_DONE
     scene.tables.create(earlier)
-    assert list(checks.waits(scene.node, scene.tables, scene.facts)) == [
+    assert list(checks.waits(scene.node, scene.tables, scene.facts, 0.0)) == [
         "w1, which was rebooted before it, is not ready any longer"
     ]
     scene.node.reboot.request = 2
-    assert not list(checks.waits(scene.node, scene.tables, scene.facts))
+    assert not list(checks.waits(scene.node, scene.tables, scene.facts, 0.0))
 
 
 @pytest.mark.parametrize(("managers", "why"), [(1, "it is the only manager"), (2, "it is one of two managers")])

@@ -1,0 +1,70 @@
+"""Decides whether a service's current version may become the target of a rollback. Only a proven version may.
+
+`update_status` describes only the last change, and a stop or a scale to zero clears it. `Service.standing` therefore
+carries the result from one change of the spec to the next.
+"""
+
+from flota.manager.store import ReadTables, Transaction
+from flota.specs.rollout import updates
+from flota.specs.rollout.status import is_about
+from flota.specs.services.replicas import max_replicas
+from flota.specs.services.service_tasks import is_another, is_job
+from flota.v1 import features
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
+
+
+def standing_of(tables: ReadTables, service: Service) -> "Service.Standing.ValueType":
+    """Return what is known about the service's current version."""
+    if updates.has_failed(service) and not updates.awaits_user(service):
+        return Service.STANDING_FAILED
+    if updates.is_unfinished(service) or service.gate.stage:
+        return service.standing or Service.STANDING_UNPROVEN
+    if service.update_status.state or is_job(service):
+        return Service.STANDING_PROVEN
+    if service.standing == Service.STANDING_UNPROVEN and _has_run(tables, service):
+        return Service.STANDING_PROVEN
+    return service.standing
+
+
+def is_proven(tables: ReadTables, service: Service) -> bool:
+    """Whether a later rollback may return to the service's current version."""
+    return standing_of(tables, service) == Service.STANDING_PROVEN
+
+
+def _has_run(tables: ReadTables, service: Service) -> bool:
+    """Whether the version's tasks have passed the monitor time without an update, as after a start."""
+    rollout = tables.rollouts.get(service.id)
+    return (
+        rollout is not None and is_about(rollout, service) and rollout.HasField("succeeded_at") and rollout.desired > 0
+    )
+
+
+def carry_standing(tx: Transaction, changed: Service, stored: Service) -> None:
+    """Set the standing of `changed`, which is `stored` with the spec of an update."""
+    if not features.supports(tx.cluster, features.VERSION_STANDING):
+        return
+    changed.standing = standing_of(tx, stored)
+    if _differ(stored.spec, changed.spec):
+        # Edits of a service that runs nothing can be undone one by one.
+        is_tried = asks_for_tasks(changed.spec) and bool(tx.tasks.by("service", stored.id))
+        if is_tried or changed.standing:
+            changed.standing = Service.STANDING_UNPROVEN
+    elif is_first_run(stored, changed.spec):
+        changed.standing = changed.standing or Service.STANDING_UNPROVEN
+
+
+def is_first_run(stored: Service, spec: ServiceSpec) -> bool:
+    """Whether `spec` starts a service whose version was set while it was stopped or scaled to zero."""
+    is_untried = stored.HasField("previous_spec") and not stored.update_status.state and not is_job(stored)
+    starts = asks_for_tasks(spec) and not asks_for_tasks(stored.spec)
+    return starts and is_untried and _differ(stored.previous_spec, stored.spec)
+
+
+def asks_for_tasks(spec: ServiceSpec) -> bool:
+    """Whether the service is neither stopped nor scaled to zero."""
+    return not spec.stopped and max_replicas(spec) > 0
+
+
+def _differ(old: ServiceSpec, new: ServiceSpec) -> bool:
+    return is_another(old.task, new.task) or old.endpoint != new.endpoint

@@ -1,0 +1,191 @@
+"""Decides whether a service can spare a ready task. Every planned stop asks here. Pure.
+
+A task may stop while fewer other slots than the update's parallelism are disrupted. A slot is disrupted while it has no
+ready task, and while a planned replacement or the delay after it is under way. A slot that will not have a ready task
+soon does not count, unless each slot has its own volume: such replicas are not interchangeable, and may form a quorum.
+
+The model is eviction under a PodDisruptionBudget in Kubernetes.
+"""
+
+import math
+from collections.abc import Collection
+from functools import cached_property
+from itertools import chain, islice
+from random import Random
+from typing import NamedTuple, assert_never
+
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.lost_nodes.replacing import is_away, lost_at
+from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot
+from flota.manager.orchestrator.tasks import is_active, is_shutting_down
+from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.store import ReadTables
+from flota.specs.rollout.lifecycle import Phase, classify, is_down, is_ready
+from flota.specs.rollout.monitoring import is_crash_looping, ran_since
+from flota.specs.rollout.slots import host_of, is_global
+from flota.specs.rollout.updates import is_rolling_back, is_under_way
+from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, place_of
+from flota.specs.volumes.writers import has_storage_per_slot
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import failed_to_listen, is_wanted
+from flota.v1.types_pb2 import HealthConfig
+
+# Seconds for which a drain lets a job's task run on.
+JOB_TIMEOUT = 600.0
+# A slot is waited for if its next task is due within this many seconds.
+_SOON = 60.0
+
+
+class Wait(NamedTuple):
+    """Why a task may not stop yet. Without a `cause` it only waits for its turn in a change that advances."""
+
+    cause: str = ""
+
+
+class Budget:
+    """The disruptions of one service, as one decision sees them. `slots` are its live slots."""
+
+    def __init__(self, service: Service, slots: Collection[Slot], world: World, decision: Decision) -> None:
+        self._service = service
+        self._slots = slots
+        self._world = world
+        self._decision = decision
+
+    def may_stop(self, slot: Slot, reserved: Collection[Key] = ()) -> Wait | None:
+        """Return None if the slot's task may stop now. The slots in `reserved` count as disrupted, too."""
+        task = self._ready_task(slot)
+        if task is not None and is_shutting_down(self._world.node(task.node_id)):
+            return None
+        if is_job(self._service):
+            return self._wait_for_job(task) if task is not None else None
+        if not (parallelism := self._plan.parallelism):
+            return None
+        # Stopping a task that is not ready costs no availability.
+        disrupted = self._disrupted if task is not None else {}
+        keys = chain(disrupted, (key for key in reserved if key not in disrupted))
+        others = list(islice((key for key in keys if key != slot.key), parallelism))
+        if len(others) < parallelism:
+            return None
+        missing = next(filter(None, map(disrupted.get, others)), None)
+        return Wait() if missing is None else Wait(self._describe(slot, missing))
+
+    def acquire(self, slot: Slot, reserved: Collection[Key] = ()) -> bool:
+        """Count the slot as disrupted if its task may stop. Otherwise record in the decision that it waits."""
+        wait = self.may_stop(slot, reserved)
+        if wait is None:
+            self._disrupted.setdefault(slot.key)
+            return True
+        self._decision.is_paced = True
+        # Replicas all wait for the same slot, so one of them tells the cause. Each job task has its own time limit.
+        if wait.cause and (is_job(self._service) or not self._decision.blocked) and (task := self._ready_task(slot)):
+            self._decision.blocked[task.id] = wait.cause
+        return False
+
+    def may_remove(self, slot: Slot) -> bool:
+        """Whether a scale-down may remove a surplus slot. Nothing replaces it, so it takes no turn."""
+        return self._is_complete or self.may_stop(slot) is None or self.acquire(slot)
+
+    def advice(self, keys: Collection[Key]) -> str:
+        """Return the command that lets these slots stop now."""
+        flag = "--rollback-parallelism" if is_rolling_back(self._service) else "--update-parallelism"
+        parallelism = len(self._disrupted) + sum(key not in self._disrupted for key in keys)
+        return f"to go on: flota service update {flag} {parallelism} {self._service.spec.annotations.name}"
+
+    @cached_property
+    def _is_complete(self) -> bool:
+        return all(map(self._ready_task, self._slots))
+
+    @cached_property
+    def _plan(self) -> Plan:
+        return Plan.of(self._service)
+
+    @cached_property
+    def _disrupted(self) -> dict[Key, Task | None]:
+        """The disrupted slots. A slot that is down for another reason than a planned replacement maps to its task."""
+        disrupted: dict[Key, Task | None] = {}
+        is_quorum = has_storage_per_slot(self._service.spec)
+        for slot in self._slots:
+            is_available = self._ready_task(slot) is not None
+            for task in slot.live:
+                is_planned = self._is_planned(task)
+                if (is_available and not is_planned) or has_done_its_work(self._service, task):
+                    continue
+                if not self._decision.has_passed(self._awaited_until(task, slot), self._world):
+                    disrupted[slot.key] = None if is_planned else task
+                elif is_quorum and not is_available:
+                    disrupted[slot.key] = task
+        filled = {place_of(task) for group in self._decision.groups for task in group.create}
+        return disrupted | dict.fromkeys(filled.difference(slot.key for slot in self._slots))
+
+    def _ready_task(self, slot: Slot) -> Task | None:
+        return next((task for task in slot.live if is_ready(task, self._world.node(task.node_id))), None)
+
+    def _is_planned(self, task: Task) -> bool:
+        """Whether a move, or the update in progress, has put the task in the place of another."""
+        if task.moves:
+            # A move is created before its turn, and asks again in each decision.
+            return not task.standby
+        if not is_under_way(self._service) or not task.replaces or task.HasField("not_before"):
+            return False
+        is_new = seconds(task.meta.created_at) >= seconds(self._service.update_status.started_at)
+        return is_new and not is_outdated(self._service, task, None)
+
+    def _awaited_until(self, task: Task, slot: Slot) -> float:
+        """Return the Unix time until which other slots wait for this task."""
+        world, node = self._world, self._world.node(task.node_id)
+        match classify(task, node):
+            case Phase.READY:
+                return ran_since(task) + self._plan.delay
+            case Phase.PENDING | Phase.STANDBY | Phase.STARTING | Phase.ON_TRIAL:
+                if task.moves:
+                    # A move has no deadline. Going on would trade more ready tasks for tasks that do not start.
+                    return math.inf
+                is_coming = seconds(task.not_before) <= world.now + _SOON
+            case Phase.UNSCHEDULABLE:
+                is_coming = bool(task.room_after)
+            case Phase.UNHEALTHY:
+                is_left_running = task.spec.container.healthcheck.action == HealthConfig.ACTION_UNREADY
+                is_coming = not is_left_running and not failed_to_listen(task)
+            case Phase.UNREACHABLE:
+                is_due = (
+                    node is None
+                    or not is_away(node)
+                    or lost_at(self._service, node, world.cluster) <= world.now + _SOON
+                )
+                return math.inf if is_due and task.slot and is_wanted(task) else 0.0
+            case Phase.STOPPING | Phase.STOPPED | Phase.COMPLETED | Phase.FAILED | Phase.LOST:
+                # A task that has ended stays wanted until it is replaced. A paused node gets no new global task.
+                is_coming = is_wanted(task) and (bool(task.slot) or is_active(node))
+            case phase:
+                assert_never(phase)
+        if not is_coming or is_crash_looping(task, slot.tasks, world.now):
+            return 0.0
+        return max(seconds(task.status.applied_at), seconds(task.not_before)) + self._plan.deadline
+
+    def _wait_for_job(self, task: Task) -> Wait | None:
+        since = seconds(task.blocked_since) if task.blocked_by else self._world.now
+        if self._decision.has_passed(since + JOB_TIMEOUT, self._world):
+            return None
+        return Wait(f"its job to end, for at most {JOB_TIMEOUT / 60:g} minutes (to go on: flota task kill {task.id})")
+
+    def _describe(self, slot: Slot, missing: Task) -> str:
+        name, node = self._service.spec.annotations.name, self._world.node(missing.node_id)
+        state = "is on an unreachable node" if is_down(node) else "is not ready"
+        return f"task {name}.{missing.slot or host_of(missing, node)}, which {state} ({self.advice([slot.key])})"
+
+
+def waits_for(tasks: Collection[Task], tables: ReadTables, now: float) -> str:
+    """Return what a stop of these replicas, all at once, has to wait for; empty if their services can spare them."""
+    world = World(tables, now, Random(0))
+    for service in filter(None, map(tables.services.get, sorted({task.service_id for task in tasks}))):
+        slots = by_slot(service, tables.tasks.by("service", service.id), per_node=is_global(service))
+        budget, name = Budget(service, slots.values(), world, Decision()), service.spec.annotations.name
+        keys = {place_of(task) for task in tasks if task.service_id == service.id} & slots.keys()
+        # Interchangeable replicas that share a node stop together. So does a quorum that has no member elsewhere.
+        together = keys if has_storage_per_slot(service.spec) and len(keys) < len(slots) else set()
+        for key in sorted(keys, key=str):
+            if (wait := budget.may_stop(slots[key], together)) is not None:
+                return (
+                    wait.cause or f"service {name} to be able to spare {len(keys)} of its tasks ({budget.advice(keys)})"
+                )
+    return ""

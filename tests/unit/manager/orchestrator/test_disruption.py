@@ -1,0 +1,156 @@
+"""A ready task stops only when its service can spare it, whichever change asks."""
+
+import pytest
+
+from flota.manager.orchestrator.disruption import JOB_TIMEOUT, waits_for
+from flota.specs.rollout.drains import drain_of
+from flota.specs.rollout.status import evaluate
+from flota.v1.features import LEVEL
+from flota.v1.objects_pb2 import Cluster, Task
+from flota.v1.rollouts_pb2 import Rollout
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, RolloutCause, TaskState
+from tests.unit.manager.orchestrator.tables import COMPLETE, FAILED, READY, RUNNING, SHUTDOWN, Tables
+
+DRAIN = NodeAvailability.NODE_AVAILABILITY_DRAIN
+STARTING = {"state": TaskState.TASK_STATE_STARTING}
+UNSCHEDULABLE = {"state": TaskState.TASK_STATE_PENDING, "error": "no suitable node"}
+# The fields of a task that is not ready.
+COMING_BACK = {
+    "starting": {"status": STARTING},
+    "crashed": {"status": {"state": FAILED}},
+    "restarting": {"status": {"state": READY}, "desired_state": READY, "not_before": {"seconds": 1060}},
+    "being killed as unhealthy": {"status": {"container": {"unhealthy": True}}},
+    "about to be replaced": {"node_id": "down"},
+    "waiting for its predecessor's resources": {"status": UNSCHEDULABLE, "room_after": "old"},
+}
+STAYING_AWAY = {
+    "unschedulable": {"status": UNSCHEDULABLE},
+    "in a crash loop": {"status": STARTING, "restarts": {"short_runs": 3}},
+    "restarting much later": {"status": {"state": READY}, "desired_state": READY, "not_before": {"seconds": 1061}},
+    "starting beyond the deadline": {"status": STARTING | {"applied_at": {"seconds": 400}}},
+    "not listening": {"status": STARTING | {"container": {"listen_timed_out": True}}},
+    "unready": {
+        "status": {"unready": True},
+        "spec": {"container": {"healthcheck": {"action": HealthConfig.ACTION_UNREADY}}},
+    },
+    "given up": {
+        "status": {"state": FAILED},
+        "desired_state": SHUTDOWN,
+        "spec": {"restart": {"condition": RestartPolicy.CONDITION_NONE}},
+    },
+}
+
+
+def web(*, quorum=False, parallelism=1, **fields) -> ServiceSpec:
+    spec = ServiceSpec(update={"parallelism": parallelism}, **fields)
+    if quorum:
+        spec.task.container.mounts.add(type=Mount.TYPE_VOLUME, source="data-{{.Task.Slot}}", target="/data")
+    return spec
+
+
+def swarm(spec: ServiceSpec, replicas: int | None = 2) -> Tables:
+    tables = Tables()
+    tables.clusters.put(Cluster(id="c", feature_level=LEVEL))
+    tables.node("n1")
+    tables.node("n2")
+    tables.node("down", NodeState.NODE_STATE_DOWN)
+    tables.service(replicas=replicas, spec=spec)
+    return tables
+
+
+def add(tables: Tables, slot: int | str, fields: dict) -> Task:
+    task = tables.task(slot, fields.get("status", {}).get("state", RUNNING), node="n2")
+    task.MergeFrom(Task(**fields))
+    return task
+
+
+def is_being_replaced(tables: Tables, task: Task) -> bool:
+    return tables.get(task).desired_state > COMPLETE or any(new.replaces == task.id for new in tables.wanted())
+
+
+@pytest.mark.parametrize("quorum", [False, True])
+@pytest.mark.parametrize("other", [*COMING_BACK, *STAYING_AWAY])
+def test_a_replica_counts_if_it_comes_back_soon_or_has_its_own_volume(other, quorum):
+    for parallelism in (0, 1, 2):
+        tables = swarm(web(quorum=quorum, parallelism=parallelism))
+        ready, missing = tables.task(1), add(tables, 2, (COMING_BACK | STAYING_AWAY)[other])
+        counts = parallelism == 1 and (quorum or other in COMING_BACK)
+        assert ("task web.2" in waits_for([ready], tables, tables.now)) == counts
+        assert not waits_for([missing], tables, tables.now)
+
+
+@pytest.mark.parametrize(("lost_after", "waits"), [(60, True), (61, False)])
+def test_an_unreachable_replica_counts_if_its_replacement_is_due_soon(lost_after, waits):
+    tables = swarm(web(lost_after={"duration": {"seconds": lost_after}}))
+    tables.nodes.get("down").status.silent_since.seconds = int(tables.now)
+    tables.task(2, node="down")
+    assert bool(waits_for([tables.task(1)], tables, tables.now)) == waits
+
+
+@pytest.mark.parametrize(("quorum", "stopped", "waits"), [(True, 1, 0), (True, 2, 1), (True, 3, 0), (False, 2, 0)])
+def test_two_members_of_a_quorum_do_not_stop_together(quorum, stopped, waits):
+    tables = swarm(web(quorum=quorum), replicas=3)
+    tasks = [tables.task(slot) for slot in (1, 2, 3)]
+    assert waits_for(tasks[:stopped], tables, tables.now).count("--update-parallelism 2 web") == waits
+
+
+@pytest.mark.parametrize("kind", ["movable", "not restarted", "global"])
+def test_a_drain_waits_for_a_starting_replica_and_says_so(kind):
+    spec, is_global = web(), kind == "global"
+    if is_global:
+        getattr(spec, "global").SetInParent()
+    if kind == "not restarted":
+        spec.task.restart.condition = RestartPolicy.CONDITION_NONE
+    tables = swarm(spec, None if is_global else 2)
+    ready, starting = tables.task("n1" if is_global else 1), add(tables, "n2" if is_global else 2, {"status": STARTING})
+    node = tables.node("n1", availability=DRAIN)
+    tables.decide()
+    assert not is_being_replaced(tables, ready)
+    [(_, why)] = drain_of(node, list(tables.tasks)).left
+    assert why.endswith("2, which is not ready (to go on: flota service update --update-parallelism 2 web)")
+    tables.turn(starting, RUNNING)
+    tables.decide()
+    assert is_being_replaced(tables, ready)
+    tables.decide()
+    assert not tables.get(ready).blocked_by
+
+
+def test_a_machine_that_shuts_down_does_not_wait():
+    tables = swarm(web())
+    ready = tables.task(1)
+    add(tables, 2, {"status": STARTING})
+    tables.nodes.get("n1").description.shutting_down = True
+    tables.decide()
+    assert is_being_replaced(tables, ready)
+
+
+def test_an_update_keeps_the_old_task_if_another_replica_crashes_while_the_new_one_is_prepared():
+    tables = swarm(web())
+    first, second = tables.task(1), tables.task(2)
+    tables.service(replicas=2, spec=web(task={"force_update": 1}))
+    tables.decide()
+    [standby] = (task for task in tables.wanted() if task.replaces == first.id)
+    tables.turn(standby, READY)
+    tables.turn(second, FAILED)
+    tables.decide()
+    assert not is_being_replaced(tables, first)
+    rollout = evaluate(tables.services.get("web"), tables.tasks, tables.nodes, None, tables.now).rollout
+    assert (rollout.phase, rollout.cause) == (Rollout.PHASE_BLOCKED, RolloutCause.ROLLOUT_CAUSE_AVAILABILITY)
+    assert rollout.message.startswith("waits for task web.2, which is not ready")
+
+
+@pytest.mark.parametrize("mode", ["replicated_job", "global_job"])
+def test_a_drain_waits_for_a_running_job_up_to_a_limit(mode):
+    is_global = mode == "global_job"
+    tables = swarm(ServiceSpec(**{mode: {} if is_global else {"total_completions": 1}}), None)
+    job = tables.task("n1" if is_global else 1, desired=COMPLETE)
+    tables.node("n1", availability=DRAIN)
+    limit = tables.now + JOB_TIMEOUT
+    for now in (tables.now, limit - 1):
+        tables.now = now
+        assert tables.decide().wake_at == limit
+        assert "at most 10 minutes" in tables.get(job).blocked_by
+    tables.now = limit
+    tables.decide()
+    assert tables.get(job).desired_state == SHUTDOWN
