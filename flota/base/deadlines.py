@@ -20,21 +20,23 @@ _MARGIN = 2.0
 
 
 class RecentDelay:
-    """The longest recent sample of a delay. It rises at once, and halves every `half_life` seconds."""
+    """The longest recent sample of a delay. It rises at once, stays for `hold`, then halves every `half_life`."""
 
-    def __init__(self, half_life: float = 30.0) -> None:
+    def __init__(self, half_life: float = 30.0, hold: float = 0.0) -> None:
         self._half_life = half_life
+        self._hold = hold
         self._peak = 0.0
         self._peak_at = 0.0
 
     def record(self, seconds: float, now: float) -> None:
         """Add a sample that ended at `now`."""
-        self._peak = max(self.at(now), min(seconds, MAX_DELAY))
-        self._peak_at = now
+        if seconds >= self.at(now):
+            self._peak = min(seconds, MAX_DELAY)
+            self._peak_at = now
 
     def at(self, now: float) -> float:
         """Return the delay to expect at `now`."""
-        half_lives = max(0.0, now - self._peak_at) / self._half_life
+        half_lives = max(0.0, now - self._peak_at - self._hold) / self._half_life
         return float(self._peak * 0.5**half_lives)
 
 
@@ -44,6 +46,28 @@ def allowing_for(base: float, delay: float) -> float:
 
 
 # Between managers, and between a client and a manager.
+
+# The shortest election timeout, and the time for which a follower withholds its vote. Read leases depend on it, so it
+# is the same in all releases.
+ELECTION_TIMEOUT = 0.6
+# A manager that hears neither a quorum nor the leader for this long marks its reads as stale, and turns workers away.
+QUORUM_CONTACT_TIMEOUT = 0.8
+# The same for a manager that has just started, as the others may be starting too.
+MANAGER_STARTUP_GRACE = 3.0
+MANAGER_CONNECT_TIMEOUT = 2.0
+# A manager's lag counts for at most this long. Beyond it, an election costs less than waiting.
+MAX_MANAGER_LAG = 2.0
+# A command outlasts a pause, and the reconnection and election that follow it.
+COMMAND_TIMEOUT = TOLERATED_PAUSE + 5.0
+# A command that has waited this long tells the user why.
+COMMAND_NOTICE_DELAY = 2.0
+# A write to the Raft log that takes this long is logged and listed.
+SLOW_WRITE = 1.0
+# A leader whose write takes this long transfers leadership, if a quorum's disks are QUICKER_DISK times as quick.
+LEADER_WRITE_TIMEOUT = 2.0
+QUICKER_DISK = 4
+# The longest time that the renewal of a node's leases waits for the write that gives another task its first lease.
+FIRST_LEASE_TIMEOUT = 0.25
 
 
 # Between a node and the leader.

@@ -8,8 +8,8 @@ The driver feeds the core (`step`, `tick`, `propose`, …) and calls `ready()`. 
 1. Send `messages_after` only when everything that this Ready (and earlier ones) asked to persist is on disk, because
    votes and acknowledgements are promises. `messages` may be sent at once: a leader writes its own log in parallel with
    its followers (dissertation, 10.2.1).
-2. While a Ready is being persisted, the core may be fed and `urgent` messages may be sent. Call the next `ready()` only
-   after `advance`.
+2. While a Ready is being persisted, the core may be fed and `urgent` messages may be sent. The driver may also apply
+   `applicable()` and serve `take_reads()`. Call the next `ready()` only after `advance`.
 3. Apply committed entries in order and exactly once, and report the progress with `applied`. A snapshot replaces the
    state machine before `advance`, and counts as applied from then on.
 4. Serve a read in `reads` once its index is applied.
@@ -24,12 +24,16 @@ and Practice" (2014). Reads and leases (6.4) are explained in read_index.py, flo
 Elections (3.4). A follower that hears from no leader within its random election timeout first asks whether it would win
 (pre-vote, 9.6). A pre-vote changes no state, so a partitioned member rejoins without raising the others' term. A member
 votes for one candidate per term, whose log must be at least as up to date as its own (3.6.1). A vote counts only once
-it is on disk (3.8), including a candidate's vote for itself. A candidate's election timeout starts at that point. A
+it is on disk (3.8), including a candidate's vote for itself. The voter's election timeout starts at that point. A
 member that heard from a leader within election_ticks ignores candidates (4.2.3), unless that leader asked the candidate
 to campaign (3.10). Leases depend on this rule. A leader that has not heard from a quorum for election_ticks steps down
 (check-quorum, 6.2), so that its clients look for the new leader. A new leader appends an empty entry in its own term,
 which makes earlier entries committable (3.6.2) and reads possible (6.4). `_reset` clears all per-term state, so no rule
 can depend on a past term.
+
+Slow members. Timeouts are extended by `lag_ticks`. A member that has voted also waits `write_ticks` for the other
+votes, and twice as long as before after each failed election. It ignores pre-votes during such an extended election.
+Members thus have different timeouts, but none is below election_ticks, which is all that leases depend on.
 
 Leadership transfer (3.10). The leader brings the transferee's log up to date, rejects proposals meanwhile, and asks the
 transferee to campaign at once. It repeats that request after each heartbeat, because the transferee may first have to
@@ -68,6 +72,7 @@ import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import filterfalse, takewhile
 from random import Random
 from typing import Any, ClassVar
 
@@ -91,6 +96,8 @@ _AFTER_PERSIST = (
 _FROM_LEADER = (RaftMessage.TYPE_APPEND, RaftMessage.TYPE_HEARTBEAT, RaftMessage.TYPE_SNAPSHOT)
 # The number of election timeouts allowed for a transfer to a responsive member, which may need three disk writes.
 _SLOW_TRANSFER = 10
+# How often failed elections double the election timeout.
+_MAX_DOUBLINGS = 4
 
 
 class Role(Enum):
@@ -185,13 +192,18 @@ class Raft:
         self.clock = 0.0
         # The driver may change this at any time, because followers withhold their votes regardless of its value.
         self.lease_ticks = self.config.lease_ticks
+        # Allowances for slow processors and for slow disks. The driver may change them at any time.
+        self.lag_ticks = 0
+        self.write_ticks = 0
+        # The number of terms that this member has entered since it last knew a leader.
+        self._elections = 0
         self._random = random or Random(id)
         state = hard_state or HardState()
         self.term, self.voted_for = state.term, state.voted_for
         log.committed = max(log.committed, min(state.commit, log.last_index))
         self.progress: dict[int, Progress] = {}
         # `_elapsed` counts ticks since the last message from a leader (on a leader, since its last quorum check). An
-        # election begins when it reaches `_timeout`.
+        # election begins when it reaches `_election_timeout`, of which `_timeout` is the random part.
         self._elapsed = self._heartbeat_elapsed = self._timeout = 0
         # The log index of the current configuration.
         self._conf_index = log.snapshot.index
@@ -221,6 +233,11 @@ class Raft:
         """Whether this member is the leader and has applied all entries of earlier terms."""
         return self.role is Role.LEADER and self.log.term(self.log.applied) == self.term
 
+    @property
+    def failed_elections(self) -> int:
+        """The number of elections that have ended without a leader since this member last knew one."""
+        return max(0, self._elections - 1)
+
     def probes(self, id: int) -> bool:
         """Whether the leader is still probing for the end of this member's log."""
         progress = self.progress.get(id)
@@ -235,10 +252,10 @@ class Raft:
         self._ticks_without_leader += 1
         if self.role is Role.LEADER:
             self._tick_leader()
-        elif self.role is Role.CANDIDATE and self.id not in self._votes:
-            # Hold the election timer: the vote requests are not sent until the candidate's own vote is on disk.
+        elif self._awaits_result and (self._persisted.term, self._persisted.voted_for) != (self.term, self.voted_for):
+            # Hold the election timer: a vote, or a candidate's request for votes, is not sent until it is on disk.
             self._elapsed = 0
-        elif self._elapsed >= self._timeout and self._may_campaign():
+        elif self._elapsed >= self._election_timeout and self._may_campaign():
             self._elapsed = 0
             self._campaign(pre=True)
 
@@ -248,12 +265,11 @@ class Raft:
         if self.role is Role.LEADER:
             if membership.is_joint(self.conf):
                 return 1
-            config = self.config
-            rest = min(config.heartbeat_ticks - self._heartbeat_elapsed, config.election_ticks - self._elapsed)
+            rest = min(self.config.heartbeat_ticks - self._heartbeat_elapsed, self._quorum_timeout - self._elapsed)
         else:
             # Stop one tick before the election timeout, so that a message from the leader can still prevent the
             # election. Sleep no longer than a heartbeat interval, as this member may become leader at any moment.
-            rest = min(self.config.heartbeat_ticks, self._timeout - self._elapsed - 1)
+            rest = min(self.config.heartbeat_ticks, self._election_timeout - self._elapsed - 1)
         return max(1, rest)
 
     def step(self, message: RaftMessage) -> None:
@@ -264,11 +280,13 @@ class Raft:
                 forced = message.context == TRANSFER
                 # Leader stickiness: a member that hears from a leader does not help to replace it (4.2.3).
                 hears = self.leader != NO_MEMBER and self._elapsed < self.config.election_ticks
-                if not forced and (hears or self._no_vote_ticks):
+                if not forced and (hears or self.role is Role.LEADER or self._no_vote_ticks):
                     return
+            if message.type == RaftMessage.TYPE_PRE_VOTE and self._is_in_extended_election:
+                # A member with a shorter timeout must not end an election whose votes are still being written.
+                return
             # A pre-vote, and a response that grants it, carry a future term. Do not adopt that term.
-            granted = message.type == RaftMessage.TYPE_PRE_VOTE_RESPONSE and not message.reject
-            if message.type != RaftMessage.TYPE_PRE_VOTE and not granted:
+            if message.type != RaftMessage.TYPE_PRE_VOTE and not _is_granted_pre_vote(message):
                 self._become_follower(message.term, sender if message.type in _FROM_LEADER else NO_MEMBER)
         elif message.term < self.term and message.term != 0:
             if message.type in _FROM_LEADER:
@@ -385,7 +403,25 @@ class Raft:
     def urgent(self) -> list[RaftMessage]:
         """Take the messages that may be sent during a disk write, so that a slow disk does not delay heartbeats."""
         messages, self._messages = self._messages, []
+        # A granted pre-vote promises nothing. If it waited for the disk, this member would campaign too meanwhile.
+        messages += filter(_is_granted_pre_vote, self._messages_after)
+        self._messages_after = list(filterfalse(_is_granted_pre_vote, self._messages_after))
         return messages
+
+    def applicable(self) -> list[Entry]:
+        """Return the committed entries that may be applied during a disk write.
+
+        A quorum has them on disk, even if this member has not. They end before a membership change (rule 6).
+        """
+        if self._new_snapshot is not None:
+            return []
+        entries = self.log.slice(self.log.applied + 1, self.log.committed, self.config.max_apply_bytes)
+        return list(takewhile(lambda entry: entry.type == Entry.TYPE_NORMAL, entries))
+
+    def take_reads(self) -> list[ReadState]:
+        """Take the reads that were confirmed since the last Ready."""
+        reads, self._read_states = self._read_states, []
+        return reads
 
     def advance(self, ready: Ready) -> None:
         """Report that everything that `ready` asked to persist is on disk."""
@@ -427,6 +463,9 @@ class Raft:
         """Reset the per-term state. If the term is unchanged, the vote is kept (3.6)."""
         if term != self.term:
             self.term, self.voted_for = term, NO_MEMBER
+            self._elections += 1
+        # Whether this member has voted, and the election has neither produced a leader nor timed out.
+        self._awaits_result = False
         self.leader = NO_MEMBER
         self.transferee = NO_MEMBER
         self._transferee_answered = False
@@ -452,6 +491,9 @@ class Raft:
         self._reset(self.term)
         self.role = Role.LEADER
         self.leader = self.id
+        # Postpone the first quorum check: the first responses may take as long as the votes did.
+        self._elapsed = -self._backoff_ticks
+        self._elections = 0
         self.progress = {}
         self._configuration_changed()
         # Changes of the membership from earlier terms may still be uncommitted.
@@ -462,7 +504,7 @@ class Raft:
 
     def _tick_leader(self) -> None:
         self._heartbeat_elapsed += 1
-        if self._elapsed >= self.config.election_ticks:
+        if self._elapsed >= self._quorum_timeout:
             self._elapsed = 0
             self._transfer_timeouts += 1
             if not self._transferee_answered or self._transfer_timeouts >= _SLOW_TRANSFER:
@@ -483,12 +525,36 @@ class Raft:
         if self.role is not Role.FOLLOWER:
             self._become_follower(message.term, sender_of(message))
         self.leader = sender_of(message)
-        self._elapsed = self._ticks_without_leader = 0
+        self._elapsed = self._ticks_without_leader = self._elections = 0
+        self._awaits_result = False
         self._withhold_votes()
 
     def _withhold_votes(self) -> None:
         if self.config.promises_leases or self.config.lease_ticks:
             self._no_vote_ticks = self.config.election_ticks
+
+    # Timeouts.
+
+    @property
+    def _quorum_timeout(self) -> int:
+        return self.config.election_ticks + self.lag_ticks
+
+    @property
+    def _election_timeout(self) -> int:
+        return self._timeout + self.lag_ticks + self._election_extension
+
+    @property
+    def _backoff_ticks(self) -> int:
+        base = self.config.election_ticks
+        return (base << min(self.failed_elections, _MAX_DOUBLINGS)) - base
+
+    @property
+    def _election_extension(self) -> int:
+        return self.write_ticks + self._backoff_ticks if self._awaits_result else 0
+
+    @property
+    def _is_in_extended_election(self) -> bool:
+        return self._election_extension > 0 and self._elapsed < self._election_timeout
 
     # Elections.
 
@@ -512,6 +578,7 @@ class Raft:
             self.voted_for = self.id
             self.leaderless_ticks = self._ticks_without_leader
             term, kind = self.term, RaftMessage.TYPE_VOTE
+        self._awaits_result = not pre
         index, log_term, context = self.log.last_index, self.log.last_term, TRANSFER if forced else b""
         for id in membership.member_ids(self.conf):
             if id != self.id and membership.may_vote(self.conf, id):
@@ -546,6 +613,10 @@ class Raft:
         if grant and not pre:
             self._elapsed = 0
             self.voted_for = sender
+            self._awaits_result = self.leader == NO_MEMBER
+        elif grant and self.role is Role.PRE_CANDIDATE and sender > self.id and (self.write_ticks or self.lag_ticks):
+            # Two pre-votes have crossed. A split vote takes long on slow machines, so the lower id withdraws.
+            self.role = Role.FOLLOWER
 
     def _on_vote_response(self, message: RaftMessage) -> None:
         pre = message.type == RaftMessage.TYPE_PRE_VOTE_RESPONSE
@@ -856,6 +927,10 @@ def sender_of(message: RaftMessage) -> int:
     """Return the message's `from` field, which needs getattr because `from` is a Python keyword."""
     sender: int = getattr(message, "from")
     return sender
+
+
+def _is_granted_pre_vote(message: RaftMessage) -> bool:
+    return message.type == RaftMessage.TYPE_PRE_VOTE_RESPONSE and not message.reject
 
 
 def _size_of(entries: Sequence[Entry]) -> int:

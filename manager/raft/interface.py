@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
+from flota.base import deadlines
 from flota.rpc.errors import FailedPrecondition, NoLeader, ResourceExhausted, TurnedAway, Unavailable, Undecided
 
 
@@ -90,7 +91,7 @@ class StorageLocked(Exception):
 
 
 # RaftConfig's defaults in seconds. They must be the same on all managers, because leases depend on them.
-TICK, ELECTION = 0.05, 0.6
+TICK, ELECTION = 0.05, deadlines.ELECTION_TIMEOUT
 # A read lease is safe only while followers withhold their votes, which they do for ELECTION minus one tick. MAX_LEASE,
 # the longest lease that the cluster's spec allows, leaves a margin for clock rates that differ by 10 %. NTP slews by
 # 0.05 % at most, and quartz drifts less.
@@ -107,11 +108,11 @@ class RaftConfig:
     # The read lease: how long a leader serves reads locally after a heartbeat that a quorum answered, at most
     # MAX_LEASE. With 0, every read is confirmed by a quorum and no clock is trusted.
     lease: float = 0.0
-    # A proposal or read fails with NoQuorum after waiting this long, which allows for a few elections or a slow disk.
-    patience: float = 3.0
-    # A proposal or read fails at once if neither a quorum nor the leader has sent anything for this long. It exceeds
-    # the longest pause of a healthy majority on a busy machine.
-    silence: float = 0.8
+    # A proposal or read fails with NoQuorum after waiting this long, plus an allowance for slow disks.
+    patience: float = deadlines.COMMAND_TIMEOUT
+    # A proposal or read fails at once if neither a quorum nor the leader has sent anything for this long, plus an
+    # allowance for slow processors.
+    silence: float = deadlines.QUORUM_CONTACT_TIMEOUT
     snapshot_entries: int = 10_000
     snapshot_bytes: int = 64 << 20
     # Entries kept behind a snapshot, so that slow followers need no snapshot.
@@ -140,3 +141,7 @@ class MemberStatus:
     behind: int = 0
     # The index of the last entry that the member has acknowledged.
     match: int = 0
+    # The seconds that the member's longest recent write took; 0 if unknown.
+    write_time: float = 0.0
+    # Whether the member has stopped sending, but not for longer than a pause explains.
+    may_be_paused: bool = False

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 import structlog
 
+from flota.base import deadlines
 from flota.base.threads import settle
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.storage import Storage
@@ -24,6 +25,8 @@ T = TypeVar("T")
 _Job = tuple[Callable[[], Any], "asyncio.Future[Any]", asyncio.AbstractEventLoop]
 # Seconds between two attempts.
 _PAUSE = 0.5
+# The minimum seconds between two log lines about slow writes.
+_WARNING_INTERVAL = 30.0
 
 
 class LogWriter:
@@ -48,6 +51,21 @@ class LogWriter:
         self.trouble = ""
         # The start time of the write that the core is waiting for; None if there is no such write.
         self.busy_since: float | None = None
+        # Like `busy_since`, but the thread clears it, so that a busy event loop does not look like a slow disk.
+        self._writing_since: float | None = None
+        self._recent_writes = deadlines.RecentDelay(half_life=5.0, hold=30.0)
+        self._next_warning = 0.0
+
+    @property
+    def current_write_time(self) -> float:
+        """The seconds that the write in progress has taken so far; 0 if there is none."""
+        since = self._writing_since
+        return 0.0 if since is None else time.monotonic() - since
+
+    @property
+    def write_time(self) -> float:
+        """The seconds that the longest recent write took, including a write in progress."""
+        return max(self.current_write_time, self._recent_writes.at(time.monotonic()))
 
     def must_write(self, state: HardState) -> bool:
         """Whether the term or vote in `state` differs from the disk. A new commit index alone needs no write."""
@@ -73,13 +91,13 @@ class LogWriter:
         `meanwhile` runs during the first try.
         """
         while True:
-            start = self.busy_since = time.monotonic()
+            self.busy_since = self._writing_since = time.monotonic()
             try:
-                written = self.thread.call(write)
+                written = self.thread.call(lambda: self._timed(write))
                 if meanwhile is not None:
                     meanwhile()
                     meanwhile = None
-                await written
+                seconds = await written
             except OSError as error:
                 self.busy_since = None
                 self.report_failure(error)
@@ -91,7 +109,22 @@ class LogWriter:
                 _log.info("the disk can be written again")
                 self.trouble = ""
                 self._changed()
-            return time.monotonic() - start
+            self._record(seconds)
+            return seconds
+
+    def _timed(self, write: Callable[[], None]) -> float:
+        try:
+            write()
+            return self.current_write_time
+        finally:
+            self._writing_since = None
+
+    def _record(self, seconds: float) -> None:
+        now = time.monotonic()
+        self._recent_writes.record(seconds, now)
+        if seconds >= deadlines.SLOW_WRITE and now >= self._next_warning:
+            self._next_warning = now + _WARNING_INTERVAL
+            _log.warning("the disk is slow: a write to the Raft log took long", seconds=round(seconds, 2))
 
     def report_failure(self, error: OSError) -> None:
         """Report a failed write."""

@@ -3,8 +3,8 @@
 This module drives the core (core.py), and supplies its clock, disk, network and state machine. One task handles each
 Ready in turn: it sends the messages that need no write, persists, sends the messages that depended on the write, and
 applies. Messages and proposals that arrive during a sync are fed to the core meanwhile, and share the next sync.
-Messages that depend on no write, mainly heartbeats, do not wait for a slow disk, within limits. Committed entries are
-applied while a write is in progress.
+Messages that depend on no write, mainly heartbeats, never wait for the disk. Once a write has lasted a tick, a second
+task also replicates proposals, applies committed entries and serves reads, so that none of these waits for this disk.
 
 When a write fails, the loop stops until the write succeeds, and so do heartbeats, votes and acknowledgements. The other
 members elect another leader, and no acknowledged data is lost.
@@ -21,6 +21,7 @@ from typing import TypeVar
 
 import structlog
 
+from flota.base import deadlines
 from flota.base.background import TaskGroup, essential
 from flota.manager.raft import bootstrap, core, membership
 from flota.manager.raft.core import Config, Raft, Ready, Role
@@ -46,6 +47,7 @@ from flota.manager.raft.read_barrier import ReadBarrier
 from flota.manager.raft.sender import Sender
 from flota.manager.raft.snapshotter import Snapshotter
 from flota.manager.raft.storage import Storage
+from flota.manager.raft.timings import LeaderOutage, Timings
 from flota.manager.raft.transport import RaftTransport
 from flota.specs.rules.cluster import MAX_LEASE
 from flota.v1.raft_pb2 import ConfChange, ConfState, Entry, Member, RaftMessage
@@ -53,8 +55,6 @@ from flota.v1.types_pb2 import Peer
 
 _log = structlog.get_logger("raft")
 _T = TypeVar("_T")
-# Seconds. If a disk sync takes longer, the leader stops its heartbeats, so that a new leader is elected.
-_DISK_TIMEOUT = 2.0
 # While the disk is full: seconds between attempts to refill the log's reserved space (disk_reserve.py), and the minimum
 # seconds between leadership transfers.
 _REFILL_INTERVAL = 0.5
@@ -82,6 +82,8 @@ class RaftNode:
         self.removed = asyncio.Event()
         self._storage, self._state_machine, self._metrics = storage, state_machine, metrics
         self._wake = asyncio.Event()
+        self._wake_during_write = asyncio.Event()
+        self._next_disk_transfer = 0.0
         # Ids of proposals and reads. They are never reused, because an old response can arrive late.
         ids = itertools.count(SystemRandom().getrandbits(62) << 1)
         self._proposals = Proposals(ids, metrics)
@@ -95,7 +97,10 @@ class RaftNode:
         # The keys that encrypt the files, and the function that rotates them.
         self.keys, self.renew_keys = storage.keys, self._snapshots.renew_keys
         self._sender = Sender(transport, self._snapshots.send, raft.probes)
-        self.quorum = QuorumWatch(raft, transport, self._disk, config)
+        self.timings = Timings(raft, self._disk)
+        # Set while this member leads.
+        self.last_outage: LeaderOutage | None = None
+        self.quorum = QuorumWatch(raft, transport, self._disk, self.timings, config)
         self.finder = Finder(raft, transport, self.quorum)
         self.changes = GroupChanges(
             raft,
@@ -224,6 +229,7 @@ class RaftNode:
                 group.create_task(self.transport.run())
                 group.create_task(self._tick())
                 group.create_task(self._loop())
+                group.create_task(self._loop_during_slow_writes())
                 group.create_task(self._watch_reserve())
                 group.create_task(self.changes.run())
                 group.create_task(self.finder.run())
@@ -340,9 +346,9 @@ class RaftNode:
 
     async def _until(self, poll: Callable[[], _T | None]) -> _T:
         """Wait until `poll` returns a value other than None, and return that. Raises NoQuorum, Stopping."""
-        limit = time.monotonic() + self.config.patience
+        began = time.monotonic()
         while not self._stopping:
-            pause = self.quorum.next_check_in(limit)
+            pause = self.quorum.next_check_in(began)
             if (found := poll()) is not None:
                 return found
             with suppress(TimeoutError):
@@ -394,7 +400,7 @@ class RaftNode:
         id, applied = self._proposals.expect()
         try:
             propose(id)
-            self._wake.set()
+            self._wake_up()
             return await applied
         finally:
             self._proposals.forget(id)
@@ -404,15 +410,15 @@ class RaftNode:
 
         Raises NoQuorum.
         """
-        limit = time.monotonic() + self.config.patience
+        began = time.monotonic()
         rounds: list[asyncio.Future[None]] = []
         try:
             while not any(one.done() for one in rounds):
                 # A read request can be lost with a message or a leader, so repeat it. Earlier requests still count, or
                 # no read would succeed while every round trip takes longer than this pause.
-                pause = min(self.quorum.next_check_in(limit), self.config.heartbeat * 2)
+                pause = min(self.quorum.next_check_in(began), self.config.heartbeat * 2)
                 rounds.append(self._reads.ask())
-                self._wake.set()
+                self._wake_up()
                 await asyncio.wait(rounds, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for one in rounds:
@@ -471,7 +477,7 @@ class RaftNode:
             self.raft.step(message)
         self.changes.heard()
         self._send_urgent()
-        self._wake.set()
+        self._wake_up()
 
     def add_sender(self, member: Member) -> None:
         """Connect back to a member that has connected to this one, even if it is not in the configuration yet."""
@@ -523,22 +529,38 @@ class RaftNode:
             ticks = self._ticks_ahead = self.raft.quiet_ticks
             self._tick_ends = asleep + tick
             await asyncio.sleep(ticks * tick)
-            if time.monotonic() - asleep > ticks * tick + self.config.heartbeat:
+            # The shortest timeouts already allow for a lag of one heartbeat interval.
+            if (lag := time.monotonic() - asleep - ticks * tick - self.config.heartbeat) > 0:
+                self.timings.record_lag(lag)
                 self.quorum.resumed()
             # Add no extra ticks after a stall, because the messages that arrived during it have not been read yet.
             if not self.removed.is_set():
                 self._set_clock()
                 self._catch_up()
+                self._adapt_timeouts()
                 self.raft.tick()
+                self._transfer_to_quicker_disk()
                 self._send_urgent()
-            if (since := self._disk.busy_since) is not None and time.monotonic() - since >= _DISK_TIMEOUT:
-                # `_loop` is blocked on the disk and cannot report lost leadership. Notify watchers here, so that a
-                # deposed leader disconnects its workers.
-                self._notify()
             self._fail_stalled_proposals()
             self._metrics.commit_index.set(self.raft.log.committed)
             self._metrics.applied_index.set(self.raft.log.applied)
-            self._wake.set()
+            self._wake_up()
+
+    def _adapt_timeouts(self) -> None:
+        self.timings.update()
+        self.quorum.measure()
+        self.raft.lag_ticks = round(deadlines.allowing_for(0, self.quorum.lag) / self.config.tick)
+        self.raft.write_ticks = round(deadlines.allowing_for(0, self.quorum.write_time) / self.config.tick)
+
+    def _transfer_to_quicker_disk(self) -> None:
+        if self.raft.transferee != core.NO_MEMBER or time.monotonic() < self._next_disk_transfer:
+            return
+        member = self.quorum.quicker_member()
+        if member is not None and member.raft_id in self.raft.conf.voters:
+            _log.warning("the disk is slow: transferring leadership", to=self.quorum.name_of(member.node_id))
+            # Proposals are refused during a transfer, so one that fails must not be repeated at once.
+            self._next_disk_transfer = time.monotonic() + deadlines.COMMAND_TIMEOUT
+            self.raft.transfer_leadership(member.raft_id)
 
     async def _watch_reserve(self) -> None:
         """While the disk is full, keep trying to refill the reserve, and transfer leadership to another member."""
@@ -574,17 +596,23 @@ class RaftNode:
         self.raft.lease_ticks = min(self.config.lease, MAX_LEASE) / self.config.tick
 
     def _send_urgent(self) -> None:
-        """Send urgent messages during a disk write. A leader with a hung or failed disk sends none, and is replaced."""
-        since = self._disk.busy_since
-        if since is None or self._disk.trouble:
-            return
-        if self.raft.role is not Role.LEADER or time.monotonic() - since < _DISK_TIMEOUT:
+        """Send urgent messages during a disk write. A leader with a failed disk sends none, and is replaced."""
+        if self._disk.busy_since is not None and not self._disk.trouble:
             self._sender.send(self.raft.urgent())
+
+    def _wake_up(self) -> None:
+        self._wake.set()
+        if self._is_write_slow():
+            self._wake_during_write.set()
+
+    def _is_write_slow(self) -> bool:
+        since = self._disk.busy_since
+        return since is not None and not self._disk.trouble and time.monotonic() - since >= self.config.tick
 
     def _fail_stalled_proposals(self) -> None:
         """Fail proposals that have waited too long, or that cannot be committed."""
         if (oldest := self._proposals.oldest) is not None:
-            since = time.monotonic() - (0.0 if self.quorum.cannot_commit else self.config.patience)
+            since = time.monotonic() - (0.0 if self.quorum.cannot_commit else self.quorum.timeout)
             if oldest <= since:
                 self._proposals.fail(self.quorum.error(), since)
 
@@ -600,6 +628,22 @@ class RaftNode:
                 await asyncio.sleep(0)
             self._snapshots.discard_unwanted()
             self._notice()
+
+    async def _loop_during_slow_writes(self) -> None:
+        """Do the work that needs no disk while `_loop` waits for it. Behind a quick write, work is batched instead."""
+        while True:
+            await self._wake_during_write.wait()
+            self._wake_during_write.clear()
+            while self._is_write_slow():
+                self._feed()
+                self._send_urgent()
+                entries = self.raft.applicable()
+                self._apply(entries)
+                self._reads.serve(self.raft.take_reads(), self.raft.log.applied)
+                self._notice()
+                if not entries:
+                    break
+                await asyncio.sleep(0)
 
     def _feed(self) -> None:
         """Give the core all proposals and reads since the last Ready, as one batch."""
@@ -621,6 +665,8 @@ class RaftNode:
         # Read the hard state now, so that it matches these entries. Messages may change it during a snapshot install.
         state = self.raft.hard_state()
         self._sender.send(ready.messages)
+        if ready.reads:
+            self._reads.serve(ready.reads, self.raft.log.applied)
         restored = 0
         if ready.snapshot is not None:
             await self._snapshots.install(ready.snapshot)
@@ -635,13 +681,13 @@ class RaftNode:
             # Committed entries that are already on disk are applied during the write.
             early = 0 if regrouped or restored else _count_before(ready.committed, ready.entries)
             await self._disk.persist(state, ready.entries, restored, lambda: self._apply(ready.committed[:early]))
-            del ready.committed[:early]
+            ready.committed = [entry for entry in ready.committed if entry.index > self.raft.log.applied]
             if self.is_on_reserve:
                 self._on_reserve.set()
         self.raft.advance(ready)
         self._sender.send(ready.messages_after)
         self._apply(ready.committed)
-        self._reads.serve(ready.reads, self.raft.log.applied)
+        self._reads.serve([], self.raft.log.applied)
         self._snapshots.take_if_due()
 
     def _apply(self, entries: list[Entry]) -> None:
@@ -670,6 +716,12 @@ class RaftNode:
             # The new leader decides the fate of pending entries. With no leader, this member may still be re-elected.
             self._proposals.fail(NotLeader(self.leader_address))
         self._seen = now
+        if not self.raft.leads:
+            self.last_outage = None
+        elif self.last_outage is None:
+            self.last_outage = outage = self.timings.outage(self.quorum.reports())
+            _log.info("elected", seconds_without_leader=outage.seconds, failed_elections=outage.failed_elections)
+        self.timings.update()
         self._reads.forget_rounds()
         self._metrics.term.set(self.raft.term)
         self._metrics.leader.set(self.is_leader)

@@ -1,9 +1,10 @@
-"""Tracks which members are reachable, and whether there is a quorum. Read-only.
+"""Tracks which members are reachable, how slow they are, and whether there is a quorum.
 
 Theory of operation. Members exchange messages several times a second (heartbeats, or the transport's keepalives). While
 a quorum or the leader has sent something within the last `silence` seconds, callers wait up to `patience` for an
 election or a slow disk. Otherwise nothing can be committed, and callers at once get an error that names the missing
-members.
+members. Both times grow with the delays that the members report (timings.py). A slow member counts only if it leads or a
+quorum needs it.
 
 An election therefore causes no errors, and a lost quorum delays no caller by more than `silence`. A process that was
 suspended first reads the messages that arrived meanwhile. A process that has just started gives the others time to
@@ -13,30 +14,96 @@ start, too.
 import time
 from collections.abc import Callable
 
+from flota.base import deadlines
 from flota.manager.raft import core, membership
 from flota.manager.raft.core import Raft, Role
 from flota.manager.raft.interface import MemberStatus, NoQuorum, RaftConfig, RaftError
 from flota.manager.raft.log_writer import LogWriter
 from flota.manager.raft.quorum import has_quorum
+from flota.manager.raft.timings import Timings
 from flota.manager.raft.transport import RaftTransport
-from flota.v1.raft_pb2 import Member
+from flota.v1.raft_pb2 import Member, MemberTimings
 
 _NEVER = float("-inf")
+_NO_DELAYS = MemberTimings()
 
 
 class QuorumWatch:
     """One member's view of the reachability of its group."""
 
-    def __init__(self, raft: Raft, transport: RaftTransport, disk: LogWriter, config: RaftConfig) -> None:
+    def __init__(self, raft: Raft, transport: RaftTransport, disk: LogWriter, timings: Timings, config: RaftConfig) -> None:
         self._raft, self._transport, self._disk = raft, transport, disk
-        self._timeout, self.silence = config.patience, config.silence
+        self._timings = timings
+        self._config = config
+        # In seconds, as of the last `measure`: how long a quorum takes to write, and the lag of it or the leader.
+        self.write_time = 0.0
+        self.lag = 0.0
         # Maps a node id to its display name, for messages.
         self.name_of: Callable[[str], str] = lambda node_id: node_id
         # A member that has sent nothing since this process started gets a longer timeout, as it may be starting too.
-        self._startup_grace_until = time.monotonic() + config.patience
+        self._startup_grace_until = time.monotonic() + deadlines.MANAGER_STARTUP_GRACE
         self._resumed_at = _NEVER
         # Callers keep waiting until this time, because a quorum or the leader was recently active.
         self.valid_until = 0.0
+
+    @property
+    def silence(self) -> float:
+        """The seconds without a message from a quorum or the leader after which nothing can be committed."""
+        return deadlines.allowing_for(self._config.silence, self.lag)
+
+    @property
+    def timeout(self) -> float:
+        """The seconds for which a proposal or read waits while a quorum is reachable."""
+        return deadlines.allowing_for(self._config.patience, self.write_time)
+
+    def measure(self) -> None:
+        """Update `write_time` and `lag` from the members' reports."""
+        voters = self._raft.conf.voters
+        if all(self._report_of(id) == _NO_DELAYS for id in voters):
+            self.write_time = self.lag = 0.0
+            return
+        reports, needed = self.reports(), len(voters) // 2 + 1
+        writes = sorted(report.write_ms for report in reports)[:needed]
+        lags = sorted(report.lag_ms for report in reports)[:needed]
+        self.write_time = max(writes, default=0) / 1000
+        self.lag = max([*lags, self._report_of(self._raft.leader).lag_ms]) / 1000
+
+    def reports(self) -> list[MemberTimings]:
+        """Return the reports of the reachable voters."""
+        return [self._report_of(id) for id in self._raft.conf.voters if self.takes_part(id)]
+
+    def _report_of(self, raft_id: int) -> MemberTimings:
+        if raft_id == self._raft.id:
+            return self._timings.report
+        return self._transport.timings_of(raft_id) or _NO_DELAYS
+
+    def quicker_member(self) -> MemberStatus | None:
+        """On a leader whose write is overdue, return the member that should lead instead, if there is one.
+
+        The quicker members must form a quorum. Otherwise the election, and every commit, would wait for a slow disk.
+        """
+        raft, own_time = self._raft, self._disk.current_write_time
+        if raft.role is not Role.LEADER or own_time < deadlines.LEADER_WRITE_TIMEOUT:
+            return None
+        quicker = [
+            member
+            for member in self.members
+            if member.voter
+            and member.reachable
+            and member.match >= min(raft.log.stable + 1, raft.log.last_index)
+            and self._transport.timings_of(member.raft_id) is not None
+            and member.write_time * deadlines.QUICKER_DISK < own_time
+        ]
+        if not has_quorum(raft.conf, [member.raft_id for member in quicker]):
+            return None
+        return min(quicker, key=lambda member: member.write_time)
+
+    def slow_disks(self) -> str:
+        """Describe the slow disks that commits wait for; empty if a quorum writes quickly."""
+        if self.write_time < deadlines.SLOW_WRITE:
+            return ""
+        slow = [member for member in self.members if member.reachable and member.write_time >= deadlines.SLOW_WRITE]
+        return ", ".join(f"{self.name_of(member.node_id)} ({member.write_time:.1f} s for a write)" for member in slow)
 
     def resumed(self) -> None:
         """Record that this process was suspended until now, and so could not receive messages."""
@@ -57,6 +124,7 @@ class QuorumWatch:
         raft, id = self._raft, member.raft_id
         # Only a leader knows the other members' progress.
         match = raft.progress[id].match if id in raft.progress else raft.log.committed
+        idle_time = time.monotonic() - self._transport.last_contact(id)
         return MemberStatus(
             raft_id=id,
             node_id=member.node_id,
@@ -67,6 +135,8 @@ class QuorumWatch:
             trouble=self._problem_of(id),
             behind=max(0, raft.log.committed - match),
             match=match,
+            write_time=self._report_of(id).write_ms / 1000,
+            may_be_paused=self._config.silence / 2 < idle_time < deadlines.COMMAND_TIMEOUT,
         )
 
     def may_take_part(self, raft_id: int) -> bool:
@@ -115,8 +185,9 @@ class QuorumWatch:
             return True
         return bool(self._disk.trouble) and (raft.role is Role.LEADER or not self.leader_address)
 
-    def next_check_in(self, limit: float) -> float:
-        """Return the seconds to wait before checking again, bounded by `limit`. Raises NoQuorum if waiting must end."""
+    def next_check_in(self, began: float) -> float:
+        """Return the seconds until a caller that waits since `began` checks again. Raises NoQuorum if it must stop."""
+        limit = began + self.timeout
         if self.cannot_commit or time.monotonic() >= limit:
             raise self.error()
         return max(min(limit, self.valid_until) - time.monotonic(), 0.001)
@@ -132,16 +203,22 @@ class QuorumWatch:
         reachable = ", ".join(map(self._describe, here)) or "none"
         missing = ", ".join(self._describe(member) for member in members if member not in here) or "none"
         if has_quorum(self._raft.conf, [member.raft_id for member in here]):
-            return NoQuorum(
-                f"the managers did not agree within {self._timeout:g} s: try again. Reachable: {reachable}. "
-                f"Missing: {missing}"
-            )
+            reasons = f"Reachable: {reachable}. Missing: {missing}"
+            if slow_disks := self.slow_disks():
+                reasons += f". Slow disks: {slow_disks}"
+            if failed := self._timings.failed_elections:
+                reasons += f". Failed elections: {failed}"
+            return NoQuorum(f"the managers did not agree within {self.timeout:.0f} s: try again. {reasons}")
         voters, all_voters = (sum(member.voter for member in some) for some in (here, members))
-        return NoQuorum(
+        error = NoQuorum(
             f"the swarm has lost its quorum: {voters} of {all_voters} managers can be reached. "
             f"Reachable: {reachable}. Missing: {missing}. Bring missing managers back, or, if they are gone for good, "
             "run `flota swarm init --force-new-cluster` on one that is left"
         )
+        error.may_be_pause = has_quorum(
+            self._raft.conf, [member.raft_id for member in members if member in here or member.may_be_paused]
+        )
+        return error
 
     def _describe(self, status: MemberStatus) -> str:
         problem = f", its disk refuses: {status.trouble}" if status.trouble else ""

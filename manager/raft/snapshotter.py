@@ -160,6 +160,9 @@ class Snapshotter:
 
     async def _take(self, meta: SnapshotMeta, write: Callable[[], Iterable[bytes]], reseals: bool) -> None:
         log, keep = self._raft.log, 1 if reseals else self._config().max_snapshots
+        # Entries may be applied before they are on this disk. The snapshot must not overtake the log.
+        while log.stable < meta.index:  # noqa: ASYNC110 - the core has no events
+            await asyncio.sleep(self._config().tick)
         try:
             with self._metrics.snapshot_seconds.time():
                 await asyncio.get_running_loop().run_in_executor(

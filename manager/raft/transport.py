@@ -20,6 +20,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from flota.base import deadlines
 from flota.base.background import TaskGroup
 from flota.base.backoff import Backoff
 from flota.manager.raft.transport_service import Receiver, TransportServicer
@@ -27,6 +28,7 @@ from flota.rpc.errors import FailedPrecondition, Unavailable, error_from
 from flota.v1.features import LEVEL
 from flota.v1.raft_pb2 import (
     Member,
+    MemberTimings,
     RaftBatch,
     RaftCheckRequest,
     RaftCheckResponse,
@@ -45,12 +47,10 @@ _FIRST_PAUSE = 0.075
 _MAX_PAUSE = 1.5
 # Seconds between two keepalives on an idle stream, at most.
 _KEEPALIVE = 0.2
-_CONNECT = 2.0
 # Timeout in seconds for the connectivity check to a joining manager, as in SwarmKit.
 _CALL_BACK = 5.0
 # The timeout in seconds for checking an address that may no longer belong to a manager.
 _ASK = 1.5
-_CALL = 10.0
 _SNAPSHOT_TIMEOUT = 600.0
 
 
@@ -65,6 +65,7 @@ class _Peer:
         self._queued_bytes = 0
         # The future that the writer waits on while the queue is empty.
         self._news: asyncio.Future[None] | None = None
+        self._sent_timings: MemberTimings | None = None
         self.task: asyncio.Task[None] | None = None
 
     def send(self, message: RaftMessage) -> None:
@@ -87,7 +88,8 @@ class _Peer:
             with contextlib.suppress(grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError):
                 async with self._channel_for(self.member.address) as channel:
                     call = RaftTransportStub(channel).Stream()
-                    async with asyncio.timeout(_CONNECT):
+                    lag = self._own.timings.report.lag_ms / 1000
+                    async with asyncio.timeout(deadlines.allowing_for(deadlines.MANAGER_CONNECT_TIMEOUT, lag)):
                         await call.wait_for_connection()
                     self.connected = True
                     backoff.reset()
@@ -119,7 +121,9 @@ class _Peer:
         own = self._own
         hello = RaftMessage(to=self.member.raft_id)
         setattr(hello, "from", own.raft.id)
-        await call.write(RaftBatch(messages=[hello], sender=own.member, trouble=own.disk_problem, feature_level=LEVEL))
+        self._sent_timings = None
+        first = RaftBatch(messages=[hello], sender=own.member, trouble=own.disk_problem, feature_level=LEVEL)
+        await call.write(self._with_timings(first))
         loop = asyncio.get_running_loop()
         while True:
             if not self._queue:
@@ -140,7 +144,13 @@ class _Peer:
             batch.append(message)
             size += message.ByteSize()
         self._queued_bytes = max(0, self._queued_bytes - size)
-        return RaftBatch(messages=batch, trouble=self._own.disk_problem)
+        return self._with_timings(RaftBatch(messages=batch, trouble=self._own.disk_problem))
+
+    def _with_timings(self, batch: RaftBatch) -> RaftBatch:
+        if (timings := self._own.timings.report) != self._sent_timings:
+            batch.timings.CopyFrom(timings)
+            self._sent_timings = timings
+        return batch
 
     async def _read(self, call: Any) -> None:
         while (reply := await call.read()) is not grpc.aio.EOF:
@@ -239,6 +249,10 @@ class RaftTransport:
         """Return the disk error that the member last reported; empty if it is healthy."""
         return self.servicer.problems.get(raft_id, "")
 
+    def timings_of(self, raft_id: int) -> MemberTimings | None:
+        """Return the member's last report; None if it has sent none, as with releases before 0.5.0."""
+        return self.servicer.timings.get(raft_id)
+
     def send(self, message: RaftMessage) -> None:
         """Queue a message; it is dropped when its member cannot be reached."""
         peer = self._peers.get(message.to)
@@ -291,7 +305,7 @@ class RaftTransport:
         request = RaftJoinRequest(address=address, raft_id=raft_id, feature_level=LEVEL)
         try:
             async with self._channel_for(through) as channel:
-                return await RaftMembershipStub(channel).Join(request, timeout=_CALL)
+                return await RaftMembershipStub(channel).Join(request, timeout=deadlines.COMMAND_TIMEOUT)
         except grpc.aio.AioRpcError as error:
             raise error_from(error) from None
 

@@ -4,6 +4,7 @@ The service is added to the server before the local member exists, because a joi
 """
 
 import asyncio
+import copy
 import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -15,11 +16,13 @@ import grpc
 from flota.manager.raft import membership
 from flota.manager.raft.core import Raft, sender_of
 from flota.manager.raft.incoming_snapshot import IncomingSnapshot
+from flota.manager.raft.timings import Timings
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import PermissionDenied
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.raft_pb2 import (
     Member,
+    MemberTimings,
     RaftCheckRequest,
     RaftCheckResponse,
     RaftMessage,
@@ -38,6 +41,7 @@ class Receiver(Protocol):
     raft: Raft
     # This member, with the address under which others reach it.
     member: Member
+    timings: Timings
 
     @property
     def disk_problem(self) -> str:
@@ -75,6 +79,7 @@ class TransportServicer(RaftTransportServicer):
         self.problems: dict[int, str] = {}
         # The feature level that each member last reported.
         self.levels: dict[int, int] = {}
+        self.timings: dict[int, MemberTimings] = {}
 
     def attach(self, receiver: Receiver) -> None:
         """Set the member that receives the messages.
@@ -113,7 +118,11 @@ class TransportServicer(RaftTransportServicer):
                     return
                 if batch.HasField("sender"):
                     self.levels[sender] = batch.feature_level
+                    self.timings.pop(sender, None)
                     receiver.add_sender(batch.sender)
+                if batch.HasField("timings"):
+                    # A submessage would keep the whole batch in memory.
+                    self.timings[sender] = copy.deepcopy(batch.timings)
                 if batch.messages:
                     receiver.receive([message for message in batch.messages if message.to == receiver.raft.id])
         finally:

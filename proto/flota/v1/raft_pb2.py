@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from flota.v1 import auth_pb2 as flota_dot_v1_dot_auth__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13\x66lota/v1/raft.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\"\x9a\x01\n\x05\x45ntry\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\"\n\x04type\x18\x03 \x01(\x0e\x32\x14.flota.v1.Entry.Type\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x13\n\x0bproposal_id\x18\x05 \x01(\x04\"-\n\x04Type\x12\x0f\n\x0bTYPE_NORMAL\x10\x00\x12\x14\n\x10TYPE_CONF_CHANGE\x10\x01\";\n\x06Member\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\"\xfb\x01\n\nConfChange\x12,\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x1b.flota.v1.ConfChange.Change\x12\x16\n\x0e\x65xplicit_leave\x18\x02 \x01(\x08\x1aS\n\x06\x43hange\x12\'\n\x04type\x18\x01 \x01(\x0e\x32\x19.flota.v1.ConfChange.Type\x12 \n\x06member\x18\x02 \x01(\x0b\x32\x10.flota.v1.Member\"R\n\x04Type\x12\x12\n\x0eTYPE_ADD_VOTER\x10\x00\x12\x14\n\x10TYPE_ADD_LEARNER\x10\x01\x12\x0f\n\x0bTYPE_REMOVE\x10\x02\x12\x0f\n\x0bTYPE_UPDATE\x10\x03\"\xa5\x01\n\tConfState\x12\x0e\n\x06voters\x18\x01 \x03(\x04\x12\x10\n\x08learners\x18\x02 \x03(\x04\x12\x17\n\x0fvoters_outgoing\x18\x03 \x03(\x04\x12\x15\n\rlearners_next\x18\x04 \x03(\x04\x12\x12\n\nauto_leave\x18\x05 \x01(\x08\x12!\n\x07members\x18\x06 \x03(\x0b\x32\x10.flota.v1.Member\x12\x0f\n\x07removed\x18\x07 \x03(\x04\"<\n\tHardState\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x11\n\tvoted_for\x18\x02 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x04\"T\n\x0cSnapshotMeta\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\'\n\nconf_state\x18\x03 \x01(\x0b\x32\x13.flota.v1.ConfState\"\xac\x05\n\x0bRaftMessage\x12(\n\x04type\x18\x01 \x01(\x0e\x32\x1a.flota.v1.RaftMessage.Type\x12\n\n\x02to\x18\x02 \x01(\x04\x12\x0c\n\x04\x66rom\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08log_term\x18\x05 \x01(\x04\x12\r\n\x05index\x18\x06 \x01(\x04\x12 \n\x07\x65ntries\x18\x07 \x03(\x0b\x32\x0f.flota.v1.Entry\x12\x0e\n\x06\x63ommit\x18\x08 \x01(\x04\x12\x0e\n\x06reject\x18\t \x01(\x08\x12\x13\n\x0breject_hint\x18\n \x01(\x04\x12\x0f\n\x07\x63ontext\x18\x0b \x01(\x0c\x12(\n\x08snapshot\x18\x0c \x01(\x0b\x32\x16.flota.v1.SnapshotMeta\x12\x0f\n\x07silence\x18\r \x01(\x04\"\x86\x03\n\x04Type\x12\x14\n\x10TYPE_UNSPECIFIED\x10\x00\x12\x0f\n\x0bTYPE_APPEND\x10\x01\x12\x18\n\x14TYPE_APPEND_RESPONSE\x10\x02\x12\x12\n\x0eTYPE_HEARTBEAT\x10\x03\x12\x1b\n\x17TYPE_HEARTBEAT_RESPONSE\x10\x04\x12\x11\n\rTYPE_PRE_VOTE\x10\x05\x12\x1a\n\x16TYPE_PRE_VOTE_RESPONSE\x10\x06\x12\r\n\tTYPE_VOTE\x10\x07\x12\x16\n\x12TYPE_VOTE_RESPONSE\x10\x08\x12\x11\n\rTYPE_SNAPSHOT\x10\t\x12\x18\n\x14TYPE_SNAPSHOT_STATUS\x10\n\x12\x14\n\x10TYPE_TIMEOUT_NOW\x10\x0b\x12\x10\n\x0cTYPE_PROPOSE\x10\x0c\x12\x13\n\x0fTYPE_READ_INDEX\x10\r\x12\x1c\n\x18TYPE_READ_INDEX_RESPONSE\x10\x0e\x12\x14\n\x10TYPE_UNREACHABLE\x10\x0f\x12\x18\n\x14TYPE_TRANSFER_LEADER\x10\x10\"~\n\tRaftBatch\x12\'\n\x08messages\x18\x01 \x03(\x0b\x32\x15.flota.v1.RaftMessage\x12 \n\x06sender\x18\x02 \x01(\x0b\x32\x10.flota.v1.Member\x12\x0f\n\x07trouble\x18\x03 \x01(\t\x12\x15\n\rfeature_level\x18\x04 \x01(\r\"e\n\rSnapshotChunk\x12&\n\x07message\x18\x01 \x01(\x0b\x32\x15.flota.v1.RaftMessage\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\r\x12\x0c\n\x04last\x18\x04 \x01(\x08\" \n\x0fRaftStreamReply\x12\r\n\x05\x65rror\x18\x01 \x01(\t\"\x0f\n\rSnapshotReply\"\x12\n\x10RaftCheckRequest\"N\n\x11RaftCheckResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x46 \x01(\t\x12\x17\n\x0fother_addresses\x18G \x03(\t\"J\n\x0fRaftJoinRequest\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0f\n\x07raft_id\x18\x02 \x01(\x04\x12\x15\n\rfeature_level\x18\x03 \x01(\r\"F\n\x10RaftJoinResponse\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12!\n\x07members\x18\x02 \x03(\x0b\x32\x10.flota.v1.Member\"#\n\x10RaftLeaveRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"\x13\n\x11RaftLeaveResponse\"A\n\rLogFileHeader\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x0e\n\x06key_id\x18\x02 \x01(\t\x12\x0f\n\x07release\x18\x03 \x01(\t\"h\n\tLogRecord\x12\'\n\nhard_state\x18\x01 \x01(\x0b\x32\x13.flota.v1.HardState\x12 \n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x0f.flota.v1.Entry\x12\x10\n\x08restored\x18\x03 \x01(\x04\x32\xef\x01\n\rRaftTransport\x12\x46\n\x06Stream\x12\x13.flota.v1.RaftBatch\x1a\x19.flota.v1.RaftStreamReply\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02(\x01\x30\x01\x12K\n\x0cSendSnapshot\x12\x17.flota.v1.SnapshotChunk\x1a\x17.flota.v1.SnapshotReply\"\x07\x8a\xc9\x18\x03\n\x01\x01(\x01\x12I\n\x05\x43heck\x12\x1a.flota.v1.RaftCheckRequest\x1a\x1b.flota.v1.RaftCheckResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x32\xa7\x01\n\x0eRaftMembership\x12H\n\x04Join\x12\x19.flota.v1.RaftJoinRequest\x1a\x1a.flota.v1.RaftJoinResponse\"\t\x8a\xc9\x18\x05\n\x01\x01\x10\x01\x12K\n\x05Leave\x12\x1a.flota.v1.RaftLeaveRequest\x1a\x1b.flota.v1.RaftLeaveResponse\"\t\x8a\xc9\x18\x05\n\x01\x01\x10\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13\x66lota/v1/raft.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\"\x9a\x01\n\x05\x45ntry\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\"\n\x04type\x18\x03 \x01(\x0e\x32\x14.flota.v1.Entry.Type\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x13\n\x0bproposal_id\x18\x05 \x01(\x04\"-\n\x04Type\x12\x0f\n\x0bTYPE_NORMAL\x10\x00\x12\x14\n\x10TYPE_CONF_CHANGE\x10\x01\";\n\x06Member\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\"\xfb\x01\n\nConfChange\x12,\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x1b.flota.v1.ConfChange.Change\x12\x16\n\x0e\x65xplicit_leave\x18\x02 \x01(\x08\x1aS\n\x06\x43hange\x12\'\n\x04type\x18\x01 \x01(\x0e\x32\x19.flota.v1.ConfChange.Type\x12 \n\x06member\x18\x02 \x01(\x0b\x32\x10.flota.v1.Member\"R\n\x04Type\x12\x12\n\x0eTYPE_ADD_VOTER\x10\x00\x12\x14\n\x10TYPE_ADD_LEARNER\x10\x01\x12\x0f\n\x0bTYPE_REMOVE\x10\x02\x12\x0f\n\x0bTYPE_UPDATE\x10\x03\"\xa5\x01\n\tConfState\x12\x0e\n\x06voters\x18\x01 \x03(\x04\x12\x10\n\x08learners\x18\x02 \x03(\x04\x12\x17\n\x0fvoters_outgoing\x18\x03 \x03(\x04\x12\x15\n\rlearners_next\x18\x04 \x03(\x04\x12\x12\n\nauto_leave\x18\x05 \x01(\x08\x12!\n\x07members\x18\x06 \x03(\x0b\x32\x10.flota.v1.Member\x12\x0f\n\x07removed\x18\x07 \x03(\x04\"<\n\tHardState\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x11\n\tvoted_for\x18\x02 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x04\"T\n\x0cSnapshotMeta\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\'\n\nconf_state\x18\x03 \x01(\x0b\x32\x13.flota.v1.ConfState\"\xac\x05\n\x0bRaftMessage\x12(\n\x04type\x18\x01 \x01(\x0e\x32\x1a.flota.v1.RaftMessage.Type\x12\n\n\x02to\x18\x02 \x01(\x04\x12\x0c\n\x04\x66rom\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08log_term\x18\x05 \x01(\x04\x12\r\n\x05index\x18\x06 \x01(\x04\x12 \n\x07\x65ntries\x18\x07 \x03(\x0b\x32\x0f.flota.v1.Entry\x12\x0e\n\x06\x63ommit\x18\x08 \x01(\x04\x12\x0e\n\x06reject\x18\t \x01(\x08\x12\x13\n\x0breject_hint\x18\n \x01(\x04\x12\x0f\n\x07\x63ontext\x18\x0b \x01(\x0c\x12(\n\x08snapshot\x18\x0c \x01(\x0b\x32\x16.flota.v1.SnapshotMeta\x12\x0f\n\x07silence\x18\r \x01(\x04\"\x86\x03\n\x04Type\x12\x14\n\x10TYPE_UNSPECIFIED\x10\x00\x12\x0f\n\x0bTYPE_APPEND\x10\x01\x12\x18\n\x14TYPE_APPEND_RESPONSE\x10\x02\x12\x12\n\x0eTYPE_HEARTBEAT\x10\x03\x12\x1b\n\x17TYPE_HEARTBEAT_RESPONSE\x10\x04\x12\x11\n\rTYPE_PRE_VOTE\x10\x05\x12\x1a\n\x16TYPE_PRE_VOTE_RESPONSE\x10\x06\x12\r\n\tTYPE_VOTE\x10\x07\x12\x16\n\x12TYPE_VOTE_RESPONSE\x10\x08\x12\x11\n\rTYPE_SNAPSHOT\x10\t\x12\x18\n\x14TYPE_SNAPSHOT_STATUS\x10\n\x12\x14\n\x10TYPE_TIMEOUT_NOW\x10\x0b\x12\x10\n\x0cTYPE_PROPOSE\x10\x0c\x12\x13\n\x0fTYPE_READ_INDEX\x10\r\x12\x1c\n\x18TYPE_READ_INDEX_RESPONSE\x10\x0e\x12\x14\n\x10TYPE_UNREACHABLE\x10\x0f\x12\x18\n\x14TYPE_TRANSFER_LEADER\x10\x10\"\xa8\x01\n\tRaftBatch\x12\'\n\x08messages\x18\x01 \x03(\x0b\x32\x15.flota.v1.RaftMessage\x12 \n\x06sender\x18\x02 \x01(\x0b\x32\x10.flota.v1.Member\x12\x0f\n\x07trouble\x18\x03 \x01(\t\x12\x15\n\rfeature_level\x18\x04 \x01(\r\x12(\n\x07timings\x18\x05 \x01(\x0b\x32\x17.flota.v1.MemberTimings\"H\n\rMemberTimings\x12\x10\n\x08write_ms\x18\x01 \x01(\x04\x12\x0e\n\x06lag_ms\x18\x02 \x01(\x04\x12\x15\n\rleaderless_ms\x18\x03 \x01(\x04\"e\n\rSnapshotChunk\x12&\n\x07message\x18\x01 \x01(\x0b\x32\x15.flota.v1.RaftMessage\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\r\x12\x0c\n\x04last\x18\x04 \x01(\x08\" \n\x0fRaftStreamReply\x12\r\n\x05\x65rror\x18\x01 \x01(\t\"\x0f\n\rSnapshotReply\"\x12\n\x10RaftCheckRequest\"N\n\x11RaftCheckResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x46 \x01(\t\x12\x17\n\x0fother_addresses\x18G \x03(\t\"J\n\x0fRaftJoinRequest\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0f\n\x07raft_id\x18\x02 \x01(\x04\x12\x15\n\rfeature_level\x18\x03 \x01(\r\"F\n\x10RaftJoinResponse\x12\x0f\n\x07raft_id\x18\x01 \x01(\x04\x12!\n\x07members\x18\x02 \x03(\x0b\x32\x10.flota.v1.Member\"#\n\x10RaftLeaveRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"\x13\n\x11RaftLeaveResponse\"A\n\rLogFileHeader\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x0e\n\x06key_id\x18\x02 \x01(\t\x12\x0f\n\x07release\x18\x03 \x01(\t\"h\n\tLogRecord\x12\'\n\nhard_state\x18\x01 \x01(\x0b\x32\x13.flota.v1.HardState\x12 \n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x0f.flota.v1.Entry\x12\x10\n\x08restored\x18\x03 \x01(\x04\x32\xef\x01\n\rRaftTransport\x12\x46\n\x06Stream\x12\x13.flota.v1.RaftBatch\x1a\x19.flota.v1.RaftStreamReply\"\x08\x8a\xc9\x18\x04\n\x02\x01\x02(\x01\x30\x01\x12K\n\x0cSendSnapshot\x12\x17.flota.v1.SnapshotChunk\x1a\x17.flota.v1.SnapshotReply\"\x07\x8a\xc9\x18\x03\n\x01\x01(\x01\x12I\n\x05\x43heck\x12\x1a.flota.v1.RaftCheckRequest\x1a\x1b.flota.v1.RaftCheckResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x32\xa7\x01\n\x0eRaftMembership\x12H\n\x04Join\x12\x19.flota.v1.RaftJoinRequest\x1a\x1a.flota.v1.RaftJoinResponse\"\t\x8a\xc9\x18\x05\n\x01\x01\x10\x01\x12K\n\x05Leave\x12\x1a.flota.v1.RaftLeaveRequest\x1a\x1b.flota.v1.RaftLeaveResponse\"\t\x8a\xc9\x18\x05\n\x01\x01\x10\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -64,32 +64,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RAFTMESSAGE']._serialized_end=1527
   _globals['_RAFTMESSAGE_TYPE']._serialized_start=1137
   _globals['_RAFTMESSAGE_TYPE']._serialized_end=1527
-  _globals['_RAFTBATCH']._serialized_start=1529
-  _globals['_RAFTBATCH']._serialized_end=1655
-  _globals['_SNAPSHOTCHUNK']._serialized_start=1657
-  _globals['_SNAPSHOTCHUNK']._serialized_end=1758
-  _globals['_RAFTSTREAMREPLY']._serialized_start=1760
-  _globals['_RAFTSTREAMREPLY']._serialized_end=1792
-  _globals['_SNAPSHOTREPLY']._serialized_start=1794
-  _globals['_SNAPSHOTREPLY']._serialized_end=1809
-  _globals['_RAFTCHECKREQUEST']._serialized_start=1811
-  _globals['_RAFTCHECKREQUEST']._serialized_end=1829
-  _globals['_RAFTCHECKRESPONSE']._serialized_start=1831
-  _globals['_RAFTCHECKRESPONSE']._serialized_end=1909
-  _globals['_RAFTJOINREQUEST']._serialized_start=1911
-  _globals['_RAFTJOINREQUEST']._serialized_end=1985
-  _globals['_RAFTJOINRESPONSE']._serialized_start=1987
-  _globals['_RAFTJOINRESPONSE']._serialized_end=2057
-  _globals['_RAFTLEAVEREQUEST']._serialized_start=2059
-  _globals['_RAFTLEAVEREQUEST']._serialized_end=2094
-  _globals['_RAFTLEAVERESPONSE']._serialized_start=2096
-  _globals['_RAFTLEAVERESPONSE']._serialized_end=2115
-  _globals['_LOGFILEHEADER']._serialized_start=2117
-  _globals['_LOGFILEHEADER']._serialized_end=2182
-  _globals['_LOGRECORD']._serialized_start=2184
-  _globals['_LOGRECORD']._serialized_end=2288
-  _globals['_RAFTTRANSPORT']._serialized_start=2291
-  _globals['_RAFTTRANSPORT']._serialized_end=2530
-  _globals['_RAFTMEMBERSHIP']._serialized_start=2533
-  _globals['_RAFTMEMBERSHIP']._serialized_end=2700
+  _globals['_RAFTBATCH']._serialized_start=1530
+  _globals['_RAFTBATCH']._serialized_end=1698
+  _globals['_MEMBERTIMINGS']._serialized_start=1700
+  _globals['_MEMBERTIMINGS']._serialized_end=1772
+  _globals['_SNAPSHOTCHUNK']._serialized_start=1774
+  _globals['_SNAPSHOTCHUNK']._serialized_end=1875
+  _globals['_RAFTSTREAMREPLY']._serialized_start=1877
+  _globals['_RAFTSTREAMREPLY']._serialized_end=1909
+  _globals['_SNAPSHOTREPLY']._serialized_start=1911
+  _globals['_SNAPSHOTREPLY']._serialized_end=1926
+  _globals['_RAFTCHECKREQUEST']._serialized_start=1928
+  _globals['_RAFTCHECKREQUEST']._serialized_end=1946
+  _globals['_RAFTCHECKRESPONSE']._serialized_start=1948
+  _globals['_RAFTCHECKRESPONSE']._serialized_end=2026
+  _globals['_RAFTJOINREQUEST']._serialized_start=2028
+  _globals['_RAFTJOINREQUEST']._serialized_end=2102
+  _globals['_RAFTJOINRESPONSE']._serialized_start=2104
+  _globals['_RAFTJOINRESPONSE']._serialized_end=2174
+  _globals['_RAFTLEAVEREQUEST']._serialized_start=2176
+  _globals['_RAFTLEAVEREQUEST']._serialized_end=2211
+  _globals['_RAFTLEAVERESPONSE']._serialized_start=2213
+  _globals['_RAFTLEAVERESPONSE']._serialized_end=2232
+  _globals['_LOGFILEHEADER']._serialized_start=2234
+  _globals['_LOGFILEHEADER']._serialized_end=2299
+  _globals['_LOGRECORD']._serialized_start=2301
+  _globals['_LOGRECORD']._serialized_end=2405
+  _globals['_RAFTTRANSPORT']._serialized_start=2408
+  _globals['_RAFTTRANSPORT']._serialized_end=2647
+  _globals['_RAFTMEMBERSHIP']._serialized_start=2650
+  _globals['_RAFTMEMBERSHIP']._serialized_end=2817
 # @@protoc_insertion_point(module_scope)

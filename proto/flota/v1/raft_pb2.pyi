@@ -397,6 +397,7 @@ class RaftBatch(_message.Message):
     SENDER_FIELD_NUMBER: _builtins.int
     TROUBLE_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    TIMINGS_FIELD_NUMBER: _builtins.int
     trouble: _builtins.str
     """Why the sender cannot write to its disk, and so neither votes nor acknowledges; empty = it can."""
     feature_level: _builtins.int
@@ -409,6 +410,10 @@ class RaftBatch(_message.Message):
         the sender, because it is joining or was offline.
         """
 
+    @_builtins.property
+    def timings(self) -> Global___MemberTimings:
+        """Set in the first batch of a stream, and whenever it has changed. Releases before 0.5.0 never set it."""
+
     def __init__(
         self,
         *,
@@ -416,14 +421,45 @@ class RaftBatch(_message.Message):
         sender: Global___Member | None = ...,
         trouble: _builtins.str = ...,
         feature_level: _builtins.int = ...,
+        timings: Global___MemberTimings | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender", "timings", b"timings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level", "messages", b"messages", "sender", b"sender", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level", "messages", b"messages", "sender", b"sender", "timings", b"timings", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RaftBatch: _TypeAlias = RaftBatch  # noqa: Y015
+
+@_typing.final
+class MemberTimings(_message.Message):
+    """MemberTimings is what a member has measured about itself (manager/raft/timings.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WRITE_MS_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    LEADERLESS_MS_FIELD_NUMBER: _builtins.int
+    write_ms: _builtins.int
+    """The longest recent write to its log, including a write in progress."""
+    lag_ms: _builtins.int
+    """The longest recent stall of its event loop."""
+    leaderless_ms: _builtins.int
+    """The time since it lost its leader; 0 = it has one, or has had none since it started."""
+    def __init__(
+        self,
+        *,
+        write_ms: _builtins.int = ...,
+        lag_ms: _builtins.int = ...,
+        leaderless_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lag_ms", b"lag_ms", "leaderless_ms", b"leaderless_ms", "write_ms", b"write_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemberTimings: _TypeAlias = MemberTimings  # noqa: Y015
 
 @_typing.final
 class SnapshotChunk(_message.Message):

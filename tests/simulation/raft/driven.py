@@ -84,6 +84,7 @@ class DrivenWorld:
         target = self.wires.get(name)
         if target is not None and wire.receiver is not None and (wire.name, name) not in self.cut and name in self._up:
             target.heard[wire.receiver.raft.id] = asyncio.get_running_loop().time()
+            target.timings[wire.receiver.raft.id] = wire.receiver.timings.report
 
     def carry(self, wire: Wire, sender: Receiver, name: str, data: bytes) -> None:
         message = RaftMessage.FromString(data)
@@ -244,11 +245,11 @@ def live(world: DrivenWorld, story: Callable[[], Coroutine[Any, Any, None]], pat
     """Run a scenario on virtual time, with the world's disks and random generator."""
     with asyncio.Runner(loop_factory=Loop) as runner:
         loop = runner.get_loop()
-        clock = SimpleNamespace(monotonic=loop.time, clock_gettime=lambda _: loop.time(), CLOCK_BOOTTIME=0)
+        clock = SimpleNamespace(monotonic=loop.time, time=loop.time, clock_gettime=lambda _: loop.time(), CLOCK_BOOTTIME=0)
         patch.setattr("flota.manager.raft.snapshots.CHUNK", PIECE)
         # Apply one entry at a time, so that anything can happen between commit and apply.
         patch.setattr("flota.manager.raft.node.Config", partial(Config, max_apply_bytes=1))
-        for module in ("log_writer", "node", "proposals", "quorum_watch", "snapshotter"):
+        for module in ("log_writer", "node", "proposals", "quorum_watch", "snapshotter", "timings"):
             patch.setattr(f"flota.manager.raft.{module}.time", clock)
         for module in ("membership_service", "node"):
             patch.setattr(f"flota.manager.raft.{module}.SystemRandom", lambda: world.random)

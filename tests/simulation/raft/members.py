@@ -10,7 +10,7 @@ from flota.manager.raft.node import RaftNode
 from flota.manager.raft.storage import Storage
 from flota.manager.raft.transport_service import Receiver
 from flota.rpc.errors import Unavailable
-from flota.v1.raft_pb2 import Entry, HardState, Member, RaftCheckResponse, RaftJoinResponse, RaftMessage, SnapshotMeta
+from flota.v1.raft_pb2 import Entry, HardState, Member, MemberTimings, RaftCheckResponse, RaftJoinResponse, RaftMessage, SnapshotMeta
 from tests.simulation.raft.machine import Registers
 from tests.simulation.raft.threads import Loop
 
@@ -131,6 +131,7 @@ class Wire:
         self.world, self.name = world, name
         self.receiver: Receiver | None = None
         self.heard: dict[int, float] = {}
+        self.timings: dict[int, MemberTimings] = {}
         self._peers: dict[int, str] = {}
 
     def attach(self, receiver: Receiver) -> None:
@@ -167,6 +168,9 @@ class Wire:
 
     def last_contact(self, raft_id: int) -> float:
         return self.heard.get(raft_id, float("-inf"))
+
+    def timings_of(self, raft_id: int) -> MemberTimings | None:
+        return self.timings.get(raft_id)
 
     def problem_of(self, raft_id: int) -> str:
         return ""
