@@ -164,6 +164,7 @@ class Manager:
         facts = Facts(
             members=self._members,
             clones=self._dispatcher.clones,
+            leader_outage=lambda: self.raft.last_outage if self.raft is not None else None,
             loop_failures=self._loop_health.failures,
             move_progress=lambda: self._moves.progress_times(),
         )
@@ -226,6 +227,7 @@ class Manager:
             served.cancel()
             await asyncio.gather(opening, return_exceptions=True)
         raft.quorum.name_of = self._name_of
+        self._control.slow_disks = raft.quorum.slow_disks
         raft.finder.hint(map(with_port, config.join_addresses))
         self.store.use(raft)
         self._operations.is_disk_full = lambda: raft.is_on_reserve

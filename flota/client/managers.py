@@ -15,7 +15,7 @@ from flota.rpc.trailers import ANSWERED_KEY, has_trailer
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.control_pb2_grpc import ControlStub
 
-# Timeout in seconds. A manager waits three seconds for an election.
+# Timeout in seconds. It allows for an election, unless the managers are slow.
 _TIMEOUT = 5.0
 _UNREACHABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 

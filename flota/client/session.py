@@ -101,19 +101,21 @@ class Session:
     def channel(self) -> grpc.aio.Channel:
         """The channel to the daemon."""
         if self._channel is None:
+            from flota.client.slow_calls import SlowDiskNotice
             from flota.client.staleness import Consistency, StaleWarning
             from flota.rpc.channels import local_channel, managers_channel
             from flota.rpc.idempotency import IdempotentCreates
 
             warning = StaleWarning(self._report_stale, self.doubt_manager)
             ages = Consistency(self._consistency) if self._consistency else warning
+            interceptors = [IdempotentCreates(), ages, SlowDiskNotice(lambda: self.channel, self.warn)]
             if self.remote:
                 root, certificate, key = self.credentials
                 addresses = self._managers or machines_of(self.host)
-                self._channel = managers_channel(root, certificate, key, addresses, [IdempotentCreates(), ages])
+                self._channel = managers_channel(root, certificate, key, addresses, interceptors)
             else:
                 socket = self.host if self.tunnel is None else f"unix://{self.tunnel.socket}"
-                self._channel = local_channel(socket, [IdempotentCreates(), ages])
+                self._channel = local_channel(socket, interceptors)
         return self._channel
 
     def _report_stale(self, reason: str) -> None:

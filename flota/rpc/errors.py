@@ -69,6 +69,9 @@ class Unavailable(FlotaError):
 class NoLeader(Unavailable):
     """There is no leader, so nothing can be changed or confirmed. Stale reads are still possible."""
 
+    # Whether the missing managers have been gone so briefly that they may only be paused.
+    may_be_pause = False
+
 
 class TurnedAway(Unavailable):
     """The request was not carried out, because this manager is not the leader, or is starting or stopping.

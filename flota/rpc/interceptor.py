@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import grpc
 import grpc.aio
 
+from flota.base.deadlines import COMMAND_TIMEOUT
 from flota.rpc.auth.callers import LOCAL, Authenticator, Caller, UserRemoved, host_of_peer
 from flota.rpc.auth.rights import RECORDED, check_call
 from flota.rpc.contract import Method, methods
@@ -36,8 +37,6 @@ from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, STALE
 from flota.rpc.trailers import ANSWERED, PERHAPS, UNDECIDED_KEY, forwarded_trailers, has_trailer, trailers_of
 from flota.v1.auth_pb2 import Caller as Kind
 
-# Seconds for which a call is retried when its leader is lost: an election takes about a second.
-_LEADER_TIMEOUT = 3.0
 _LEADER_PAUSE = 0.05
 _UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
@@ -141,7 +140,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         repeatable = method.only_reads or IDEMPOTENCY_KEY in metadata
 
         async def one(request: bytes, context: Any) -> Any:
-            limit = time.monotonic() + _LEADER_TIMEOUT
+            limit = time.monotonic() + COMMAND_TIMEOUT
             undecided = counted = False
 
             async def refuse(code: grpc.StatusCode, words: str, trailers: tuple[tuple[str, str], ...]) -> Any:
@@ -169,6 +168,10 @@ class Interceptor(grpc.aio.ServerInterceptor):
                 except Undecided as error:
                     undecided = True
                     if time.monotonic() > limit or not repeatable:
+                        return await refuse(error.code, str(error), trailers_of(error))
+                except NoLeader as error:
+                    # A command waits out a pause of the other managers. A node tries another manager instead.
+                    if time.monotonic() > limit or not (error.may_be_pause and method.service == "Control"):
                         return await refuse(error.code, str(error), trailers_of(error))
                 except FlotaError as error:
                     return await refuse(error.code, str(error), trailers_of(error))

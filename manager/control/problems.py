@@ -1,5 +1,6 @@
 """Lists and acknowledges problems."""
 
+from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
@@ -14,12 +15,15 @@ from flota.rpc.errors import InvalidArgument, NotFound
 from flota.rpc.staleness import AS_ASKED, why_stale
 from flota.specs.errors import did_you_mean
 from flota.specs.problems import is_advice, may_see, no_leader
-from flota.v1.control_pb2 import ListProblemsRequest, ListProblemsResponse
+from flota.v1.control_pb2 import GetSlowDisksRequest, GetSlowDisksResponse, ListProblemsRequest, ListProblemsResponse
 from flota.v1.problems_pb2 import AcknowledgeProblemsRequest, AcknowledgeProblemsResponse, Problem
 
 
 class ProblemCalls(ControlBase):
     """The calls about problems."""
+
+    # Describes the slow disks that commits wait for. A manager process replaces this default.
+    slow_disks: Callable[[], str] = str
 
     @cached_property
     def problems(self) -> Problems:
@@ -37,6 +41,10 @@ class ProblemCalls(ControlBase):
             if not is_advice(one):
                 answer.problems.add(topic=one.topic, subject=one.id.partition("/")[2], text=one.text)
         return answer
+
+    async def GetSlowDisks(self, request: GetSlowDisksRequest, context: Any) -> GetSlowDisksResponse:
+        """Describe the slow disks that changes wait for."""
+        return GetSlowDisksResponse(description=self.slow_disks())
 
     async def AcknowledgeProblems(
         self, request: AcknowledgeProblemsRequest, context: Any

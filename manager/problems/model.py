@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from flota.manager.loop_health import Failure
 from flota.manager.raft.interface import MemberStatus
+from flota.manager.raft.timings import LeaderOutage
 from flota.manager.store import Store
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
@@ -30,6 +31,7 @@ class Facts:
     """The inputs of rules that exist only in the leader's memory. Each field must be cheap to call."""
 
     members: Callable[[], Sequence[MemberStatus]] = tuple
+    leader_outage: Callable[[], LeaderOutage | None] = lambda: None
     # Given a node id, returns the addresses of the machines that were refused as clones of that node.
     clones: Callable[[str], Sequence[str]] = lambda _: ()
     loop_failures: Callable[[], Sequence[Failure]] = tuple

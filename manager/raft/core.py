@@ -536,6 +536,10 @@ class Raft:
     # Timeouts.
 
     @property
+    def _is_slow(self) -> bool:
+        return bool(self.write_ticks or self.lag_ticks or self.failed_elections)
+
+    @property
     def _quorum_timeout(self) -> int:
         return self.config.election_ticks + self.lag_ticks
 
@@ -614,9 +618,10 @@ class Raft:
             self._elapsed = 0
             self.voted_for = sender
             self._awaits_result = self.leader == NO_MEMBER
-        elif grant and self.role is Role.PRE_CANDIDATE and sender > self.id and (self.write_ticks or self.lag_ticks):
+        elif grant and self.role is Role.PRE_CANDIDATE and sender > self.id and self._is_slow:
             # Two pre-votes have crossed. A split vote takes long on slow machines, so the lower id withdraws.
             self.role = Role.FOLLOWER
+            self._elapsed = -self._backoff_ticks
 
     def _on_vote_response(self, message: RaftMessage) -> None:
         pre = message.type == RaftMessage.TYPE_PRE_VOTE_RESPONSE

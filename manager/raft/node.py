@@ -665,6 +665,9 @@ class RaftNode:
         # Read the hard state now, so that it matches these entries. Messages may change it during a snapshot install.
         state = self.raft.hard_state()
         self._sender.send(ready.messages)
+        if self._disk.must_write(state):
+            # The report that accompanies a vote must already say since when this member has had no leader.
+            self.timings.update()
         if ready.reads:
             self._reads.serve(ready.reads, self.raft.log.applied)
         restored = 0

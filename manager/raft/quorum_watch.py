@@ -3,8 +3,8 @@
 Theory of operation. Members exchange messages several times a second (heartbeats, or the transport's keepalives). While
 a quorum or the leader has sent something within the last `silence` seconds, callers wait up to `patience` for an
 election or a slow disk. Otherwise nothing can be committed, and callers at once get an error that names the missing
-members. Both times grow with the delays that the members report (timings.py). A slow member counts only if it leads or a
-quorum needs it.
+members. Both times grow with the delays that the members report (timings.py). A slow member counts only if it leads or
+a quorum needs it.
 
 An election therefore causes no errors, and a lost quorum delays no caller by more than `silence`. A process that was
 suspended first reads the messages that arrived meanwhile. A process that has just started gives the others time to
@@ -31,7 +31,9 @@ _NO_DELAYS = MemberTimings()
 class QuorumWatch:
     """One member's view of the reachability of its group."""
 
-    def __init__(self, raft: Raft, transport: RaftTransport, disk: LogWriter, timings: Timings, config: RaftConfig) -> None:
+    def __init__(
+        self, raft: Raft, transport: RaftTransport, disk: LogWriter, timings: Timings, config: RaftConfig
+    ) -> None:
         self._raft, self._transport, self._disk = raft, transport, disk
         self._timings = timings
         self._config = config

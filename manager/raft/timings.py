@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import structlog
 
 from flota.base import deadlines
+from flota.base.wall_time import wall_time
 from flota.manager.raft.core import NO_MEMBER, Raft
 from flota.manager.raft.log_writer import LogWriter
 from flota.v1.raft_pb2 import MemberTimings
@@ -69,7 +70,7 @@ class Timings:
         A partitioned member may have missed a leader, so the shortest time counts. A restarted member reports none.
         """
         known = [report.leaderless_ms for report in reports if report.leaderless_ms]
-        return LeaderOutage(min(known, default=0) / 1000, self.failed_elections, time.time())
+        return LeaderOutage(min(known, default=0) / 1000, self.failed_elections, wall_time())
 
 
 def _rounded(seconds: float) -> int:

@@ -17,6 +17,8 @@ _ALARM_WITHIN = REPORT_WITHIN + 2 * POLL_INTERVAL
 # The stack and the service to which following.py pushes broken versions throughout the storm.
 _PUSHED = ("pushed", "tagged")
 _ROLLED_BACK = "update-failed"
+# Reports of outages that are over. They stay listed for ten minutes, and explain no current failure.
+_PAST_OUTAGES = ("leader-outage", "task-lease-expired")
 
 
 @dataclass(frozen=True)
@@ -109,6 +111,8 @@ def _explains(problem, services):
 
     Rolled-back updates and other services' problems do not count, because they are listed for most of a storm.
     """
+    if problem.code in _PAST_OUTAGES:
+        return False
     return problem.kind in ("swarm", "node", "network") or (problem.name in services and problem.code != _ROLLED_BACK)
 
 
@@ -136,7 +140,8 @@ def _outdated(record, reading):
     """The listed problems that should have cleared. A failed update stays listed until a later one completes."""
     has_failed = {deploy.service: deploy.verdict != "completed" for deploy in record.deploys}
     has_failed["gated"] = any(version.failure for version in record.released.versions[-1:])
-    return [one for one in reading.problems if not (one.code == _ROLLED_BACK and has_failed.get(one.name))]
+    current = [problem for problem in reading.problems if problem.code not in _PAST_OUTAGES]
+    return [one for one in current if not (one.code == _ROLLED_BACK and has_failed.get(one.name))]
 
 
 def has_cleared(record):

@@ -28,7 +28,7 @@ from flota.base.background import cancel
 from flota.base.wall_time import wall_time, wall_time_ns
 from flota.overlay import BadAddress, OverlayError
 from flota.rpc.errors import DeadlineExceeded, FlotaError, ResourceExhausted, Unavailable
-from flota.specs.volumes.copies import lease_of
+from flota.specs.volumes.copies import LEASE_KILL_ERROR, lease_of
 from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
@@ -92,7 +92,6 @@ _FAULTS = (ContainerError, OverlayError, FlotaError)
 _PERMANENT = (BadContainer, BadAddress, FlotaError)
 _TRANSIENT = (Unavailable, DeadlineExceeded, ResourceExhausted)
 _LOST = "the container is gone: the node lost it, or was started anew"
-_NO_LEASE = "killed: its node could not renew its lease"
 _AWAITS_HEALTH = "waiting for the first successful health check"
 _REMOVE = TaskState.TASK_STATE_REMOVE
 
@@ -278,7 +277,7 @@ class Controller:
             if leases is not None:
                 leases.release(self.id)
         if leases is not None and outcome.state == FAILED and leases.has_run_out(self.id):
-            return replace(outcome, error=_NO_LEASE)
+            return replace(outcome, error=LEASE_KILL_ERROR)
         return outcome
 
     async def _run_steps(self) -> Outcome:
@@ -503,7 +502,7 @@ class Controller:
             return
         now = wall_time_ns()
         self.status = status = TaskStatus(state=state, message=message, error=error, unready=unready)
-        status.lost = error in (_LOST, _NO_LEASE) or (exit is not None and exit.by_reboot)
+        status.lost = error in (_LOST, LEASE_KILL_ERROR) or (exit is not None and exit.by_reboot)
         status.stuck = self._teardown.is_stuck
         status.timestamp.seconds, status.timestamp.nanos = divmod(now, 1_000_000_000)
         if self._launched:

@@ -1,9 +1,11 @@
 """Problems of the managers' Raft group."""
 
+from flota.base.deadlines import SLOW_WRITE
 from flota.manager.problems.model import (
     ADVICE,
     CRITICAL,
     SWARM,
+    WARNING,
     Code,
     Findings,
     View,
@@ -44,6 +46,15 @@ STALLED = Code(
     "the state.",
     grace=20,
 )
+SLOW_DISK = Code(
+    "manager-disk-slow",
+    "node",
+    WARNING,
+    meaning="A write to a manager's Raft log has recently taken a second or more. Changes and elections are slow if "
+    "the quorum needs that manager. Running tasks are not affected.",
+    remedy="Move other load off that disk, or give the manager's state directory a quicker one.",
+    delay=120,
+)
 COUNT = Code(
     "manager-count",
     "swarm",
@@ -83,6 +94,17 @@ def unavailable_managers(view: View) -> Findings:
             text = f"manager {name} answers but stores nothing: it stays {member.behind} changes behind"
             fix = f"flota node demote {name}; check its disk before you promote it again"
             yield STALLED.problem(node, text, fix, episode=str(member.match))
+
+
+@whole_swarm(every=0)
+def slow_disks(view: View) -> Findings:
+    for member in view.facts.members():
+        node = view.store.nodes.get(member.node_id)
+        if node is not None and member.reachable and member.write_time >= SLOW_WRITE:
+            name = node_name(node)
+            text = f"manager {name} has a slow disk: a write took {member.write_time:.1f} s"
+            fix = f"on {name}: journalctl -u flota --grep slow; move other load off that disk, or replace it"
+            yield SLOW_DISK.problem(node, text, fix)
 
 
 @whole_swarm("node")

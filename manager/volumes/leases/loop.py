@@ -15,7 +15,7 @@ from flota.manager.store.schema import ANY_LEASE
 from flota.manager.volumes.leases import rules
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.specs.volumes.copies import lease_of
+from flota.specs.volumes.copies import LEASE_LOSS_ERROR, lease_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.volume_copies_pb2 import RenewLeasesRequest, RenewLeasesResponse
 from flota.v1.volume_copies_pb2_grpc import WriterLeasesServicer
@@ -90,7 +90,7 @@ class WriterLeases(WriterLeasesServicer):
                 await changes.next()
 
     async def _end(self, task: Task) -> None:
-        why = f"stopped: its node did not renew its lease of {lease_of(task.spec.container.mounts):g} s"
+        why = f"{LEASE_LOSS_ERROR} of {lease_of(task.spec.container.mounts):g} s"
 
         def change(tx: Transaction) -> None:
             self._current()

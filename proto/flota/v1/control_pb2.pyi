@@ -981,6 +981,41 @@ class RunServiceResponse(_message.Message):
 Global___RunServiceResponse: _TypeAlias = RunServiceResponse  # noqa: Y015
 
 @_typing.final
+class GetSlowDisksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSlowDisksRequest: _TypeAlias = GetSlowDisksRequest  # noqa: Y015
+
+@_typing.final
+class GetSlowDisksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    description: _builtins.str
+    """The managers' names and write times, for the user; empty if a quorum writes quickly."""
+    def __init__(
+        self,
+        *,
+        description: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSlowDisksResponse: _TypeAlias = GetSlowDisksResponse  # noqa: Y015
+
+@_typing.final
 class ListProblemsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

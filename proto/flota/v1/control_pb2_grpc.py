@@ -171,6 +171,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_control__pb2.ListProblemsRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.ListProblemsResponse.FromString,
                 _registered_method=True)
+        self.GetSlowDisks = channel.unary_unary(
+                '/flota.v1.Control/GetSlowDisks',
+                request_serializer=flota_dot_v1_dot_control__pb2.GetSlowDisksRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_control__pb2.GetSlowDisksResponse.FromString,
+                _registered_method=True)
         self.AcknowledgeProblems = channel.unary_unary(
                 '/flota.v1.Control/AcknowledgeProblems',
                 request_serializer=flota_dot_v1_dot_problems__pb2.AcknowledgeProblemsRequest.SerializeToString,
@@ -551,6 +556,13 @@ class ControlServicer:
 
     def ListProblems(self, request, context):
         """The problems that the caller may see, including pending, acknowledged and muted ones.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetSlowDisks(self, request, context):
+        """The slow disks that changes wait for. The called manager answers at once, even during an election.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -951,6 +963,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ListProblems,
                     request_deserializer=flota_dot_v1_dot_control__pb2.ListProblemsRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.ListProblemsResponse.SerializeToString,
+            ),
+            'GetSlowDisks': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSlowDisks,
+                    request_deserializer=flota_dot_v1_dot_control__pb2.GetSlowDisksRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_control__pb2.GetSlowDisksResponse.SerializeToString,
             ),
             'AcknowledgeProblems': grpc.unary_unary_rpc_method_handler(
                     servicer.AcknowledgeProblems,
@@ -1870,6 +1887,33 @@ class Control:
             '/flota.v1.Control/ListProblems',
             flota_dot_v1_dot_control__pb2.ListProblemsRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.ListProblemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSlowDisks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/GetSlowDisks',
+            flota_dot_v1_dot_control__pb2.GetSlowDisksRequest.SerializeToString,
+            flota_dot_v1_dot_control__pb2.GetSlowDisksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,6 +73,8 @@ class ControlStub:
     ListServiceStatuses: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]
     ListProblems: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]
     """The problems that the caller may see, including pending, acknowledged and muted ones."""
+    GetSlowDisks: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetSlowDisksRequest, _control_pb2.GetSlowDisksResponse]
+    """The slow disks that changes wait for. The called manager answers at once, even during an election."""
     AcknowledgeProblems: _grpc.UnaryUnaryMultiCallable[_problems_pb2.AcknowledgeProblemsRequest, _problems_pb2.AcknowledgeProblemsResponse]
     ExplainService: _grpc.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]
     GetServiceHistory: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetServiceHistoryRequest, _control_pb2.GetServiceHistoryResponse]
@@ -161,6 +163,8 @@ class ControlAsyncStub(ControlStub):
     ListServiceStatuses: _aio.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]  # type: ignore[assignment]
     ListProblems: _aio.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]  # type: ignore[assignment]
     """The problems that the caller may see, including pending, acknowledged and muted ones."""
+    GetSlowDisks: _aio.UnaryUnaryMultiCallable[_control_pb2.GetSlowDisksRequest, _control_pb2.GetSlowDisksResponse]  # type: ignore[assignment]
+    """The slow disks that changes wait for. The called manager answers at once, even during an election."""
     AcknowledgeProblems: _aio.UnaryUnaryMultiCallable[_problems_pb2.AcknowledgeProblemsRequest, _problems_pb2.AcknowledgeProblemsResponse]  # type: ignore[assignment]
     ExplainService: _aio.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]  # type: ignore[assignment]
     GetServiceHistory: _aio.UnaryUnaryMultiCallable[_control_pb2.GetServiceHistoryRequest, _control_pb2.GetServiceHistoryResponse]  # type: ignore[assignment]
@@ -402,6 +406,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListProblemsResponse, _abc.Awaitable[_control_pb2.ListProblemsResponse]]:
         """The problems that the caller may see, including pending, acknowledged and muted ones."""
+
+    @_abc_1.abstractmethod
+    def GetSlowDisks(
+        self,
+        request: _control_pb2.GetSlowDisksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.GetSlowDisksResponse, _abc.Awaitable[_control_pb2.GetSlowDisksResponse]]:
+        """The slow disks that changes wait for. The called manager answers at once, even during an election."""
 
     @_abc_1.abstractmethod
     def AcknowledgeProblems(

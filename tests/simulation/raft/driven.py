@@ -106,6 +106,7 @@ class DrivenWorld:
                 return
             assert target is not None
             target.heard[sender.raft.id] = asyncio.get_running_loop().time()
+            target.timings[sender.raft.id] = sender.timings.report
             # Register the sender once for each stream, not for each message: a leader probes a newly connected member.
             if (sender, receiver) not in self.streams:
                 self.streams.add((sender, receiver))
@@ -245,7 +246,7 @@ def live(world: DrivenWorld, story: Callable[[], Coroutine[Any, Any, None]], pat
     """Run a scenario on virtual time, with the world's disks and random generator."""
     with asyncio.Runner(loop_factory=Loop) as runner:
         loop = runner.get_loop()
-        clock = SimpleNamespace(monotonic=loop.time, time=loop.time, clock_gettime=lambda _: loop.time(), CLOCK_BOOTTIME=0)
+        clock = SimpleNamespace(monotonic=loop.time, clock_gettime=lambda _: loop.time(), CLOCK_BOOTTIME=0)
         patch.setattr("flota.manager.raft.snapshots.CHUNK", PIECE)
         # Apply one entry at a time, so that anything can happen between commit and apply.
         patch.setattr("flota.manager.raft.node.Config", partial(Config, max_apply_bytes=1))

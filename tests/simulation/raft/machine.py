@@ -97,6 +97,9 @@ class Machine:
         )
         make = self.world.core_class
         self.core: Raft = make(self.id, conf, log, loaded.hard_state, self.world.random_for(self.id), config)
+        if self.world.has_different_timeouts:
+            self.core.lag_ticks = self.world.random.choice((0, 0, 10, 40))
+            self.core.write_ticks = self.world.random.choice((0, 20))
         self.registers = Registers()
         self.registers.load(b"".join(self.storage.state()) if loaded.snapshot.index else b"")
         self.snapshot_data: dict[tuple[int, int], bytes] = {}

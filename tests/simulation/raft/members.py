@@ -10,7 +10,16 @@ from flota.manager.raft.node import RaftNode
 from flota.manager.raft.storage import Storage
 from flota.manager.raft.transport_service import Receiver
 from flota.rpc.errors import Unavailable
-from flota.v1.raft_pb2 import Entry, HardState, Member, MemberTimings, RaftCheckResponse, RaftJoinResponse, RaftMessage, SnapshotMeta
+from flota.v1.raft_pb2 import (
+    Entry,
+    HardState,
+    Member,
+    MemberTimings,
+    RaftCheckResponse,
+    RaftJoinResponse,
+    RaftMessage,
+    SnapshotMeta,
+)
 from tests.simulation.raft.machine import Registers
 from tests.simulation.raft.threads import Loop
 

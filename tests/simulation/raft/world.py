@@ -46,6 +46,8 @@ class World:
         self._short_reigns = self.random.random() < 0.4
         # Some worlds serve reads from leases, some forward proposals.
         self.leases, self.forwarding = seed % 4 == 3, seed % 3 == 1
+        # In half of the worlds with leases, each member has its own timeouts.
+        self.has_different_timeouts = seed % 8 == 7
         # Some worlds add faults that hit only the leader.
         self._hard_on_leaders = seed >= 500 and seed % 4 == 2
         self._events: list[tuple[float, int, Callable[[], None]]] = []
@@ -341,8 +343,9 @@ class World:
             if same and self.now >= leader.stalled_until and len(leader.core.conf.voters) > 1:
                 assert not leader.leads, f"{leader.id} hears nobody, and leads on"
 
-        # Allow for two quorum checks and for messages in flight.
-        self.after(2 * ELECTION_TICKS * self.tick * max(leader.pace, 1.0) + 1.0, poll)
+        # Allow for two quorum checks, of which a new leader may have postponed the first, and for messages in flight.
+        ticks = 2 * ELECTION_TICKS + max(0, -leader.core._elapsed)
+        self.after(ticks * self.tick * max(leader.pace, 1.0) + 1.0, poll)
 
     def _transfer(self) -> None:
         leader = self.leader()

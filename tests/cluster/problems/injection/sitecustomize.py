@@ -6,6 +6,7 @@ A fault lasts while its file exists in $FLOTA_TEST_TABLE/HOSTNAME (`Scene.fault`
 - `clock` contains the seconds by which the node's wall clock is ahead.
 - `daemon-hangs` blocks the next start of the daemon, and ends with it.
 - `disk-hangs` blocks the writes of the Raft log.
+- `disk-is-slow` delays each write of the Raft log.
 - `rule-raises` makes a problem rule raise an exception.
 """
 
@@ -21,6 +22,7 @@ from pathlib import Path
 SHORTENED = {
     "flota.worker.building.calls": {"STALL_TIMEOUT": 15.0},
     "flota.manager.problems.rules.stalls": {"STALL_TIMEOUT": 30.0},
+    "flota.manager.problems.rules.past_outages": {"LISTED_FOR": 30.0, "LONG_WITHOUT_LEADER": 10.0},
     "flota.manager.controllers.features": {"WAY_BACK": 1.0},
     # The rows of a lab cause more messages, and longer ones, than a notifier's limits allow.
     # Each message costs a CPU second, so a shorter period would starve the rows that run restic.
@@ -46,6 +48,8 @@ def shifted_time():
 def hanging_fdatasync(descriptor):
     while (_FAULTS / "disk-hangs").exists():
         time.sleep(0.1)
+    if (_FAULTS / "disk-is-slow").exists():
+        time.sleep(1.2)
     _real_fdatasync(descriptor)
 
 

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import time
 
 from tests.cluster.problems.frame import row
 from tests.cluster.waiting import wait_until
@@ -122,7 +123,35 @@ def hanging_disk(scene):
     scene.fault("m3", "disk-hangs").unlink()
 
 
-@row("no-leader", "managers", "swarm", "the swarm has no leader", stage=2)
+@row("manager-disk-slow", "managers", "m2", "manager m2 has a slow disk", stage=2, shows="the disk is slow")
+def slow_disk(scene):
+    scene.fault("m2", "disk-is-slow").touch()
+    writes = 'while [ -e "$0" ]; do flota node update --label-add "at=$(date +%s)" m2; sleep 10; done'
+    scene.start("m1", "sh", "-c", writes, scene.fault("m2", "disk-is-slow"))
+    try:
+        yield
+    finally:
+        scene.fault("m2", "disk-is-slow").unlink()
+
+
+@row("task-lease-expired", "managers", "leased", "of service leased was killed", stage=2, shows="renew its lease")
+def partition_longer_than_a_lease(scene):
+    scene.service("leased", "--mount", "source=leased,target=/data,copies=2,lease=10s")
+    scene.lab.partition(["m1"], ["m2", "m3"])
+    scene.lab.partition(["m2"], ["m3"])
+    time.sleep(15)
+    scene.lab.heal()
+    yield
+    scene.flota("service", "rm", "leased")
+
+
+@row("leader-outage", "managers", "swarm", "the swarm had no leader for", stage=2, shows="seconds_without_leader")
+def time_without_a_leader(scene):
+    """The partition of the previous row causes this problem too."""
+    yield
+
+
+@row("no-leader", "managers", "swarm", "the swarm has no leader", stage=3)
 def lost_quorum(scene):
     scene.lab.kill("m2")
     scene.lab.kill("m3")

@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from flota.client.session import failure_of
+from flota.client.session import Session, failure_of
 from flota.manager.control.servicer import Control
 from flota.rpc.channels import local_channel
 from flota.rpc.errors import NoLeader, Undecided
@@ -168,6 +168,27 @@ async def test_a_broken_connection_is_reported_as_an_unknown_outcome(control: Lo
             await ControlStub(channel).CreateService(service())
     said = f"Lost the connection to tcp://m1 (Socket closed). {Undecided.perhaps}"
     assert str(failure_of(lost.value, "tcp://m1")) == said
+
+
+async def test_a_change_waits_out_a_pause_of_the_quorum_and_the_user_learns_of_slow_disks(
+    control: Losing, router: LeadsHere, socket: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flota.client.slow_calls.COMMAND_NOTICE_DELAY", 0.1)
+    router.refusal = NoLeader("the swarm has lost its quorum")
+    router.refusal.may_be_pause = True
+    control.slow_disks = lambda: "m2 (3.0 s for a write)"
+    warnings = []
+
+    def warn(text: str) -> None:
+        warnings.append(text)
+        router.refusal = None
+
+    session = Session(socket, warn=warn)
+    try:
+        await session.control.CreateService(service("web"))
+    finally:
+        await session.close()
+    assert warnings == ["waiting for a slow disk on m2 (3.0 s for a write)"]
 
 
 async def test_an_error_after_an_ambiguous_attempt_warns_that_the_change_may_be_applied(

@@ -1,6 +1,10 @@
 """Tests which task gets a writer lease from the leader, and when the leader considers a lease expired."""
 
+import asyncio
+
+from flota.manager.clock import SystemClock
 from flota.manager.orchestrator.reaper import may_go
+from flota.manager.volumes.leases import WriterLeases
 from flota.manager.volumes.leases.rules import Grants, is_free_for
 from flota.specs.volumes.copies import margin
 from flota.v1.types_pb2 import TaskState
@@ -33,6 +37,18 @@ async def test_a_lease_expires_after_its_margin_and_is_never_granted_again():
     assert grants.withdraw_expired([task], swarm.store, expiry - 0.1) == []
     assert grants.withdraw_expired([task], swarm.store, expiry) == [task]
     assert not grants.grant(task, swarm.store, expiry)
+
+
+async def test_a_renewal_does_not_wait_for_the_write_of_another_tasks_first_lease(monkeypatch):
+    swarm = await Volumes().fill(MOUNT)
+    holder, new = await swarm.add_task("a", holds_lease=True), await swarm.add_task("a")
+    leases = WriterLeases(swarm.store, SystemClock(), lambda: 1)
+    running = asyncio.create_task(leases.run())
+    with monkeypatch.context() as patch:
+        patch.setattr(swarm.store._proposer, "propose", lambda _: asyncio.Event().wait())
+        assert await asyncio.wait_for(leases.renew("a", [new.id, holder.id]), 30) == [holder.id]
+    assert await leases.renew("a", [new.id, holder.id]) == [new.id, holder.id]
+    running.cancel()
 
 
 async def test_the_task_of_a_removed_node_is_kept_while_it_holds_a_lease():
