@@ -8,8 +8,11 @@ import grpc.aio
 
 from flota.base.deadlines import COMMAND_NOTICE_DELAY
 from flota.client.staleness import PROBE
+from flota.rpc.staleness import CONSISTENCY_KEY, STALE
 
 _CONTROL = "/flota.v1.Control/"
+# Any manager answers a stale read, even while there is no leader.
+_METADATA = (PROBE, (CONSISTENCY_KEY, STALE))
 
 
 class SlowDiskNotice(grpc.aio.UnaryUnaryClientInterceptor):
@@ -43,7 +46,7 @@ class SlowDiskNotice(grpc.aio.UnaryUnaryClientInterceptor):
         while not self._has_warned:
             await asyncio.sleep(COMMAND_NOTICE_DELAY)
             try:
-                response = await ControlStub(self._channel()).GetSlowDisks(GetSlowDisksRequest(), metadata=(PROBE,))
+                response = await ControlStub(self._channel()).GetSlowDisks(GetSlowDisksRequest(), metadata=_METADATA)
             except (grpc.aio.AioRpcError, grpc.aio.UsageError):
                 # Managers before 0.5.0 lack the call. The slow call itself reports any other error.
                 return

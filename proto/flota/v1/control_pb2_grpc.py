@@ -562,7 +562,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetSlowDisks(self, request, context):
-        """The slow disks that changes wait for. The called manager answers at once, even during an election.
+        """The slow disks that changes wait for. Ask for a stale read, to get an answer during an election too.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

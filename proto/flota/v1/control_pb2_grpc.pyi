@@ -74,7 +74,7 @@ class ControlStub:
     ListProblems: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]
     """The problems that the caller may see, including pending, acknowledged and muted ones."""
     GetSlowDisks: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetSlowDisksRequest, _control_pb2.GetSlowDisksResponse]
-    """The slow disks that changes wait for. The called manager answers at once, even during an election."""
+    """The slow disks that changes wait for. Ask for a stale read, to get an answer during an election too."""
     AcknowledgeProblems: _grpc.UnaryUnaryMultiCallable[_problems_pb2.AcknowledgeProblemsRequest, _problems_pb2.AcknowledgeProblemsResponse]
     ExplainService: _grpc.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]
     GetServiceHistory: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetServiceHistoryRequest, _control_pb2.GetServiceHistoryResponse]
@@ -164,7 +164,7 @@ class ControlAsyncStub(ControlStub):
     ListProblems: _aio.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]  # type: ignore[assignment]
     """The problems that the caller may see, including pending, acknowledged and muted ones."""
     GetSlowDisks: _aio.UnaryUnaryMultiCallable[_control_pb2.GetSlowDisksRequest, _control_pb2.GetSlowDisksResponse]  # type: ignore[assignment]
-    """The slow disks that changes wait for. The called manager answers at once, even during an election."""
+    """The slow disks that changes wait for. Ask for a stale read, to get an answer during an election too."""
     AcknowledgeProblems: _aio.UnaryUnaryMultiCallable[_problems_pb2.AcknowledgeProblemsRequest, _problems_pb2.AcknowledgeProblemsResponse]  # type: ignore[assignment]
     ExplainService: _aio.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]  # type: ignore[assignment]
     GetServiceHistory: _aio.UnaryUnaryMultiCallable[_control_pb2.GetServiceHistoryRequest, _control_pb2.GetServiceHistoryResponse]  # type: ignore[assignment]
@@ -413,7 +413,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetSlowDisksRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetSlowDisksResponse, _abc.Awaitable[_control_pb2.GetSlowDisksResponse]]:
-        """The slow disks that changes wait for. The called manager answers at once, even during an election."""
+        """The slow disks that changes wait for. Ask for a stale read, to get an answer during an election too."""
 
     @_abc_1.abstractmethod
     def AcknowledgeProblems(
