@@ -34,6 +34,7 @@ import grpc.aio
 from bench.control_plane import GAP, PER_SERVICE, Agent
 from flota.base import logging
 from flota.base.background import TaskGroup
+from flota.base.deadlines import HEARTBEAT_ANSWER_TIME, MAX_SEARCH_DELAY
 from flota.lab import Lab, LabNode
 from flota.manager.ca.join import request_certificate
 from flota.rpc.auth.identity import Identity
@@ -50,7 +51,7 @@ from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
-from flota.worker.agent.managers import HeartbeatTimeout
+from flota.worker.agent.contact import Contact
 
 if TYPE_CHECKING:
     from flota.v1.control_pb2_grpc import ControlAsyncStub
@@ -72,7 +73,7 @@ class Roaming(Agent):
     def __init__(self, node_id: str, name: str, managers: Sequence[grpc.aio.Channel], rng: Random) -> None:
         super().__init__(node_id, None, name)
         self.id = ""
-        self._timeout = HeartbeatTimeout()
+        self._contact = Contact()
         self._managers = list(managers)
         self._rng = rng
         rng.shuffle(self._managers)
@@ -87,7 +88,6 @@ class Roaming(Agent):
                     await manager.channel_ready()
                 async with asyncio.timeout(_OPENING), turn if not self.id else nullcontext():
                     await self.open(self.id)
-                self._timeout.opened(self.id)
                 opened()
                 async with TaskGroup() as group:
                     group.create_task(self._until_unanswered())
@@ -115,11 +115,12 @@ class Roaming(Agent):
 
     async def _beat(self) -> None:
         while True:
+            limit = self._contact.timeout(HEARTBEAT_ANSWER_TIME, MAX_SEARCH_DELAY)
             try:
-                async with asyncio.timeout(self._timeout.seconds):
+                async with asyncio.timeout(limit):
                     period = await self.beat()
             except TimeoutError:
-                self._timeout.timed_out()
+                self._contact.waited(limit)
                 raise
             await asyncio.sleep(period * self._rng.uniform(0.8, 0.9))
 

@@ -44,7 +44,7 @@ from flota.manager.logbroker import LogBroker
 from flota.manager.loop_health import LoopHealth
 from flota.manager.metrics import docker_names as swarm_metrics
 from flota.manager.metrics.store import StoreMetrics
-from flota.manager.nodecalls import DiskCalls, NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls
+from flota.manager.nodecalls import DiskCalls, NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls, liveness_probes
 from flota.manager.nodecalls.registry import WorkerRegistry
 from flota.manager.operations import Operations
 from flota.manager.problems.loop import Problems
@@ -127,6 +127,7 @@ class Manager:
         self._membership = MembershipServicer(self._feature_level)
         self._clock, self._rng = clock, rng
         self._loop_health = LoopHealth()
+        self._node_calls = NodeCalls(self.store)
         self._dispatcher = Dispatcher(
             self.store,
             clock,
@@ -136,6 +137,7 @@ class Manager:
             config.node_id,
             config.credential_helpers,
             self._unreachable,
+            partial(liveness_probes.answers, self._node_calls),
         )
         self._unreachable_nodes = UnreachableNodes(self._router.leader_channel, self._dispatcher.silent)
         self._floating_addresses = FloatingAddresses(self.store, lambda: self.raft)
@@ -143,7 +145,6 @@ class Manager:
         self._sleeping_services = SleepingServices(self.store, self._clock)
         self._load_controller = LoadController(self.store, self._clock)
         self._log_broker = LogBroker(self.store)
-        self._node_calls = NodeCalls(self.store)
         self._copies = Copies(self.store, clock, CalledNodes(self._node_calls))
         self._audit = Audit(self.store, clock)
         registry = WorkerRegistry(self._node_calls, config.node_id)

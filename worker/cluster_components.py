@@ -22,7 +22,7 @@ from flota.v1.network_devices import reported
 from flota.v1.objects_pb2 import NodeDescription, NodeReach
 from flota.v1.process_pb2 import WorkerConfig
 from flota.v1.task_states import is_replica
-from flota.v1.types_pb2 import NodeRole, TaskState, TaskStatus
+from flota.v1.types_pb2 import NodeAvailability, NodeRole, TaskState, TaskStatus
 from flota.worker import metrics
 from flota.worker.agent.description import Description, describe
 from flota.worker.agent.link import BulkCompanion
@@ -119,7 +119,7 @@ class Enrolment:
             self._reverse_proxy.apply,
             SavedNetworks(run),
             self._reporter,
-            lambda: self.session.connected,
+            lambda: self.session.responsive,
         )
         for task in tasks.all():
             self.autonomy.observed(task.id, tasks.status(task.id) or task.status)
@@ -190,6 +190,14 @@ class Enrolment:
         self._network.wan.reach_changed = lambda: None
         self._saved_conditions.close()
         await self._stack.aclose()
+
+    @property
+    def forwards_requests(self) -> bool:
+        """Whether clients may use this node's published ports and routes. A drained node may be stopping for good."""
+        message = self._session_messages.last
+        if message is None or message.node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
+            return False
+        return any(network.spec.ingress for network in self._network.view().model.networks.values())
 
     async def describe_addresses(self) -> None:
         """Describe the node with its present addresses and routes."""

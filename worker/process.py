@@ -314,8 +314,10 @@ class Worker:
         await enrolment.start()
 
     async def _announce_restart(self) -> None:
-        """Notify the managers that the worker is stopping but its tasks keep running, unless the machine shuts down."""
-        if self._enrolment is not None and self._tasks.running and not self.handover.announced:
+        """Notify the managers that the worker stops while its tasks or published ports keep serving."""
+        if self._enrolment is None or self.handover.announced:
+            return
+        if self._tasks.running or self._enrolment.forwards_requests:
             await self._enrolment.session.announce_restart()
 
     async def _end_enrolment(self) -> None:
@@ -413,6 +415,7 @@ class Worker:
                     lambda place: self._enrolment is not None and self._enrolment.autonomy.avoids(place),
                     self._describe_addresses,
                     self._network.policies.refusals,
+                    self._network.probes.any_answers,
                 ),
                 "flota.v1.NodeReboots": reboots,
                 "flota.v1.NodeUpgrades": UpgradeServicer(state / "upgrade"),

@@ -71,3 +71,24 @@ FIRST_LEASE_TIMEOUT = 0.25
 
 
 # Between a node and the leader.
+
+# A node whose machine answers probes is not marked DOWN until this long after its last heartbeat.
+LATE_DAEMON_TIMEOUT = MAX_DELAY
+NODE_PROBE_TIMEOUT = 3.0
+# The longest silence that a tolerated pause explains: the node also has to find the leader again.
+PAUSE_AND_RECONNECT = TOLERATED_PAUSE + 5.0
+# The last replicas of a service keep their traffic until their DOWN node has answered no probe for this long.
+LAST_REPLICA_TIMEOUT = TOLERATED_PAUSE + 2.0
+# How long a node that announced a restart is waited for.
+RESTART_TIMEOUT = 300.0
+# A worker repeats an unanswered heartbeat through another manager after this base time, and at most MAX_SEARCH_DELAY.
+HEARTBEAT_ANSWER_TIME = 1.0
+# The longest that a worker waits for one manager before it tries others.
+MAX_SEARCH_DELAY = 8.0
+# The base time that a manager gets to open a session.
+SESSION_OPEN_TIMEOUT = 5.0
+# A worker ends its session if a heartbeat or report gets no answer for this long.
+REPORT_TIMEOUT = MAX_DELAY
+# The base and the longest time for announcing a restart. The daemon kills a stopping worker soon afterwards.
+ANNOUNCE_TIMEOUT = 3.0
+MAX_ANNOUNCE_TIMEOUT = 6.0

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from flota.manager.confirmations import is_asked
 from flota.manager.dispatcher.networks.entry_nodes import EntryNodes
+from flota.manager.dispatcher.networks.last_replicas import LastReplicas
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.manager.dispatcher.networks.peers import (
     Endpoint,
@@ -46,7 +47,7 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkServic
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_presumed_lost, is_ready
+from flota.v1.task_states import is_presumed_lost, is_ready, is_replica
 from flota.v1.types_pb2 import NodeState, TaskState
 
 
@@ -102,8 +103,9 @@ class Assignments:
         self._restricted: dict[str, set[str]] = {}
         self._without_policy: set[str] = set()
         self._endpoints: dict[str, Endpoint] = {}
-        # Nodes that are DOWN. Their tasks get no traffic, whatever the tasks' state.
-        self._unreachable: set[str] = set()
+        # The nodes that are DOWN, each with whether it may still serve.
+        self._unreachable: dict[str, bool] = {}
+        self.replicas = LastReplicas()
         # `_ingress` is the ingress network's id ("" = none). `_publishing` holds the services that publish ports on
         # that network, and `_able` the nodes that can serve those ports.
         self._ingress = ""
@@ -299,6 +301,7 @@ class Assignments:
         else:
             self._placements.pop(task.id, None)
             self._outages.set_ready(task, False)
+            self._refresh_peers(self.replicas.put(task))
             for key in needed:
                 if key[0] == "network":
                     self._drop_peer(key[1], task.id)
@@ -332,6 +335,18 @@ class Assignments:
                 yield "peer", network_id, task_id
 
     def _set_peers(self, task: Task) -> None:
+        serves = self._placements[task.id].ready and is_replica(task) and task.node_id in self._endpoints
+        may_serve = self._unreachable.get(task.node_id)
+        affected = self.replicas.put(task, reachable=serves and may_serve is None, doubtful=serves and bool(may_serve))
+        self._build_peers(task)
+        self._refresh_peers(affected)
+
+    def _refresh_peers(self, task_ids: Iterable[str]) -> None:
+        for task_id in task_ids:
+            if (task := self._tables.tasks.get(task_id)) is not None:
+                self._build_peers(task)
+
+    def _build_peers(self, task: Task) -> None:
         endpoint = self._endpoints.get(task.node_id)
         node = self._tables.nodes.get(task.node_id)
         gets_traffic = self._gets_traffic(task)
@@ -351,11 +366,13 @@ class Assignments:
                 self._touch_peer(peer.network_id, task.id, Urgency.WITHDRAWN if withdrawn else Urgency.SPREAD)
 
     def _gets_traffic(self, task: Task) -> bool:
-        """Whether the task is a backend of its service. A task on an unreachable node is not.
+        """Whether the task is a backend of its service. On an unreachable node, only the last replicas are.
 
         A task that is presumed lost gets traffic again when its node returns, unless a replacement task is serving.
         """
-        if task.node_id in self._unreachable or not is_ready(as_sent(task)):
+        if task.node_id in self._unreachable:
+            return self.replicas.is_last(task)
+        if not is_ready(as_sent(task)):
             return False
         return not is_presumed_lost(task) or not any(
             is_ready(other) and other.node_id not in self._unreachable
@@ -399,8 +416,12 @@ class Assignments:
         able = endpoint is not None and bool(endpoint.vtep) and node.status.state != NodeState.NODE_STATE_DOWN
         moved = self._endpoints.get(node.id) != endpoint
         unreachable = endpoint is not None and node.status.state == NodeState.NODE_STATE_DOWN
-        if moved or unreachable != (node.id in self._unreachable):
-            (self._unreachable.add if unreachable else self._unreachable.discard)(node.id)
+        may_serve = node.status.may_serve if unreachable else None
+        if moved or may_serve != self._unreachable.get(node.id):
+            if may_serve is None:
+                self._unreachable.pop(node.id, None)
+            else:
+                self._unreachable[node.id] = may_serve
             if endpoint is None:
                 self._endpoints.pop(node.id, None)
             else:

@@ -11,6 +11,7 @@ from flota.manager.clock import Clock
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.needed import NeededImages
 from flota.manager.dispatcher.images.registry_auth import Helpers
+from flota.manager.dispatcher.liveness.late_nodes import Probe
 from flota.manager.dispatcher.reports import ReportStream, heartbeat_response
 from flota.manager.dispatcher.term import Term
 from flota.manager.operations.in_use import described, uses_of_image
@@ -77,16 +78,18 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         own_node_id: str = "",
         credential_helpers: Mapping[str, str] | None = None,
         unreachable: Callable[[], Collection[str]] = tuple,
+        probe: Probe | None = None,
     ) -> None:
         """`managers` returns the addresses that workers may connect to, and `root_ca` the PEM roots they must trust.
 
         `unreachable` returns the node ids of unreachable managers. For `credential_helpers`, see registry_auth.py.
+        Without `probe`, only heartbeats show that a node is alive.
         """
         self._store = store
         self._clock = clock
         self._helpers = Helpers(credential_helpers or {})
         self._needed_images = NeededImages(store)
-        self._make_term = partial(Term, store, clock, rng, managers, root_ca, own_node_id, unreachable)
+        self._make_term = partial(Term, store, clock, rng, managers, root_ca, own_node_id, unreachable, probe)
         self._term: Term | None = None
 
     async def run(self) -> None:

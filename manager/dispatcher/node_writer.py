@@ -14,8 +14,9 @@ from typing import TypeAlias
 
 import structlog
 
+from flota.base.deadlines import PAUSE_AND_RECONNECT, TOLERATED_PAUSE
 from flota.manager.availability import is_lost_again
-from flota.manager.clock import Clock, timestamp
+from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.dispatcher import sanitizing
 from flota.manager.dispatcher.identity.clones import note_machine
 from flota.manager.dispatcher.liveness.presence import Loss
@@ -32,6 +33,8 @@ _log = structlog.get_logger("dispatcher")
 _GAP = 0.01
 # The size limit for descriptions in one transaction. The store accepts 1.5 MB, and nodes also have labels.
 _MAX_BYTES = 600_000
+# A worker that missed more than these seconds of its outage was paused. A shorter time may be an error of measurement.
+_MIN_PAUSE = 1.0
 State: TypeAlias = "NodeState.ValueType"
 
 
@@ -49,6 +52,8 @@ class StatusChange:
     back_by: float | None = None
     # Whether the node is DOWN through its own failure.
     is_loss: bool = False
+    # For a new session: the wall time of its request, less SessionRequest.awake.
+    awake_since: float | None = None
 
     @classmethod
     def of(cls, state: State, reason: str, loss: Loss | None, offset: float) -> "StatusChange":
@@ -201,8 +206,18 @@ def _move(node: Node, change: StatusChange, now: float) -> None:
         status.ClearField("returned_at")
     elif change.state == NodeState.NODE_STATE_READY and status.losses and not status.HasField("returned_at"):
         status.returned_at.CopyFrom(timestamp(now))
+        if _was_paused(status, change, now):
+            status.losses -= 1
+    status.may_serve = change.silent_since is not None and not node.description.shutting_down
     status.state = change.state
     status.since.CopyFrom(timestamp(now))
+
+
+def _was_paused(status: NodeStatus, change: StatusChange, now: float) -> bool:
+    """Whether a returning node was lost only for a short pause of its machine, and not for a fault of its network."""
+    if change.awake_since is None or now - change.awake_since > TOLERATED_PAUSE:
+        return False
+    return _MIN_PAUSE < change.awake_since - seconds(status.silent_since) <= PAUSE_AND_RECONNECT
 
 
 def _set_times(status: NodeStatus, change: StatusChange) -> None:

@@ -6,14 +6,17 @@ streams. RPC handlers read and change this state between awaits, so they need no
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from random import Random
 
 import structlog
 
 from flota.base.background import TaskGroup
+from flota.base.deadlines import MAX_DELAY, RESTART_TIMEOUT, TOLERATED_PAUSE
 from flota.manager.availability import is_restarting
 from flota.manager.clock import Clock, seconds
 from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
@@ -21,7 +24,8 @@ from flota.manager.dispatcher.attachment_tasks import take_place
 from flota.manager.dispatcher.identity.clones import Clones, Machine
 from flota.manager.dispatcher.identity.duplicate_hostnames import Namesakes, is_new
 from flota.manager.dispatcher.images.access import ImageAccess
-from flota.manager.dispatcher.liveness.presence import RESTART_WITHIN, TOLD_WITHIN, Presence
+from flota.manager.dispatcher.liveness.late_nodes import LateNodes, Probe
+from flota.manager.dispatcher.liveness.presence import TOLD_WITHIN, Presence
 from flota.manager.dispatcher.loop_rate_limit import LoopShare
 from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
 from flota.manager.dispatcher.networks.connection_draining import ConnectionDraining
@@ -72,12 +76,14 @@ class Term:
         root_ca: Callable[[], bytes],
         own_node_id: str,
         unreachable: Callable[[], Collection[str]] = tuple,
+        probe: Probe | None = None,
     ) -> None:
         self._store, self._clock = store, clock
         self._time = asyncio.get_running_loop().time
         self._nodes = NodeWriter(store, clock)
         self._statuses = StatusWriter(store, clock, own_node_id, lambda: self._assignments.unready)
         self._presence = Presence(rng, self._moved, own_node_id, unreachable)
+        self._late_nodes = LateNodes(store, self._presence, probe, lambda task_id: self._assignments.senders(task_id))
         self._own_node_id = own_node_id
         self._clones = Clones()
         self._contents = SessionContents(store, managers, root_ca)
@@ -88,7 +94,7 @@ class Term:
         self.usage: dict[str, NodeUsage] = {}
         self.images = ImageAccess(store, rng)
         self._outboxes: dict[str, Outbox] = {}
-        self._withdrawals = ConnectionDraining(self._release_task)
+        self._withdrawals = ConnectionDraining(self._release_task, self._extra_draining_time)
         # New tasks that must not be sent to their nodes yet (Urgency.START).
         self._held_back: set[Key] = set()
         self._pace = LoopShare()
@@ -108,6 +114,7 @@ class Term:
         self._set_period()
         self._assignments = Assignments(self._store, self._touch)
         for node in self._store.nodes:
+            self._late_nodes.note(node)
             if is_restarting(node):
                 self._presence.expect_restart(node.id, seconds(node.status.back_by) - self._clock.now(), self._time())
             elif node.status.state != NodeState.NODE_STATE_DOWN:
@@ -138,7 +145,7 @@ class Term:
         SESSIONS.set_function(lambda: float(self._presence.ready))
         async with TaskGroup() as group:
             group.create_task(self._follow(), name="dispatcher: store")
-            group.create_task(self._watch_presence(), name="dispatcher: presence")
+            group.create_task(self._watch_presence(group), name="dispatcher: presence")
             group.create_task(self._nodes.run(), name="dispatcher: nodes")
             group.create_task(self._statuses.run(), name="dispatcher: status")
             group.create_task(self._namesakes.run(), name="dispatcher: namesakes")
@@ -175,7 +182,10 @@ class Term:
             replaced.end(FailedPrecondition("another session of this node took this one's place"))
         description = request.description if request.HasField("description") else None
         address = _address_of(caller, node, request.description)
-        self._nodes.want(node.id, StatusChange(NodeState.NODE_STATE_READY, "", description, address or None))
+        change = StatusChange(NodeState.NODE_STATE_READY, "", description, address or None)
+        if request.HasField("awake"):
+            change = replace(change, awake_since=self._clock.now() - request.awake.seconds - request.awake.nanos / 1e9)
+        self._nodes.want(node.id, change)
         REGISTRATIONS.inc()
         return session
 
@@ -251,7 +261,7 @@ class Term:
         self._presence.announce_restart(session, self._time())
         session.end(None)
         reason = "its daemon stopped in order; its containers run on"
-        back_by = self._clock.now() + RESTART_WITHIN
+        back_by = self._clock.now() + RESTART_TIMEOUT
         self._nodes.want(node_id, StatusChange(NodeState.NODE_STATE_DISCONNECTED, reason, back_by=back_by))
         await self._nodes.written(node_id)
 
@@ -375,6 +385,7 @@ class Term:
             session.notify()
 
     def _note_node(self, node: Node, event: Event) -> None:
+        self._late_nodes.note(node, removed=event.kind == StoreAction.KIND_REMOVE)
         if event.kind == StoreAction.KIND_REMOVE or node.role != NodeRole.NODE_ROLE_MANAGER:
             self._moved_at.pop(node.id, None)
         if event.kind == StoreAction.KIND_REMOVE:
@@ -392,7 +403,7 @@ class Term:
         elif node.status.state == NodeState.NODE_STATE_DOWN:
             self._namesakes.went_down(node)
 
-    async def _watch_presence(self) -> None:
+    async def _watch_presence(self, group: TaskGroup) -> None:
         while True:
             period = self._presence.period
             alarm = self._presence.next_alarm()
@@ -404,7 +415,9 @@ class Term:
                     _log.warning("this process stood still: nodes get more time", seconds=round(late, 2))
                 self._presence.postpone(late, now)
             if self._presence.missing:
-                self._presence.accepting = await self._time_to_accept()
+                # All missing nodes may be queued to be accepted.
+                self._presence.delay.record(await self._time_to_accept() * self._presence.missing, self._time())
+            self._late_nodes.poll(group)
             for session in self._presence.expire(self._time()):
                 session.end(FailedPrecondition("the session expired: no heartbeats"))
 
@@ -460,6 +473,20 @@ class Term:
             elif self._is_expected(node_id):
                 absent.append(node_id)
         self._withdrawals.hold(task_id, asked, absent, starts=starts)
+
+    def _extra_draining_time(self, task_id: str, node_id: str) -> float:
+        """Return how much longer than usual a task's stop waits for the node to stop sending to it."""
+        task = self._store.tasks.get(task_id)
+        if task is None or ("task", task_id) in self._held_back or not self._is_expected(node_id):
+            return 0.0
+        if not self._assignments.replicas.is_served(task.service_id):
+            return 0.0
+        now = self._time()
+        if not self._presence.is_punctual(node_id, now):
+            # The node returns, or is marked DOWN.
+            return math.inf
+        # A restarted worker has to apply all of its assignments.
+        return math.inf if now < self._presence.restarted_at(node_id) + MAX_DELAY else TOLERATED_PAUSE
 
     def _is_expected(self, node_id: str) -> bool:
         """Whether a node without a session may be back soon."""

@@ -39,6 +39,8 @@ from flota.v1.checks_pb2 import (
     ListRefusalsRequest,
     ListRefusalsResponse,
     NetworkReport,
+    ProbeTasksRequest,
+    ProbeTasksResponse,
 )
 from flota.v1.network_options import is_encrypted
 from flota.v1.objects_pb2 import Cluster, Node
@@ -117,6 +119,10 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
     def HoldTrial(self, request: HoldTrialRequest, context: Any) -> AsyncIterator[HoldTrialResponse]:
         """Raises Unsupported."""
         raise Unsupported("only workers hold trial networks")
+
+    async def ProbeTasks(self, request: ProbeTasksRequest, context: Any) -> ProbeTasksResponse:
+        """Raises Unsupported."""
+        raise Unsupported("only workers probe tasks")
 
     async def _up(self) -> list[Node]:
         await self._store.catch_up()

@@ -100,6 +100,9 @@ class Code:
     delay: float = 0.0
     # Whether short outages of a service add up to an alarm (base/outages.py).
     cumulative: bool = False
+    # Whether the delay starts again after an interruption, also for the problems that this one causes. Repeated pauses
+    # of a machine then raise no alarm.
+    uninterrupted: bool = False
     admin_only: bool = False
     # Whether the id omits the code. Notifiers of release 0.2.0 have stored their alerts under such ids.
     short_id: bool = False

@@ -8,7 +8,10 @@
 
 A problem that is absent for less than RESOLVE_AFTER is the same problem when it returns, so a flapping service keeps
 its start time and its acknowledgement. This does not apply to a `planned` problem, such as a replica missing during an
-update, which gets a new start time. A problem that lasts is stored, and a new leader starts from those records.
+update, which gets a new start time. Until a problem of a service is active, only its downtime counts towards the delay,
+and the delay of an `uninterrupted` code starts again.
+
+A problem that lasts is stored, and a new leader starts from those records.
 """
 
 import copy
@@ -85,9 +88,19 @@ class Tracker:
                 del self._entries[id]
         for id, finding in findings.items():
             if isinstance(finding, Problem):
-                known = self._entries.get(id)
-                since = known.since if known is not None and known.is_continued_by(finding) else now
-                self._entries[id] = _Entry(finding, since)
+                self._entries[id] = _Entry(finding, self._start_of(finding, findings.get(finding.cause), now))
+
+    def _start_of(self, finding: Problem, cause: Finding | None, now: float) -> float:
+        known = self._entries.get(finding.id)
+        if known is None or not known.is_continued_by(finding):
+            return now
+        if known.absent_since is None or known.absent_since >= known.active_at:
+            return known.since
+        if any(isinstance(problem, Problem) and CODES[problem.code].uninterrupted for problem in (finding, cause)):
+            return now
+        if CODES[finding.code].cumulative:
+            return known.since + now - known.absent_since
+        return known.since
 
     def forget_outages(self, is_retired: Callable[[Problem], bool]) -> bool:
         """Forget the outages of services that are not meant to run any more. Return whether there were any."""

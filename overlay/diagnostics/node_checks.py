@@ -42,6 +42,8 @@ from flota.v1.checks_pb2 import (
     ListRefusalsRequest,
     ListRefusalsResponse,
     NetworkReport,
+    ProbeTasksRequest,
+    ProbeTasksResponse,
 )
 from flota.v1.checks_pb2_grpc import NetworkChecksServicer
 from flota.v1.node_reach import WayTo, as_advertised
@@ -82,10 +84,12 @@ class NetworkChecks(NetworkChecksServicer):
         avoided: Callable[[Place], bool],
         describe: Callable[[], Awaitable[None]],
         refusals: Callable[[str], Awaitable[ListRefusalsResponse]],
+        any_answers: Callable[[Iterable[str]], Awaitable[bool]],
     ) -> None:
         """`describe` sends the node's current addresses and routes to the managers. Fixing a problem may need them."""
         self._describe = describe
         self._refusals = refusals
+        self._any_answers = any_answers
         self._overlay = overlay
         self._on_trial = asyncio.Lock()
         self._view = view
@@ -99,6 +103,10 @@ class NetworkChecks(NetworkChecksServicer):
     async def ListRefusals(self, request: ListRefusalsRequest, context: Any) -> ListRefusalsResponse:
         """Return the connections that network policies refused for the service's tasks on this node."""
         return await self._refusals(request.service_id)
+
+    async def ProbeTasks(self, request: ProbeTasksRequest, context: Any) -> ProbeTasksResponse:
+        """Return whether any of the tasks answers an echo request."""
+        return ProbeTasksResponse(answered=await self._any_answers(request.task_ids))
 
     async def CheckNode(self, request: CheckNodeRequest, context: Any) -> CheckNodeResponse:
         """Raises Unsupported."""

@@ -62,6 +62,24 @@ class Probes:
             await asyncio.sleep(TIMEOUT)
             return {echoes[position].address for position in batch.answered()}
 
+    async def any_answers(self, task_ids: Iterable[str]) -> bool:
+        """Whether any of these tasks answers, on a network that it shares with this node."""
+        model = self._wanted.model
+        addresses: dict[str, list[str]] = {}
+        for task_id in task_ids:
+            for network_id in model.networks:
+                peer = model.by_id(network_id)[0].get(task_id)
+                if peer is not None and peer.addresses and ":" not in peer.addresses[0]:
+                    addresses.setdefault(network_id, []).append(peer.addresses[0].partition("/")[0])
+
+        async def probe(network_id: str) -> bool:
+            try:
+                return bool(await self.answering(network_id, addresses[network_id]))
+            except (OverlayError, OSError):
+                return False
+
+        return any(await asyncio.gather(*map(probe, addresses)))
+
     async def _source(self, network_id: str) -> Path:
         """The namespace from which connections on a network start."""
         if network_id in self._wanted.ingress():

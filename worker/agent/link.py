@@ -1,8 +1,8 @@
 """A link is one connection to a manager. A session shares it with companions, such as the log publisher.
 
 A connection presents the same certificate for its whole lifetime, and managers reject an old certificate after a root
-rotation. The session then moves to a new link. A session can also fail on a working connection, when a busy manager
-responds too late. In both cases the old link is retired: its companions accept no new work, and calls in progress (a
+rotation. The session then moves to a new link. A session can also fail on a working connection, when its manager
+stops answering. In both cases the old link is retired: its companions accept no new work, and calls in progress (a
 user's `exec`) continue until they finish or the connection breaks.
 """
 
@@ -13,9 +13,10 @@ import grpc
 import grpc.aio
 
 from flota.base.background import TaskGroup, cancel
+from flota.base.backoff import Backoff
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
-from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
+from flota.rpc.errors import DeadlineExceeded, FailedPrecondition, FlotaError, Unavailable
 from flota.worker.agent.session import Session, first_of
 
 _DECIDED = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
@@ -23,6 +24,8 @@ _DECIDED = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_F
 _CONNECT_LIMIT = 10.0
 # Seconds between connection attempts to successive managers, so that a healthy swarm needs one handshake per node.
 _HEAD_START = 0.1
+# Seconds between attempts to relay a heartbeat through successive managers.
+_RELAY_INTERVAL = 0.5
 _BULK_IDLE_SECONDS = 60
 
 # Another user of the channel, such as the log publisher. It runs until cancelled. The event is set when the link is
@@ -149,6 +152,46 @@ async def first_connected(
     finally:
         await cancel(*trying)
         await asyncio.gather(*(link.close() for link in links if link is not chosen))
+
+
+async def first_to_answer(addresses: Sequence[str], make: Callable[[str], Link], session_id: str) -> str:
+    """Relay a heartbeat through these managers, and return the first through which a leader answers.
+
+    It does not return while none does. The session is not affected.
+    """
+    first: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+    async def relay(position: int, address: str) -> None:
+        await asyncio.sleep(position * _RELAY_INTERVAL)
+        link = make(address)
+        try:
+            await _until_answered(link.session, session_id)
+            if not first.done():
+                first.set_result(address)
+        finally:
+            await link.close()
+
+    relays = [asyncio.create_task(relay(position, address)) for position, address in enumerate(addresses)]
+    try:
+        return await first
+    finally:
+        await cancel(*relays)
+
+
+async def _until_answered(session: Session, session_id: str) -> None:
+    backoff = Backoff(_HEAD_START / 2, _RELAY_INTERVAL)
+    while True:
+        try:
+            await session.relay_heartbeat(session_id)
+        except FailedPrecondition:
+            # The leader is new, or has ended the session.
+            return
+        except FlotaError:
+            await asyncio.sleep(backoff.next_delay())
+        else:
+            # A leader that has stood still answers both heartbeats at once, and the open session is to win.
+            await asyncio.sleep(_HEAD_START)
+            return
 
 
 async def _run_companion(companion: Companion, channel: grpc.aio.Channel, retired: asyncio.Event) -> None:

@@ -10,6 +10,7 @@ from this node. The join addresses are tried last. They help if the only known m
 from collections.abc import Iterable
 from random import Random
 
+from flota.base.deadlines import MAX_SEARCH_DELAY
 from flota.v1.types_pb2 import Peer
 
 _FIRST_WAIT = 0.1
@@ -17,12 +18,7 @@ _MAX_WAIT = 2.0
 _GROWTH = 1.5
 # Initial and maximum connection timeout in seconds. The timeout doubles whenever all managers have failed. It is needed
 # because a machine that is down does not refuse connections.
-_SHORTEST_CONNECTING, _MAX_CONNECTING = 0.5, 8.0
-# Heartbeat timeout in seconds. A leader that is unreachable for this long has been replaced, or is about to be.
-_MIN_TIMEOUT = 1.0
-_MAX_TIMEOUT = 8.0
-# The heartbeat timeout halves after this many consecutive answers that would have met the halved timeout.
-_FAST_ANSWERS = 60
+_SHORTEST_CONNECTING, _MAX_CONNECTING = 0.5, MAX_SEARCH_DELAY
 
 
 class Managers:
@@ -53,6 +49,10 @@ class Managers:
         """Return the addresses of all known managers, sorted."""
         return sorted(self._queue or self._last_resort)
 
+    def listed(self) -> list[str]:
+        """Return the addresses of the managers, best candidate first."""
+        return list(self._queue)
+
     def candidates(self) -> list[str]:
         """Return the addresses to try concurrently, best candidate first; empty if no manager is known."""
         everybody = [*self._queue, *self._last_resort]
@@ -74,6 +74,11 @@ class Managers:
             self._queue.append(address)
         self._failed.add(address)
 
+    def prefer(self, address: str) -> None:
+        """Try this manager first."""
+        self._queue.sort(key=lambda other: other != address)
+        self._failed.discard(address)
+
     def failed(self, address: str) -> float:
         """Record that a manager is unreachable or has no leader. Returns the backoff in seconds."""
         self.unreachable(address)
@@ -87,36 +92,3 @@ class Managers:
         self._connecting = _SHORTEST_CONNECTING
         self._good = address
         self._failed.clear()
-
-
-class HeartbeatTimeout:
-    """The adaptive heartbeat timeout.
-
-    It starts short, because only a timeout detects a leader that has lost power. It doubles when the same leader
-    answers after a timeout, which shows that a machine was merely slow. Reconnecting makes both machines slower still,
-    so with a fixed timeout an overloaded node would lose one session after another.
-    """
-
-    def __init__(self) -> None:
-        self.seconds = _MIN_TIMEOUT
-        self._leader = ""
-        self._has_timed_out = False
-        self._fast_answers = 0
-
-    def timed_out(self) -> None:
-        """Record a heartbeat timeout."""
-        self._has_timed_out, self._fast_answers = True, 0
-
-    def answered(self, seconds: float) -> None:
-        """Record how long the answer to a heartbeat took."""
-        self._fast_answers = self._fast_answers + 1 if seconds < self.seconds / 2 else 0
-        if self._fast_answers == _FAST_ANSWERS:
-            self.seconds, self._fast_answers = max(_MIN_TIMEOUT, self.seconds / 2), 0
-
-    def opened(self, leader: str) -> None:
-        """Record that a session with `leader` has opened."""
-        if leader != self._leader:
-            self.seconds = _MIN_TIMEOUT
-        elif self._has_timed_out:
-            self.seconds = min(_MAX_TIMEOUT, 2 * self.seconds)
-        self._leader, self._has_timed_out = leader, False

@@ -23,6 +23,7 @@ import structlog
 from flota.base import conditions
 from flota.base.background import cancel, reason
 from flota.base.conditions import Code
+from flota.base.deadlines import ANNOUNCE_TIMEOUT, MAX_ANNOUNCE_TIMEOUT, MAX_SEARCH_DELAY
 from flota.base.notifier import Notifier
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import (
@@ -48,9 +49,10 @@ from flota.v1.images_pb2 import (
 )
 from flota.worker import metrics
 from flota.worker.agent.assignments import Assigned
+from flota.worker.agent.contact import Contact
 from flota.worker.agent.description import Description
-from flota.worker.agent.link import BulkCompanion, Companion, Link, first_connected
-from flota.worker.agent.managers import HeartbeatTimeout, Managers
+from flota.worker.agent.link import BulkCompanion, Companion, Link, first_connected, first_to_answer
+from flota.worker.agent.managers import Managers
 from flota.worker.agent.reporter import Reporter
 from flota.worker.agent.session import Session
 
@@ -64,8 +66,8 @@ _REMOVED_AFTER = 3
 _POLL_INTERVAL = 1.0
 # Seconds from closing a link to garbage collection. By then its cancelled calls have finished.
 _COLLECT_AFTER = 1.0
-# Timeout and retry interval, in seconds, for announcing a worker restart to a manager.
-_ANNOUNCE_LIMIT, _ANNOUNCE_PAUSE = 3.0, 0.05
+# Seconds between attempts to announce a restart.
+_ANNOUNCE_PAUSE = 0.05
 
 
 class Taker(Protocol):
@@ -130,7 +132,7 @@ class Membership:
         self._session: Session | None = None
         # Retired links, on which calls are still running.
         self._retired: set[asyncio.Task[None]] = set()
-        self._timeout = HeartbeatTimeout()
+        self._contact = Contact()
         self._address = ""
         self._resume = ""
         self._refusals = 0
@@ -144,6 +146,11 @@ class Membership:
     def connected(self) -> bool:
         """Whether there is a session now."""
         return self._connected
+
+    @property
+    def responsive(self) -> bool:
+        """Whether there is a session whose heartbeats are answered in time."""
+        return self._connected and not self._contact.is_late
 
     @property
     def error(self) -> str:
@@ -162,6 +169,7 @@ class Membership:
         finally:
             # When the node's address changes, its tasks outlive this membership. They must not wait for its session.
             self._connected = False
+            self._contact.close()
             await cancel(*self._retired)
 
     async def _keep_sessions(self) -> None:
@@ -196,7 +204,7 @@ class Membership:
         Waits briefly for a session that is still being opened after a leader change.
         """
         try:
-            async with asyncio.timeout(_ANNOUNCE_LIMIT):
+            async with asyncio.timeout(self._contact.timeout(ANNOUNCE_TIMEOUT, MAX_ANNOUNCE_TIMEOUT)):
                 while not self._left.is_set():
                     await self._try_to_announce()
         except TimeoutError:
@@ -278,8 +286,6 @@ class Membership:
             self._logged_kind = ""
             self._resume = message.session_id
             self._managers.succeeded(self._address)
-            # Older leaders send no `leader_id`. Use the session ID instead, since a session belongs to only one leader.
-            self._timeout.opened(message.leader_id or message.session_id)
             metrics.SESSION.set(1)
             _log.info("session", session=message.session_id, manager=self._address)
         self._managers.update(message.managers)
@@ -304,12 +310,20 @@ class Membership:
         if self._in_force is not None:
             await self._in_force()
 
+    async def find_quicker_manager(self, session_id: str) -> FlotaError:
+        """Wait until another manager answers for this session, and return the error with which the session ends."""
+        others = [address for address in self._managers.listed() if address != self._address]
+        address = await first_to_answer(others, self._link, session_id)
+        self._managers.prefer(address)
+        return DeadlineExceeded(f"the manager does not answer, but {address} does")
+
     async def _attempt(self) -> None:
         addresses = self._managers.candidates()
         if not addresses:
             raise FailedPrecondition("no manager is known")
         self._address = addresses[0]
-        link = await first_connected(addresses, self._link, self._managers.connecting, self._managers.unreachable)
+        limit = self._contact.timeout(self._managers.connecting, MAX_SEARCH_DELAY)
+        link = await first_connected(addresses, self._link, limit, self._managers.unreachable)
         address = self._address = link.address
         try:
             self._description.refresh()
@@ -341,7 +355,7 @@ class Membership:
             listener=self,
             reporter=self._reporter,
             description=self._description,
-            timeout=self._timeout,
+            contact=self._contact,
         )
         return Link(self._identity, address, make, self._companions, self._bulk_companion)
 
@@ -410,8 +424,6 @@ class Membership:
         metrics.SESSIONS.labels(type(error).__name__).inc()
         self._error = str(error)
         self._log_failure(error, had_session)
-        if isinstance(error, DeadlineExceeded):
-            self._timeout.timed_out()
         if isinstance(error, FailedPrecondition):
             self._resume = ""
         if isinstance(error, NotFound | PermissionDenied):

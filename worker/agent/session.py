@@ -12,7 +12,14 @@ from typing import Protocol
 import grpc.aio
 import structlog
 
-from flota.base.background import TaskGroup
+from flota.base.background import TaskGroup, cancel
+from flota.base.deadlines import (
+    HEARTBEAT_ANSWER_TIME,
+    MAX_ANNOUNCE_TIMEOUT,
+    MAX_SEARCH_DELAY,
+    REPORT_TIMEOUT,
+    SESSION_OPEN_TIMEOUT,
+)
 from flota.base.wall_time import wall_time
 from flota.rpc.calls import messages, reply
 from flota.rpc.errors import DeadlineExceeded, FlotaError
@@ -27,6 +34,7 @@ from flota.v1.dispatcher_pb2 import (
     GetRegistryAuthRequest,
     GetVolumeUsersRequest,
     HeartbeatRequest,
+    HeartbeatResponse,
     SessionMessage,
     SessionRequest,
     UpdateTaskStatusRequest,
@@ -44,17 +52,16 @@ from flota.v1.images_pb2 import (
 from flota.v1.objects_pb2 import NodeDescription
 from flota.worker.agent.assignments import Assembly, Assigned, Gap
 from flota.worker.agent.clock_skew import check_clock
+from flota.worker.agent.contact import Contact
 from flota.worker.agent.description import Description
-from flota.worker.agent.managers import HeartbeatTimeout
 from flota.worker.agent.reporter import Reporter, Update
 from flota.worker.agent.reports import SESSION_ENDED, Reports
 
 _log = structlog.get_logger("agent")
 
-# Timeouts of calls to the manager, in seconds. _REPORT_LIMIT includes the time to commit the report.
+# Timeouts of calls to the manager, in seconds.
 _RESPONSE_LIMIT = 5.0
 _CHECK_LIMIT = 120.0
-_REPORT_LIMIT = 10.0
 _GOODBYE_LIMIT = 2.0
 _GAP_PAUSE = 0.1
 # The next heartbeat is sent after this fraction of the heartbeat period.
@@ -78,6 +85,10 @@ class Listener(Protocol):
         """Wait until DNS, forwarding and load balancing reflect the latest assignments."""
         ...
 
+    async def find_quicker_manager(self, session_id: str) -> FlotaError:
+        """Wait until another manager answers for this session, and return the error with which the session ends."""
+        ...
+
 
 class Session:
     """A session with a manager. Call `open`, then `serve`. `id` is set once the manager has responded."""
@@ -88,16 +99,16 @@ class Session:
         listener: Listener,
         reporter: Reporter,
         description: Description,
-        timeout: HeartbeatTimeout,
+        contact: Contact,
     ) -> None:
-        """A heartbeat times out after `timeout` or one heartbeat period, whichever is longer."""
         self.id = ""
         self._stub = DispatcherStub(channel)
         self._channel = channel
         self._listener = listener
         self._reporter = reporter
         self._description = description
-        self._timeout = timeout
+        self._contact = contact
+        self._announcement = asyncio.Lock()
         # The newest message to confirm.
         self._to_confirm = 0
         self._confirmable = asyncio.Event()
@@ -105,16 +116,22 @@ class Session:
     async def open(self, resume: str) -> None:
         """Open a session, or resume the session `resume`. Raises FlotaError."""
         self._described = self._description.fresh()
-        self._call = self._stub.Session(SessionRequest(description=self._described, session_id=resume))
+        request = SessionRequest(description=self._described, session_id=resume)
+        if self._contact.awake is not None:
+            request.awake.FromMilliseconds(round(self._contact.awake * 1000))
+        limit = self._contact.timeout(SESSION_OPEN_TIMEOUT)
+        self._call = self._stub.Session(request)
         self._messages = messages(self._call, SESSION_ENDED)
         try:
-            async with asyncio.timeout(_RESPONSE_LIMIT):
+            async with asyncio.timeout(limit):
                 first = await anext(self._messages)
         except BaseException as error:
             self._call.cancel()
             if not isinstance(error, TimeoutError):
                 raise
-            raise DeadlineExceeded(f"no response from this manager within {_RESPONSE_LIMIT:g} s") from None
+            self._contact.waited(limit)
+            raise DeadlineExceeded(f"no response from this manager within {limit:.0f} s") from None
+        self._contact.answered()
         self.id = first.session_id
         self._reports = Reports(self._stub, takes_stream=first.takes_reports)
         self._listener.on_message(first)
@@ -130,9 +147,15 @@ class Session:
                 group.create_task(self._confirm(), name="session: confirmations")
                 group.create_task(self._reporter.run(self._send), name="session: reports")
         except BaseExceptionGroup as failures:
-            raise first_of(failures) from None
+            # An announcement ends the session before it is stored and answered. Its connection must stay open.
+            async with self._announcement:
+                raise first_of(failures) from None
         finally:
             self._call.cancel()
+
+    async def relay_heartbeat(self, session_id: str) -> None:
+        """Send a heartbeat for a session that is open through another manager. Raises FlotaError."""
+        await reply(self._stub.Heartbeat(HeartbeatRequest(session_id=session_id), timeout=MAX_SEARCH_DELAY))
 
     async def goodbye(self) -> None:
         """End the session because the node is leaving, so its tasks can be rescheduled at once. Raises FlotaError."""
@@ -140,7 +163,9 @@ class Session:
 
     async def announce_restart(self) -> None:
         """Announce that the worker is stopping while its containers keep running. Raises FlotaError."""
-        await reply(self._stub.AnnounceRestart(AnnounceRestartRequest(session_id=self.id), timeout=_GOODBYE_LIMIT))
+        request = AnnounceRestartRequest(session_id=self.id)
+        async with self._announcement:
+            await reply(self._stub.AnnounceRestart(request, timeout=MAX_ANNOUNCE_TIMEOUT))
 
     async def registry_auth(self, task_id: str) -> str:
         """Credentials from managers' helpers for the registry of a task's image; may be empty. Raises FlotaError."""
@@ -177,7 +202,7 @@ class Session:
     async def attach_network(self, request: AttachNetworkRequest) -> str:
         """Request a network attachment for a standalone container, and return its task ID. Raises FlotaError."""
         request.session_id = self.id
-        return (await reply(self._stub.AttachNetwork(request, timeout=_REPORT_LIMIT))).task_id
+        return (await reply(self._stub.AttachNetwork(request, timeout=REPORT_TIMEOUT))).task_id
 
     async def check_node(self) -> CheckNodeResponse:
         """Have the leader check this node's networks. Raises FlotaError."""
@@ -202,8 +227,10 @@ class Session:
                 request.images.CopyFrom(images)
             started = loop.time()
             sent_at = wall_time()
-            answer = await self._reports.heartbeat(request, max(self._timeout.seconds, period))
-            self._timeout.answered(loop.time() - started)
+            patience = max(period, self._contact.timeout(HEARTBEAT_ANSWER_TIME, MAX_SEARCH_DELAY))
+            answer = await self._hedged_heartbeat(request, patience)
+            self._contact.waited(loop.time() - started)
+            self._contact.answered()
             if answer.HasField("leader_time"):
                 check_clock(sent_at, answer.leader_time.ToNanoseconds() / 1e9, wall_time())
             described, held = now, images
@@ -213,6 +240,28 @@ class Session:
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(0.0, period * _EARLY - _MIN_HEARTBEAT_GAP)):
                     await self._description.changed(described, held)
+
+    async def _hedged_heartbeat(self, request: HeartbeatRequest, patience: float) -> HeartbeatResponse:
+        """Send a heartbeat. After `patience` seconds, end the session if another manager answers sooner.
+
+        Lateness alone does not end it: a new session costs a slow node and a slow leader much more than a heartbeat.
+        """
+        answer = asyncio.create_task(self._reports.heartbeat(request, max(patience, REPORT_TIMEOUT)))
+        try:
+            await asyncio.wait([answer], timeout=patience)
+            if answer.done():
+                return answer.result()
+            self._contact.is_late = True
+            search = asyncio.create_task(self._listener.find_quicker_manager(self.id))
+            try:
+                await asyncio.wait([answer, search], return_when=asyncio.FIRST_COMPLETED)
+                if answer.done():
+                    return answer.result()
+                raise search.result()
+            finally:
+                await cancel(search)
+        finally:
+            await cancel(answer)
 
     async def _take_assignments(self) -> None:
         while True:
@@ -239,11 +288,11 @@ class Session:
             sequence = self._to_confirm
             await self._listener.in_force()
             request = ConfirmAssignmentsRequest(session_id=self.id, sequence=sequence)
-            await self._reports.confirm(request, _REPORT_LIMIT)
+            await self._reports.confirm(request, REPORT_TIMEOUT)
 
     async def _send(self, updates: list[Update]) -> None:
         request = UpdateTaskStatusRequest(session_id=self.id, updates=updates)
-        await self._reports.update(request, _REPORT_LIMIT)
+        await self._reports.update(request, REPORT_TIMEOUT)
 
 
 def first_of(failures: BaseExceptionGroup[BaseException]) -> BaseException:

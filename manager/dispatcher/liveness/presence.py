@@ -6,17 +6,18 @@
                    minutes if it announced a restart
     DOWN           its heartbeats have timed out, or it ended its session
 
-A node that is DOWN gets no traffic. Replacing its tasks is delayed (`loss`) if this leader is new or may itself be
+A late daemon is no dead machine: a node that answers probes (late_nodes.py) keeps its state for LATE_DAEMON_TIMEOUT.
+
+Traffic avoids a node that is DOWN. Replacing its tasks is delayed (`loss`) if this leader is new or may itself be
 partitioned (suspicion.py). Only state changes are reported (`changed`). A heartbeat just moves a deadline in memory.
 
 Replacing the tasks of a lost node slows managers down, and to a slow manager nodes look lost. To break this feedback
 loop, a slow manager must not cause nodes to be marked DOWN:
 
-* When heartbeats arrive late, all nodes get more time, as in failure detectors that estimate the next arrival (Chen,
-  Toueg, Aguilera, "On the quality of service of failure detectors", 2002).
+* Every deadline allows for the time that messages have recently waited for this manager (`delay`).
 * A node whose request for a session waits for consensus cannot send heartbeats yet, and is not marked DOWN meanwhile.
 * When many nodes are missing and some are reconnecting (after a leader change or a manager failure), the others may be
-  queued, and get more time. A few missing nodes get the time that it would take to accept them all.
+  queued, and get more time.
 * When many nodes are lost at once, they are marked DOWN over several seconds.
 """
 
@@ -28,6 +29,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple, TypeAlias
 
+from flota.base.deadlines import LATE_DAEMON_TIMEOUT, RESTART_TIMEOUT, RecentDelay, allowing_for
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.dispatcher.liveness.suspicion import AT_ONCE, Suspicion, is_most
 from flota.manager.dispatcher.session import Session
@@ -40,8 +42,6 @@ State: TypeAlias = "NodeState.ValueType"
 # The number of heartbeats that a node may miss. It is doubled for a node that has not connected to this leader.
 GRACE = 3
 UNKNOWN_GRACE = 2 * GRACE
-# Seconds for which a node that announced a restart is waited for.
-RESTART_WITHIN = 300.0
 # After all managers' addresses have changed, an operator has this many seconds to give the nodes the new ones.
 TOLD_WITHIN = 300.0
 # Seconds between two counts of the unreachable nodes.
@@ -50,10 +50,8 @@ _COUNT_EVERY = 0.25
 SPACING = 0.004
 # The allowed transit time in seconds for a heartbeat, or for another manager's report about a node.
 _MAX_TRANSIT_TIME = 0.5
-# The weight of the newest sample in the moving average of heartbeat lateness.
-_LATENESS_WEIGHT = 1 / 16
-# The cap in seconds on one lateness sample, so that one deliberately slow node cannot extend all deadlines.
-_MAX_LATENESS = 20.0
+# Seconds. The delay fades quickly, because it also postpones the replacement of a dead node's tasks.
+_DELAY_HALF_LIFE = 5.0
 # "Many" nodes means MANY nodes or the fraction MANY_PART of all nodes, whichever is more. At most that many are marked
 # DOWN per second.
 MANY, MANY_PART = 10, 1 / 20
@@ -95,7 +93,10 @@ class _Node:
     # The time since which the connection is known to be idle or broken. In a big cluster, heartbeats are too rare to
     # detect that quickly.
     quiet: float = -math.inf
+    # Until when the last answer to a probe shows that the machine is alive.
+    alive_until: float = -math.inf
     restarts: bool = False
+    restarted_at: float = -math.inf
     loss: Loss | None = None
     # These fields apply to a node that became unreachable together with most others. `turn` is when its tasks may be
     # replaced. `second_chance` is whether `_expect_doubted` has already given it extra time to reconnect.
@@ -122,15 +123,15 @@ class Presence:
         self._alarms: list[tuple[float, str]] = []
         # The number of each node's session requests that are waiting for consensus.
         self._waiting: Counter[str] = Counter()
-        # How many seconds this manager currently takes to accept a call.
-        self.accepting = 0.0
+        # How long messages of nodes wait for this manager.
+        self.delay = RecentDelay(_DELAY_HALF_LIFE)
+        # The sender of the last heartbeat, and the seconds by which it was late.
+        self._last_heartbeat = ("", 0.0)
         # `missing` counts the UNKNOWN or DISCONNECTED nodes. `_came` is when such a node last reconnected. `_returning`
         # is whether many of them are reconnecting.
         self.missing = 0
         self._came = -math.inf
         self._returning = False
-        # The moving average of heartbeat lateness, in seconds.
-        self._late = 0.0
         # The times of the DOWN transitions within the last second.
         self._lost: deque[float] = deque()
         self._managers_due = math.inf
@@ -162,14 +163,14 @@ class Presence:
         """Track a node that announced a restart to an earlier leader, and has `seconds` left to return."""
         if node_id not in self._nodes:
             node = _Node(NodeState.NODE_STATE_DISCONNECTED, 0.0, 0.0, expected=now, restarts=True)
-            self._put(node_id, node, now + max(min(seconds, RESTART_WITHIN), UNKNOWN_GRACE * self.period))
+            self._put(node_id, node, now + max(min(seconds, RESTART_TIMEOUT), UNKNOWN_GRACE * self.period))
 
     def announce_restart(self, session: Session, now: float) -> None:
         """End the session of a worker that is stopping gracefully, and wait for its restart."""
         node = self._nodes[session.node_id]
         self.missing -= _is_missing(node)
         node.state, node.session, node.restarts, node.heard = NodeState.NODE_STATE_DISCONNECTED, None, True, now
-        self._put(session.node_id, node, now + RESTART_WITHIN)
+        self._put(session.node_id, node, now + RESTART_TIMEOUT)
 
     def wait_for_reconnects(self, until: float) -> None:
         """Start no replacement tasks before `until` for nodes that may not have found this leader yet."""
@@ -212,6 +213,14 @@ class Presence:
         node = self._nodes.get(node_id)
         return node is not None and _is_overdue(node, now)
 
+    def is_punctual(self, node_id: str, now: float) -> bool:
+        """Whether the node is READY, and not overdue."""
+        return self.state(node_id) == NodeState.NODE_STATE_READY and not self.is_overdue(node_id, now)
+
+    def restarted_at(self, node_id: str) -> float:
+        """When the node last returned from an announced restart."""
+        return self._nodes[node_id].restarted_at
+
     def session(self, node_id: str, session_id: str) -> Session:
         """Return the node's session if its id is `session_id`. Raises FailedPrecondition."""
         node = self._nodes.get(node_id)
@@ -238,6 +247,8 @@ class Presence:
                 f"try again in {opened[0] + WINDOW - now:.1f} s"
             )
         opened.append(now)
+        if node.restarts:
+            node.restarted_at = now
         if _is_missing(node):
             self._came = now
         self._doubted_returned |= bool(self._doubted)
@@ -279,12 +290,36 @@ class Presence:
         if node.state != NodeState.NODE_STATE_READY:
             raise FailedPrecondition(f"session {session.id!r} of node {node_id} has lost its stream: open a new one")
         session.heartbeats += 1
-        self._late += (min(max(0.0, now - node.due), _MAX_LATENESS) - self._late) * _LATENESS_WEIGHT
+        self._measure_delay(node_id, now - node.due, now)
         period = self.period * self._rng.uniform(1 - JITTER, 1 + JITTER)
         node.heard, node.due = now, now + period
         node.expected = node.quiet = -math.inf
         self._put(node_id, node, now + GRACE * period)
         return period
+
+    def _measure_delay(self, node_id: str, lateness: float, now: float) -> None:
+        """Count only the lateness that two nodes share, so that one slow node extends no deadline."""
+        other_id, other_lateness = self._last_heartbeat
+        self._last_heartbeat = (node_id, lateness)
+        if other_id != node_id and (shared := min(lateness, other_lateness)) > 0:
+            self.delay.record(shared, now)
+
+    def late(self, now: float) -> list[str]:
+        """Return the nodes to probe: those that are at most half a heartbeat timeout away from being marked DOWN."""
+        lead = GRACE * self.asked_period / 2
+        managers = self._unreachable() if self._managers_due < math.inf else ()
+        return [
+            node_id
+            for node_id, node in self._nodes.items()
+            if node.deadline < now + lead or -math.inf < node.quiet < now - lead or node_id in managers
+            if node.state != NodeState.NODE_STATE_DOWN and not node.restarts
+        ]
+
+    def answered_probe(self, node_id: str, now: float) -> None:
+        """Record that the node's machine is alive."""
+        if (node := self._nodes.get(node_id)) is not None:
+            limit = max(node.heard, node.quiet, node.expected) + LATE_DAEMON_TIMEOUT
+            node.alive_until = min(now + GRACE * self.asked_period, limit)
 
     def detach(self, session: Session, now: float) -> None:
         """Record that the session's stream broke.
@@ -350,6 +385,7 @@ class Presence:
             unheard = min(seconds, now - node.heard)
             node.deadline = max(node.deadline + unheard, earliest)
             node.due += unheard
+            node.alive_until += unheard
             if seconds > GRACE * self.period:
                 # The workers have given up on this manager, and need time to find it again.
                 node.expected = now
@@ -433,15 +469,14 @@ class Presence:
                 self._changed(node_id, node.state, "its heartbeats failed to come")
 
     def _until(self, node: _Node, now: float) -> float:
-        """Return the node's effective deadline, which may be in the past."""
-        until = node.deadline
-        if node.state == NodeState.NODE_STATE_READY:
-            until += GRACE * self._late
-        else:
-            # All missing nodes may be queued to be accepted.
-            until += self.accepting * self.missing
-            if self._is_mass_return(now):
-                until = max(until, min(self._came + GRACE * self.asked_period, until + MAX_RETURN))
+        """Return when to check the node again. It has expired unless that time is in the future."""
+        until = max(node.deadline, node.alive_until)
+        if until > now:
+            return until
+        # The delay fades, so the node is checked again soon.
+        until = min(until + allowing_for(0.0, self.delay.at(now)), now + _MAX_TRANSIT_TIME)
+        if node.state != NodeState.NODE_STATE_READY and self._is_mass_return(now):
+            until = max(until, min(self._came + GRACE * self.asked_period, node.deadline + MAX_RETURN))
         while self._lost and self._lost[0] <= now - 1:
             self._lost.popleft()
         return max(until, self._lost[0] + 1) if len(self._lost) >= self._many() else until

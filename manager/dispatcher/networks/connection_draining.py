@@ -6,6 +6,9 @@ removal. The wait for a node that does not answer (it may be partitioned) is lim
 a session keeps sending, and its worker may be restarting, so it has `RETURN` seconds from the session's end to confirm.
 Likewise, a new task waits up to `START_LIMIT` seconds for the nodes that enforce a network policy.
 
+Those times are short, because a service without a ready task waits too. While another task serves, waiting does no
+harm, and a slow or restarting node gets more time (`extra_time`).
+
 No I/O. The module works with ids only.
 """
 
@@ -18,12 +21,16 @@ START_LIMIT = 5.0
 # Seconds to wait for a node whose session has ended. A worker restarts in 1-2 s, and its reverse proxy takes a little
 # longer.
 RETURN = 5.0
+# Seconds between checks of a node that has got extra time.
+_POLL_INTERVAL = 0.25
 
 
 class ConnectionDraining:
     """Holds tasks until nodes have confirmed. `release(task_id)` is called once per held task. Call `end` when done."""
 
-    def __init__(self, release: Callable[[str], None]) -> None:
+    def __init__(self, release: Callable[[str], None], extra_time: Callable[[str, str], float]) -> None:
+        """`extra_time(task_id, node_id)` returns the seconds for which a node is awaited beyond its deadline."""
+        self._extra_time = extra_time
         self._release = release
         # Task → node → deadline for its confirmation.
         self._waiting: dict[str, dict[str, float]] = {}
@@ -39,7 +46,7 @@ class ConnectionDraining:
             return
         now = self._time()
         waiting = dict.fromkeys(nodes, now + (START_LIMIT if starts else LIMIT))
-        waiting |= {id: until for id in absent if (until := self._left.get(id, self._began) + RETURN) > now}
+        waiting |= {node_id: self._left.get(node_id, self._began) + RETURN for node_id in absent}
         self._waiting[task_id] = waiting
         self._poll(task_id)
 
@@ -76,9 +83,14 @@ class ConnectionDraining:
         if task_id in self._limits:
             self._limits.pop(task_id).cancel()
         now = self._time()
-        waiting = self._waiting[task_id] = {id: until for id, until in self._waiting[task_id].items() if until > now}
+        waiting = self._waiting[task_id] = {
+            node_id: until
+            for node_id, until in self._waiting[task_id].items()
+            if until > now or until + self._extra_time(task_id, node_id) > now
+        }
         if waiting:
-            self._limits[task_id] = asyncio.get_running_loop().call_at(min(waiting.values()), self._poll, task_id)
+            at = max(min(waiting.values()), now + _POLL_INTERVAL)
+            self._limits[task_id] = asyncio.get_running_loop().call_at(at, self._poll, task_id)
         else:
             del self._waiting[task_id]
             self._release(task_id)

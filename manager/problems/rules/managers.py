@@ -36,6 +36,7 @@ UNREACHABLE = Code(
     remedy="Start flota on that manager, open TCP 2377 between the managers, or free its disk. If the machine is gone, "
     "run `flota node demote NODE` and promote another node.",
     delay=30,
+    uninterrupted=True,
 )
 STALLED = Code(
     "manager-stalled",

@@ -1,5 +1,6 @@
 """Node problems that the managers detect themselves, without a report from the node."""
 
+from flota.base.deadlines import PAUSE_AND_RECONNECT
 from flota.manager.availability import availability, is_overdue
 from flota.manager.ca.service import certificate_end
 from flota.manager.clock import seconds
@@ -35,7 +36,8 @@ DOWN = Code(
     "During its [rolling reboot](reboots.md) the problem is pending.",
     remedy="Start the machine, and run `flota doctor` on it. If all managers have new addresses, run `flota swarm join "
     "NEW_ADDRESS` on it. If it is gone for good, run `flota node rm NODE`.",
-    delay=10,
+    delay=PAUSE_AND_RECONNECT,
+    uninterrupted=True,
     short_id=True,
 )
 # This code shares its problem id with `node-down`, so the alert escalates when the node is declared down.

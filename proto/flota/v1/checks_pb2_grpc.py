@@ -49,6 +49,11 @@ class NetworkChecksStub:
                 request_serializer=flota_dot_v1_dot_checks__pb2.CheckNodeRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_checks__pb2.CheckNodeResponse.FromString,
                 _registered_method=True)
+        self.ProbeTasks = channel.unary_unary(
+                '/flota.v1.NetworkChecks/ProbeTasks',
+                request_serializer=flota_dot_v1_dot_checks__pb2.ProbeTasksRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_checks__pb2.ProbeTasksResponse.FromString,
+                _registered_method=True)
         self.HoldTrial = channel.unary_stream(
                 '/flota.v1.NetworkChecks/HoldTrial',
                 request_serializer=flota_dot_v1_dot_checks__pb2.HoldTrialRequest.SerializeToString,
@@ -80,6 +85,13 @@ class NetworkChecksServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ProbeTasks(self, request, context):
+        """Served by nodes only. The node sends echo requests to tasks of a node whose heartbeats are late.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def HoldTrial(self, request, context):
         """Served by nodes only. The node joins the trial networks, sends one response, and leaves them when the call ends.
         """
@@ -104,6 +116,11 @@ def add_NetworkChecksServicer_to_server(servicer, server):
                     servicer.CheckNode,
                     request_deserializer=flota_dot_v1_dot_checks__pb2.CheckNodeRequest.FromString,
                     response_serializer=flota_dot_v1_dot_checks__pb2.CheckNodeResponse.SerializeToString,
+            ),
+            'ProbeTasks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ProbeTasks,
+                    request_deserializer=flota_dot_v1_dot_checks__pb2.ProbeTasksRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_checks__pb2.ProbeTasksResponse.SerializeToString,
             ),
             'HoldTrial': grpc.unary_stream_rpc_method_handler(
                     servicer.HoldTrial,
@@ -192,6 +209,33 @@ class NetworkChecks:
             '/flota.v1.NetworkChecks/CheckNode',
             flota_dot_v1_dot_checks__pb2.CheckNodeRequest.SerializeToString,
             flota_dot_v1_dot_checks__pb2.CheckNodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ProbeTasks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.NetworkChecks/ProbeTasks',
+            flota_dot_v1_dot_checks__pb2.ProbeTasksRequest.SerializeToString,
+            flota_dot_v1_dot_checks__pb2.ProbeTasksResponse.FromString,
             options,
             channel_credentials,
             insecure,

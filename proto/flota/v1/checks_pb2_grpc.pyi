@@ -41,6 +41,8 @@ class NetworkChecksStub:
     """Streams one report per node that is not DOWN, in order of arrival."""
     CheckNode: _grpc.UnaryUnaryMultiCallable[_checks_pb2.CheckNodeRequest, _checks_pb2.CheckNodeResponse]
     """For a node's own `doctor`: the leader checks the calling node together with a few others."""
+    ProbeTasks: _grpc.UnaryUnaryMultiCallable[_checks_pb2.ProbeTasksRequest, _checks_pb2.ProbeTasksResponse]
+    """Served by nodes only. The node sends echo requests to tasks of a node whose heartbeats are late."""
     HoldTrial: _grpc.UnaryStreamMultiCallable[_checks_pb2.HoldTrialRequest, _checks_pb2.HoldTrialResponse]
     """Served by nodes only. The node joins the trial networks, sends one response, and leaves them when the call ends."""
 
@@ -53,6 +55,8 @@ class NetworkChecksAsyncStub(NetworkChecksStub):
     """Streams one report per node that is not DOWN, in order of arrival."""
     CheckNode: _aio.UnaryUnaryMultiCallable[_checks_pb2.CheckNodeRequest, _checks_pb2.CheckNodeResponse]  # type: ignore[assignment]
     """For a node's own `doctor`: the leader checks the calling node together with a few others."""
+    ProbeTasks: _aio.UnaryUnaryMultiCallable[_checks_pb2.ProbeTasksRequest, _checks_pb2.ProbeTasksResponse]  # type: ignore[assignment]
+    """Served by nodes only. The node sends echo requests to tasks of a node whose heartbeats are late."""
     HoldTrial: _aio.UnaryStreamMultiCallable[_checks_pb2.HoldTrialRequest, _checks_pb2.HoldTrialResponse]  # type: ignore[assignment]
     """Served by nodes only. The node joins the trial networks, sends one response, and leaves them when the call ends."""
 
@@ -80,6 +84,14 @@ class NetworkChecksServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_checks_pb2.CheckNodeResponse, _abc.Awaitable[_checks_pb2.CheckNodeResponse]]:
         """For a node's own `doctor`: the leader checks the calling node together with a few others."""
+
+    @_abc_1.abstractmethod
+    def ProbeTasks(
+        self,
+        request: _checks_pb2.ProbeTasksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_checks_pb2.ProbeTasksResponse, _abc.Awaitable[_checks_pb2.ProbeTasksResponse]]:
+        """Served by nodes only. The node sends echo requests to tasks of a node whose heartbeats are late."""
 
     @_abc_1.abstractmethod
     def HoldTrial(

@@ -42,19 +42,27 @@ class SessionRequest(_message.Message):
 
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     SESSION_ID_FIELD_NUMBER: _builtins.int
+    AWAKE_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     """The id of a session to resume after its stream broke, unless it has expired; empty = start a new session."""
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription: ...
+    @_builtins.property
+    def awake(self) -> _duration_pb2.Duration:
+        """For how long the worker has run since a leader last answered it. If the node was silent for longer, it was paused.
+        Unset in a worker's first session, and before release 0.5.0.
+        """
+
     def __init__(
         self,
         *,
         description: _objects_pb2.NodeDescription | None = ...,
         session_id: _builtins.str = ...,
+        awake: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["awake", b"awake", "description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake", b"awake", "description", b"description", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -235,7 +243,7 @@ class HeartbeatResponse(_message.Message):
     @_builtins.property
     def period(self) -> _duration_pb2.Duration:
         """The next heartbeat is due within this period, which includes jitter. After three periods without one, the node is
-        DOWN.
+        DOWN, unless it answers probes.
         """
 
     @_builtins.property

@@ -505,6 +505,7 @@ class NodeStatus(_message.Message):
     LOSSES_FIELD_NUMBER: _builtins.int
     RETURNED_AT_FIELD_NUMBER: _builtins.int
     DRAINED_BEFORE_FIELD_NUMBER: _builtins.int
+    MAY_SERVE_FIELD_NUMBER: _builtins.int
     state: _types_pb2.NodeState.ValueType
     message: _builtins.str
     address: _builtins.str
@@ -513,6 +514,10 @@ class NodeStatus(_message.Message):
     """Flapping: the number of consecutive times that the node was lost soon after it returned, and when it last returned."""
     drained_before: _builtins.bool
     """If not READY: the node was drained while it was still reachable, so the drain does not imply that it is dead."""
+    may_serve: _builtins.bool
+    """If DOWN: the machine may only be paused, or it still answers probes. Its tasks keep their traffic if their service
+    has no ready task on another node.
+    """
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When the node entered this state."""
@@ -548,10 +553,11 @@ class NodeStatus(_message.Message):
         losses: _builtins.int = ...,
         returned_at: _timestamp_pb2.Timestamp | None = ...,
         drained_before: _builtins.bool = ...,
+        may_serve: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["back_by", b"back_by", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "back_by", b"back_by", "drained_before", b"drained_before", "losses", b"losses", "message", b"message", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "back_by", b"back_by", "drained_before", b"drained_before", "losses", b"losses", "may_serve", b"may_serve", "message", b"message", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -213,9 +213,9 @@ def test_the_timeout_grows_with_the_time_needed_to_accept_reconnections(watched:
     sessions = [presence.open(f"n{number}", "", 0.0)[0] for number in range(5)]
     for session in sessions:
         presence.detach(session, 0.0)
-    presence.accepting = 0.4
+    presence.delay.record(2.0, 0.0)
     assert presence.expire(4.9) == []
-    assert presence.expire(5.0)
+    assert presence.expire(5.1)
 
 
 def test_a_flapping_node_does_not_postpone_the_expiry_of_others_forever(watched: Watched) -> None:
@@ -251,3 +251,12 @@ def test_an_idle_connection_marks_its_node_down_at_every_swarm_size(watched: Wat
     presence.asked_period = 5.0
     presence.silent("n1", 14.9, 20.0)
     assert presence.expire(20.0) == []
+
+
+def test_one_late_node_extends_no_deadline(watched: Watched) -> None:
+    presence = watched.presence
+    late, _ = presence.open("late", "", 0.0)
+    dead, _ = presence.open("dead", "", 9.0)
+    presence.heartbeat("dead", dead.id, 9.5)
+    presence.heartbeat("late", late.id, 10.0)
+    assert dead in presence.expire(12.9)

@@ -35,11 +35,12 @@ from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, Peer, TaskState, TaskStatus
 from flota.worker.agent.description import Description
 from flota.worker.agent.link import Companion, Link, first_connected
-from flota.worker.agent.managers import HeartbeatTimeout, Managers
+from flota.worker.agent.managers import Managers
 from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.reporter import Reporter
 from tests.addresses import free_address
 from tests.unit.manager.dispatcher.swarm import DISCONNECTED, DOWN, READY, RUNNING, Swarm, key_of, task
+from tests.unit.manager.dispatcher.test_unreachable_nodes import Wire
 
 TIMEOUT = 60.0
 
@@ -328,7 +329,7 @@ class Slow(DispatcherServicer):
 
 
 class Overloaded(Slow):
-    """A leader that answers heartbeats after 1.1 s, and has always expired a session before its node reconnects."""
+    """A leader that answers heartbeats after 1.1 s."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -398,20 +399,23 @@ async def test_after_a_gap_the_worker_requests_the_complete_set_in_the_same_sess
         assert one.membership.connected
 
 
-async def test_a_heartbeat_timeout_resumes_the_session_with_a_longer_timeout(tmp_path: Path) -> None:
-    manager = Slow()  # type: ignore[abstract]
-    async with facing(manager, tmp_path) as one:
-        before = one.membership._timeout.seconds
-        await one.taken.until(lambda: one.taken.completes == 2)
-        assert manager.resumed[:2] == ["", "s"]
-        assert one.membership._timeout.seconds > before
-
-
-async def test_a_node_eventually_keeps_a_session_with_an_overloaded_leader(tmp_path: Path) -> None:
+async def test_a_worker_keeps_its_session_with_an_overloaded_leader(tmp_path: Path) -> None:
     manager = Overloaded()  # type: ignore[abstract]
-    async with facing(manager, tmp_path) as one, asyncio.timeout(TIMEOUT):
+    async with facing(manager, tmp_path), asyncio.timeout(TIMEOUT):
         await manager.answered.wait()
-        assert one.membership.connected
+        assert manager.resumed == [""]
+
+
+async def test_a_worker_leaves_a_silent_manager_for_one_that_answers(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("flota.worker.agent.session.REPORT_TIMEOUT", 10 * TIMEOUT)
+    async with Swarm(tmp_path, period=1).serving() as swarm:
+        wire = Wire(swarm.address)
+        async with wire.up() as address, member(swarm, address) as one:
+            await one.taken.until(lambda: one.taken.completes == 1)
+            one.membership._managers.update([Peer(address=swarm.address)])
+            wire.cut()
+            await one.taken.until(lambda: one.taken.completes == 2)
+            assert one.membership._address == swarm.address
 
 
 async def test_reports_fall_back_to_unary_calls_behind_an_older_manager(tmp_path: Path) -> None:
@@ -422,34 +426,3 @@ async def test_reports_fall_back_to_unary_calls_behind_an_older_manager(tmp_path
             await manager.updated.wait()
         assert manager.updates == ["t1"]
         assert one.membership.connected
-
-
-def test_the_timeout_grows_after_false_alarms_and_resets_with_a_new_leader() -> None:
-    timeout = HeartbeatTimeout()
-    timeout.opened("a")
-    first = timeout.seconds
-    timeout.timed_out()
-    timeout.opened("a")
-    assert timeout.seconds == 2 * first
-    timeout.opened("a")
-    assert timeout.seconds == 2 * first
-    for _ in range(9):
-        timeout.timed_out()
-        timeout.opened("a")
-    assert timeout.seconds == 8
-    timeout.timed_out()
-    timeout.opened("b")
-    assert timeout.seconds == first
-
-
-@pytest.mark.parametrize(("answer_seconds", "timeout_seconds"), [(0.01, 1), (1.5, 2), (5, 8)])
-def test_the_heartbeat_timeout_shrinks_but_stays_above_the_response_time(
-    answer_seconds: float, timeout_seconds: float
-) -> None:
-    timeout = HeartbeatTimeout()
-    for _ in range(9):
-        timeout.timed_out()
-        timeout.opened("a")
-    for _ in range(300):
-        timeout.answered(answer_seconds)
-    assert timeout.seconds == timeout_seconds

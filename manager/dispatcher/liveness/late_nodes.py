@@ -1,0 +1,107 @@
+"""Probes the nodes whose heartbeats are late (nodecalls/liveness_probes.py), and no others.
+
+An answer keeps a node from being marked DOWN (presence.py). Once the node is DOWN, answers keep `NodeStatus.may_serve`
+set, so that the last replicas of services keep their traffic.
+"""
+
+import asyncio
+import copy
+import heapq
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+
+from flota.base.background import TaskGroup
+from flota.base.deadlines import LAST_REPLICA_TIMEOUT, NODE_PROBE_TIMEOUT
+from flota.manager.changes import Group, commit
+from flota.manager.dispatcher.liveness.presence import Presence
+from flota.manager.store import Store
+from flota.v1.checks_pb2 import ProbeTasksRequest
+from flota.v1.objects_pb2 import Node
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import NodeState
+
+Probe = Callable[[Node, Callable[[], Mapping[str, ProbeTasksRequest]]], Awaitable[bool]]
+
+# Seconds between two probes of a node.
+_INTERVAL = 0.7
+# The most nodes to probe in one poll, so that probes do not overload a leader that misses thousands of nodes.
+_BATCH_SIZE = 8
+# This many other nodes probe up to _MAX_TASKS tasks of a late node.
+_MAX_PROBING_NODES = 3
+_MAX_TASKS = 4
+
+
+class LateNodes:
+    """Pass every stored node to `note`, and call `poll` several times a second."""
+
+    def __init__(
+        self, store: Store, presence: Presence, probe: Probe | None, senders: Callable[[str], Iterable[str]]
+    ) -> None:
+        """`senders` returns the nodes that share a network with a task."""
+        self._store = store
+        self._presence = presence
+        self._probe = probe
+        self._senders = senders
+        self._time = asyncio.get_running_loop().time
+        self._probed_at: dict[str, float] = {}
+        # The DOWN nodes that may serve, and until when.
+        self._may_serve_until: dict[str, float] = {}
+        self._withdrawal: asyncio.Task[None] | None = None
+
+    def note(self, node: Node, *, removed: bool = False) -> None:
+        """Record a node's stored status."""
+        if node.status.state == NodeState.NODE_STATE_DOWN and node.status.may_serve and not removed:
+            self._may_serve_until.setdefault(node.id, self._time() + LAST_REPLICA_TIMEOUT)
+        else:
+            self._may_serve_until.pop(node.id, None)
+
+    def poll(self, group: TaskGroup) -> None:
+        """Start the probes and writes that are due, as tasks of `group`."""
+        now = self._time()
+        silent = [node_id for node_id, until in self._may_serve_until.items() if until <= now]
+        if silent and (self._withdrawal is None or self._withdrawal.done()):
+            self._withdrawal = group.create_task(self._withdraw(silent), name="dispatcher: silent nodes")
+        if self._probe is None:
+            return
+        late = [*self._presence.late(now), *self._may_serve_until]
+        self._probed_at = {node_id: self._probed_at.get(node_id, 0.0) for node_id in late}
+        for node_id in heapq.nsmallest(_BATCH_SIZE, self._probed_at, key=self._probed_at.__getitem__):
+            node = self._store.nodes.get(node_id)
+            if node is not None and now >= self._probed_at[node_id] + _INTERVAL:
+                self._probed_at[node_id] = now
+                group.create_task(self._check(self._probe, node), name="dispatcher: probe")
+
+    async def _check(self, probe: Probe, node: Node) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(NODE_PROBE_TIMEOUT):
+                if not await probe(node, partial(self._indirect_probes, node.id)):
+                    return
+            self._presence.answered_probe(node.id, self._time())
+            if node.id in self._may_serve_until:
+                self._may_serve_until[node.id] = self._time() + LAST_REPLICA_TIMEOUT
+
+    def _indirect_probes(self, node_id: str) -> dict[str, ProbeTasksRequest]:
+        """Choose punctual nodes that can reach tasks of the late node."""
+        tasks = (task for task in self._store.tasks.by("node", node_id) if not is_terminal(task))
+        requests: dict[str, ProbeTasksRequest] = {}
+        now = self._time()
+        for task in tasks:
+            others = (other for other in self._senders(task.id) if other != node_id)
+            punctual = (other for other in others if self._presence.is_punctual(other, now))
+            for other in islice(punctual, _MAX_PROBING_NODES):
+                requests.setdefault(other, ProbeTasksRequest()).task_ids.append(task.id)
+            if any(len(request.task_ids) == _MAX_TASKS for request in requests.values()):
+                break
+        return dict(islice(requests.items(), _MAX_PROBING_NODES))
+
+    async def _withdraw(self, node_ids: Iterable[str]) -> None:
+        """Clear `may_serve`. The next poll repeats a failed write."""
+        groups = []
+        for node_id in node_ids:
+            node = copy.deepcopy(self._store.nodes.get(node_id))
+            if node is not None and node.status.may_serve:
+                node.status.may_serve = False
+                groups.append(Group(node_id, update=[node]))
+        await commit(self._store, groups)

@@ -1,0 +1,176 @@
+"""A late daemon is no dead machine, and a pause is no loss. With default settings, on virtual time."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from random import Random
+
+import pytest
+
+from flota.base.background import cancel
+from flota.manager.availability import is_flapping
+from flota.manager.dispatcher.term import Term
+from flota.manager.store import LocalProposer, Store
+from flota.rpc.auth.callers import Caller
+from flota.rpc.errors import Unavailable
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.dispatcher_pb2 import SessionRequest
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.types_pb2 import TASK_STATE_SHUTDOWN as SHUTDOWN
+from tests.simulation.virtual_time import VirtualClock, run
+from tests.unit.manager.dispatcher.swarm import DOWN, READY, RUNNING, network, service, task
+
+
+class Scene:
+    """Two workers on one network. w1 runs the only replica of `web`, and w2 a client."""
+
+    def __init__(self):
+        self.store = Store()
+        LocalProposer(self.store)
+        self.clock = VirtualClock()
+        self.machine_answers = False
+        self.probes = []
+        self.loops = {}
+        self.sessions = {}
+        # What the workers were told last, by task id.
+        self.gets_traffic = {}
+        self.desired = {}
+
+    async def probe(self, node, indirect):
+        self.probes.append({node_id: list(request.task_ids) for node_id, request in indirect().items()})
+        await asyncio.sleep(0.6)
+        return self.machine_answers
+
+    async def create(self, *objects):
+        await self.store.update(lambda tx: [tx.create(obj) for obj in objects])
+        await asyncio.sleep(0.2)
+
+    async def stop_task(self, task_id):
+        stopped = Task()
+        stopped.CopyFrom(self.store.tasks.get(task_id))
+        stopped.desired_state = SHUTDOWN
+        await self.store.update(lambda tx: tx.update(stopped))
+
+    def lead(self):
+        self.term = Term(self.store, self.clock, Random(1), list, bytes, "m1", probe=self.probe)
+        self.loops["leader"] = [asyncio.create_task(self.term.run())]
+
+    async def connect(self, node_id, applies_in=0, **request):
+        session = self.term.open_session(Caller(Kind.CALLER_WORKER, node_id), SessionRequest(**request))
+        self.sessions[node_id] = session.id
+
+        async def beat():
+            while True:
+                period = self.term.heartbeat(node_id, session.id)
+                await asyncio.sleep(0.9 * period)
+
+        async def follow():
+            async for message in self.term.assignment_messages(node_id, session.id):
+                await asyncio.sleep(applies_in)
+                for change in message.changes:
+                    self.gets_traffic[change.peer.task_id] = change.peer.ready
+                    self.desired[change.task.id] = change.task.desired_state
+                self.term.confirm_assignments(node_id, session.id, message.results_in)
+
+        self.loops[node_id] = [asyncio.create_task(beat()), asyncio.create_task(follow())]
+        await asyncio.sleep(2)
+
+    async def stall(self, name, seconds):
+        await cancel(*self.loops.pop(name))
+        await asyncio.sleep(seconds)
+
+    @property
+    def w1(self):
+        return self.store.nodes.get("w1")
+
+
+@asynccontextmanager
+async def running():
+    scene = Scene()
+    tasks = task("t1", "w1", "n1", state=RUNNING), task("client", "w2", "n1", state=RUNNING, service_id="client")
+    await scene.create(Node(id="w1"), Node(id="w2"), network("n1"), service("web", "n1"), *tasks)
+    scene.lead()
+    try:
+        await scene.connect("w2")
+        await scene.connect("w1")
+        yield scene
+    finally:
+        await cancel(*(loop for loops in scene.loops.values() for loop in loops))
+
+
+def test_a_node_that_answers_probes_stays_ready_for_half_a_minute_and_keeps_the_last_replica():
+    async def story():
+        async with running() as scene:
+            await asyncio.sleep(60)
+            assert not scene.probes
+            scene.machine_answers = True
+            await scene.stall("w1", 28)
+            assert scene.w1.status.state == READY
+            assert scene.probes[0] == {"w2": ["t1"]}
+            await asyncio.sleep(3)
+            assert scene.w1.status.state == DOWN
+            await asyncio.sleep(100)
+            assert scene.gets_traffic["t1"]
+            await scene.create(task("t2", "w2", "n1", state=RUNNING))
+            assert not scene.gets_traffic["t1"]
+            await scene.stop_task("t2")
+            await asyncio.sleep(1)
+            assert scene.gets_traffic["t1"]
+
+    run(story())
+
+
+@pytest.mark.parametrize("leader_changes", [False, True])
+def test_a_dead_machine_is_down_at_once_and_its_last_replica_is_withdrawn_later(leader_changes):
+    async def story():
+        async with running() as scene:
+            await scene.stall("w1", 3.4)
+            assert scene.w1.status.state == DOWN
+            if leader_changes:
+                await scene.stall("w2", 0)
+                await scene.stall("leader", 0)
+                scene.term.end(Unavailable("another manager leads"))
+                scene.lead()
+                await scene.connect("w2")
+            await asyncio.sleep(9)
+            assert scene.gets_traffic["t1"]
+            await asyncio.sleep(4)
+            assert not scene.gets_traffic["t1"]
+            scene.probes.clear()
+            await asyncio.sleep(10)
+            assert not scene.probes
+
+    run(story())
+
+
+@pytest.mark.parametrize(
+    ("silent", "awake", "flaps"), [(5, 1, False), (12, 2, False), (5, 5, True), (40, 1, True), (5, None, True)]
+)
+def test_only_short_pauses_make_no_node_flapping(silent, awake, flaps):
+    async def story():
+        async with running() as scene:
+            for _ in range(3):
+                await scene.stall("w1", silent)
+                await scene.connect("w1", awake=awake and {"seconds": awake})
+            assert is_flapping(scene.w1, scene.clock.now()) == flaps
+
+    run(story())
+
+
+@pytest.mark.parametrize("another_serves", [True, False])
+def test_a_stop_waits_for_a_slow_restart_while_another_task_serves(another_serves):
+    async def story():
+        async with running() as scene:
+            if another_serves:
+                await scene.create(task("t2", "w1", "n1", state=RUNNING))
+            await scene.stall("w2", 0)
+            await scene.term.announce_restart("w2", scene.sessions["w2"])
+            await asyncio.sleep(20)
+            await scene.stop_task("t1")
+            await asyncio.sleep(100)
+            await scene.connect("w2", applies_in=15)
+            await asyncio.sleep(12)
+            assert scene.desired["t1"] == (RUNNING if another_serves else SHUTDOWN)
+            await asyncio.sleep(2)
+            assert scene.desired["t1"] == SHUTDOWN
+
+    run(story())
