@@ -5,12 +5,16 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
+from flota.base.deadlines import TOLERATED_PAUSE
 from flota.v1.types_pb2 import NODE_STATE_DOWN
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.storm.faults import suspended
 
 
+@pytest.mark.slow
 def test_tasks_survive_a_partition_and_a_daemon_restart(make_lab) -> None:
     with Swarm(make_lab(1, 1)) as swarm:
         lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
@@ -28,7 +32,7 @@ def test_tasks_survive_a_partition_and_a_daemon_restart(make_lab) -> None:
         create("db", "--constraint", "node.role==worker")
         before = wait_until(lambda: ids if len(ids := running()) == 3 else None, "all run", 60)
         m1.flota("service", "update", "--detach", "--lost-after", "never", "db")
-        m1.flota("swarm", "update", "--dispatcher-heartbeat", "1s", "--lost-after", "1s")
+        m1.flota("swarm", "update", "--lost-after", "1s")
         assert "never" in m1.flota("service", "inspect", "--pretty", "db")
 
         lab.partition(["w1"], ["m1"])
@@ -54,7 +58,10 @@ def test_tasks_survive_a_partition_and_a_daemon_restart(make_lab) -> None:
         m1.flota("service", "create", "--detach", *web, "busybox", "busybox", "httpd", "-f")
         wait_until(w1_answers, "w1 answers the published port", 60)
         with suspended(swarm, "w1"):
-            wait_until(lambda: swarm.nodes()["w1"].status.state == NODE_STATE_DOWN, "w1 is down", 60)
+            wait_until(lambda: swarm.nodes()["w1"].status.state == NODE_STATE_DOWN, "w1 is down", 90)
+            # Its kernel has answered the leader's probes.
+            status = swarm.nodes()["w1"].status
+            assert status.since.seconds - status.silent_since.seconds > TOLERATED_PAUSE
             # Once m1 has started a later task, it has also applied the assignment about w1.
             create("later", "--publish", "8081:80", "--constraint", "node.role==manager")
             wait_until(lambda: swarm.running("later").total() == 1, "a later task runs", 60)

@@ -9,7 +9,8 @@
 
 4. Tasks are not replaced for several minutes after their daemon has announced a restart.
 
-5. Traffic avoids an unreachable node within seconds, unless its daemon has announced a restart.
+5. Traffic avoids an unreachable node within seconds, unless its daemon has announced a restart. A service's last
+   replicas keep their traffic for 15 seconds.
 
 6. No decision waits for an event that never arrives.
 
@@ -47,6 +48,8 @@ _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLET
 _AVOIDED_WITHIN = 4.0
 # Seconds that a new or reconnected leader waits before traffic avoids unreachable nodes.
 _GRACE = 7.0
+# Seconds for which the last replicas on a DOWN node get traffic, plus propagation.
+_LAST_REPLICA_FOR = 13.0
 _ANNOUNCED_FOR = 240.0
 _DECIDED_WITHIN = 3.0
 
@@ -205,10 +208,24 @@ class Promises:
             for task in world.store.tasks.by("node", machine.id):
                 if not _is_announced(machine):
                     unreachable = machine.announced_at < machine.heard_at and not recovers
-                    if unreachable and any(task.id in one.balanced for one in informed):
+                    if unreachable and any(self._should_avoid(one, task, machine) for one in informed):
                         self._break("traffic goes to a silent node", task)
                 elif _serves(task) and not is_canary(task) and any(task.id not in one.balanced for one in informed):
                     self._break("traffic avoids a node whose daemon restarts", task)
+
+    def _should_avoid(self, sender: Machine, task: Task, machine: Machine) -> bool:
+        """Whether `sender` wrongly sends traffic to a task of the silent `machine`."""
+        if task.id not in sender.balanced:
+            return False
+        world = self._world
+        status = world.store.nodes.get(machine.id).status
+        if status.state != NodeState.NODE_STATE_DOWN:
+            return True
+        if world.clock.now() > max(status.since.seconds + 1, world.leader_since) + _LAST_REPLICA_FOR:
+            return True
+        up = {node.id for node in world.store.nodes if node.status.state != NodeState.NODE_STATE_DOWN}
+        replicas = world.store.tasks.by("service", task.service_id)
+        return any(other.id in sender.balanced and other.node_id in up and _serves(other) for other in replicas)
 
 
 def lost_after(service: Service) -> float:

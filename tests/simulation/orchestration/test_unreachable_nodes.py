@@ -13,14 +13,14 @@ from tests.simulation.orchestration.stories import another, away, seconds_to_rep
 
 
 @story(3)
-async def test_traffic_avoids_an_unreachable_node_before_anything_is_replaced(world: FaultySwarm) -> None:
+async def test_the_only_replica_keeps_its_traffic_and_its_place_in_a_short_outage(world: FaultySwarm) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
     other, task_id = another(world, program.machine), program.task.id
     assert task_id in other.balanced
     program.machine.cut()
     await asyncio.sleep(3.4)
-    assert task_id not in other.balanced
+    assert task_id in other.balanced
     store = world.store
     status = status_of(store.services.get(service_id), world.tasks(service_id), store.nodes.get, world.clock.now())
     assert status.running_tasks == 0
