@@ -290,6 +290,8 @@ class Enrolment:
     async def _in_force(self) -> None:
         """Wait until neither the kernel nor the reverse proxy sends connections to withdrawn tasks."""
         await asyncio.gather(self._network.withdrawn(), self._reverse_proxy.applied())
+        # In a restarted worker, the reverse proxy fails until the ingress network is set up.
+        await self._reverse_proxy.retry()
 
 
 def _serving(tasks: Tasks) -> Iterator[str]:

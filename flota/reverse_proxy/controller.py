@@ -152,6 +152,12 @@ class ReverseProxy:
         async with self._iteration_ended:
             await self._iteration_ended.wait_for(lambda: self._iterations >= wanted)
 
+    async def retry(self) -> None:
+        """Make another attempt now if the last one has failed, and wait for it."""
+        if self.trouble and self._has_routes:
+            self._wake.set()
+            await self.applied()
+
     async def run(self) -> None:
         """Run until cancelled. HAProxy keeps running afterwards."""
         try:

@@ -463,11 +463,14 @@ class Term:
         asked, absent = [], []
         if starts:
             self._held_back.add(("task", task_id))
-        for node_id, keys in (self._assignments.enforcers if starts else self._assignments.senders)(task_id).items():
+        affected = (self._assignments.enforcers if starts else self._assignments.senders)(task_id)
+        pause = gap(Urgency.START, 1) if starts else gap(Urgency.WITHDRAWN, len(affected))
+        for node_id, keys in affected.items():
             outbox = self._outboxes.get(node_id)
             if outbox is not None:
-                for key in keys if starts else ():
-                    outbox.touch(key, gap(Urgency.START, 1))
+                # A node confirms only what it is sent, so send also a peer that was withdrawn earlier.
+                for key in keys:
+                    outbox.touch(key, pause)
                 outbox.ask(keys)
                 asked.append(node_id)
             elif self._is_expected(node_id):
