@@ -1,8 +1,9 @@
 """Rolling updates with default settings, beside Docker Swarm: `python -m bench.updates [--json] [--only SIDE]`.
 
-Ten replicas of a web server on three nodes are updated under load, to versions that listen after 0, 2 and 10 s, and to
+The table `changes` counts flota's failed requests in each kind of planned change (updates_changes.py). For `versions`,
+ten replicas of a web server on three nodes are updated under load, to versions that listen after 0, 2 and 10 s, and to
 versions that crash after 0, 1 and 3 s. Both sides are driven over Docker's API. Needs root and Debian's docker.io
-(installed when missing); takes about five minutes. Docker's published ports need IPVS: on a kernel without it, Docker's
+(installed when missing); takes about ten minutes. Docker's published ports need IPVS: on a kernel without it, Docker's
 side runs without load, and its failed requests are not measured.
 """
 
@@ -22,6 +23,7 @@ from typing import Any, NamedTuple
 
 import docker
 
+from bench import updates_changes
 from bench.docker_swarm import DockerSwarm
 from bench.flota_swarm import FlotaSwarm
 from bench.swarm import install_peer, note
@@ -212,6 +214,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.updates", description=__doc__.splitlines()[0])
     parser.add_argument("--json", action="store_true", help="one JSON object: {side: {version: {failed, lost, …}}}")
     parser.add_argument("--only", choices=_SIDES, help="one side only")
+    parser.add_argument("--table", choices=("changes", "versions"), help="one table only")
     names = [version.name for version in VERSIONS]
     parser.add_argument("--version", action="append", choices=names, help="this version only; may be repeated")
     options = parser.parse_args()
@@ -220,13 +223,22 @@ def main() -> int:
     # Exit as on ^C, which removes the lab.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     versions = [version for version in VERSIONS if version.name in (options.version or names)]
+    sides = [side for side in _SIDES if options.only in (None, side) and options.table != "changes"]
+    has_changes = options.table == "changes" or not (options.table or options.version or options.only == "swarm")
     try:
-        results = {side: measure(side, versions) for side in _SIDES if options.only in (None, side)}
+        changes = updates_changes.measure() if has_changes else {}
+        results = {side: measure(side, versions) for side in sides}
     except (LabError, RuntimeError, TimeoutError) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     as_json = {side: {name: one._asdict() for name, one in of.items()} for side, of in results.items()}
-    print(json.dumps(as_json) if options.json else table(results))
+    if options.json:
+        print(json.dumps({**as_json, "changes": changes} if changes else as_json))
+        return 0
+    if changes:
+        print(updates_changes.table(changes))
+    if results:
+        print(table(results))
     return 0
 
 
