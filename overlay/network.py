@@ -299,6 +299,10 @@ class Network:
 
     # Queries.
 
+    def cached_tasks(self) -> list[str]:
+        """See Resolver.cached_tasks."""
+        return self._attached.dns.resolver.cached_tasks()
+
     @property
     def enforces_policy(self) -> bool:
         """Whether this node can enforce network policies, which requires verifying the source of its tasks' packets."""

@@ -287,11 +287,15 @@ class Enrolment:
             if port.isdecimal():
                 self._listeners[_MANAGER_PORT] = host.strip("[]"), int(port)
 
-    async def _in_force(self) -> None:
-        """Wait until neither the kernel nor the reverse proxy sends connections to withdrawn tasks."""
+    async def _in_force(self) -> list[str]:
+        """Wait until neither the kernel nor the reverse proxy sends connections to withdrawn tasks.
+
+        Returns the ids of the withdrawn tasks that DNS caches may still have.
+        """
         await asyncio.gather(self._network.withdrawn(), self._reverse_proxy.applied())
         # In a restarted worker, the reverse proxy fails until the ingress network is set up.
         await self._reverse_proxy.retry()
+        return self._network.cached_tasks()
 
 
 def _serving(tasks: Tasks) -> Iterator[str]:

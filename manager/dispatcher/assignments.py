@@ -42,6 +42,7 @@ from flota.manager.dispatcher.networks.wan_nodes import WanNodes
 from flota.manager.store import Event, ReadTables
 from flota.specs.dashboard import as_service
 from flota.specs.networks.required_tunnels import standing_of
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.task_images import for_node
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.network_options import PREDEFINED, is_encrypted
@@ -92,6 +93,8 @@ class Assignments:
         self._placements: dict[str, _Placement] = {}
         # The number of placed tasks that are starting, stopping or unhealthy.
         self.unready = 0
+        # The tasks whose connections are being drained. No message tells their nodes to stop them yet.
+        self.draining: set[str] = set()
         # Secrets, configs and networks → the nodes that need them, and for how many tasks.
         self._holders: dict[Key, dict[str, int]] = {}
         # Network id → task or service id → its assignment change, built once for all nodes.
@@ -175,7 +178,28 @@ class Assignments:
             peers = self._peers.get(network_id, {}).values()
             yield from (self._apart.visible_to(node_id, one) for one in peers) if is_apart else peers
         for task in tasks:
-            yield AssignmentChange(action=_UPDATE, task=for_node(as_sent(task), self._tables.nodes.get(node_id)))
+            yield self._task_change(task)
+
+    def stopping(self) -> list[Task]:
+        """The tasks that must stop, and that may keep running while their connections are drained."""
+        tasks = (self._tables.tasks.get(id) for id, placement in self._placements.items() if not placement.ready)
+        return [task for task in tasks if task is not None and self._may_drain(task)]
+
+    def _may_drain(self, task: Task) -> bool:
+        """Whether the task is a running replica that must stop, and no replacement is about to start beside it."""
+        running = TaskState.TASK_STATE_RUNNING
+        if task.status.state != running or classify(task, self._tables.nodes.get(task.node_id)) is not Phase.STOPPING:
+            return False
+        if not is_replica(task) or task.HasField("job_iteration") or self._tables.services.get(task.service_id) is None:
+            return False
+        slot = self._tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
+        return not any(other.status.state < running == other.desired_state for other in slot)
+
+    def _task_change(self, task: Task) -> AssignmentChange:
+        change = AssignmentChange(action=_UPDATE, task=for_node(as_sent(task), self._tables.nodes.get(task.node_id)))
+        if task.id in self.draining and self._may_drain(task):
+            change.task.desired_state = TaskState.TASK_STATE_RUNNING
+        return change
 
     def senders(self, task_id: str) -> dict[str, list[Key]]:
         """Return the task's peer keys for each node that may send traffic to the task, including its own node."""
@@ -211,7 +235,7 @@ class Assignments:
         if kind == "task":
             task = self._tables.tasks.get(id)
             if task is not None and task.node_id == node_id and _is_assigned(task):
-                yield AssignmentChange(action=_UPDATE, task=for_node(as_sent(task), self._tables.nodes.get(node_id)))
+                yield self._task_change(task)
         elif kind == "wan_node":
             yield from self._wan.update(node_id, id)
         elif node_id not in self._holders.get(key if len(key) == 2 else ("network", id), ()):

@@ -201,7 +201,9 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         node_id = current_caller().node_id
         stream = ReportStream(
             lambda request: self._heartbeat(node_id, request),
-            lambda request: self._now().confirm_assignments(node_id, request.session_id, request.sequence),
+            lambda request: self._now().confirm_assignments(
+                node_id, request.session_id, request.sequence, request.cached_task_ids
+            ),
             lambda request: self._now().update_status(node_id, request.session_id, request.updates),
         )
         async for answer in stream.answers(reports):
@@ -220,7 +222,9 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
 
     async def ConfirmAssignments(self, request: ConfirmAssignmentsRequest, context: Any) -> ConfirmAssignmentsResponse:
         """Raises Unavailable, FailedPrecondition (the session is over)."""
-        self._now().confirm_assignments(current_caller().node_id, request.session_id, request.sequence)
+        self._now().confirm_assignments(
+            current_caller().node_id, request.session_id, request.sequence, request.cached_task_ids
+        )
         return ConfirmAssignmentsResponse()
 
     async def AttachNetwork(self, request: AttachNetworkRequest, context: Any) -> AttachNetworkResponse:

@@ -46,7 +46,7 @@ from flota.v1.images_pb2 import HeldImages
 from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Cluster, Node, NodeDescription, NodeUsage, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.types_pb2 import NodeRole, NodeState, Peer
+from flota.v1.types_pb2 import EndpointSpec, NodeRole, NodeState, Peer
 
 _log = structlog.get_logger("dispatcher")
 # The heartbeat period in seconds, if the cluster's spec has none.
@@ -61,6 +61,8 @@ _STALL_THRESHOLD = 0.1
 _TOUCHES_AT_ONCE = 8_000
 # The number of sessions to end per event loop iteration.
 _ENDED_AT_ONCE = 32
+# A new leader drains the connections of a task that was told to stop less than these seconds ago.
+_RECENT_STOP = 30.0
 _WORDS = ("task", "node", "service", "network", "secret", "config", "cluster")
 
 
@@ -325,12 +327,17 @@ class Term:
             if session.outbox is outbox:
                 session.outbox = None
 
-    def confirm_assignments(self, node_id: str, session_id: str, sequence: int) -> None:
+    def confirm_assignments(
+        self, node_id: str, session_id: str, sequence: int, cached_task_ids: Iterable[str] = ()
+    ) -> None:
         """Record that the node has applied its assignments up to `sequence`. Raises FailedPrecondition."""
         self._presence.session(node_id, session_id)
         outbox = self._outboxes.get(node_id)
         if outbox is not None:
-            self._withdrawals.confirmed(node_id, outbox.confirm(sequence))
+            confirmed = outbox.confirm(sequence)
+            for task_id in self._assignments.draining.intersection(confirmed, cached_task_ids):
+                self._withdrawals.await_dns_caches(task_id)
+            self._withdrawals.confirmed(node_id, confirmed)
 
     async def update_status(self, node_id: str, session_id: str, updates: Sequence[Update]) -> None:
         """Commit task statuses. Raises FailedPrecondition, and what StatusWriter.submit raises."""
@@ -346,6 +353,7 @@ class Term:
                 self._notify_all()
                 await go_through(self._assignments.begin())
                 self._catch_up()
+                await go_through(self._resume_draining())
                 self._knows_all.set()
                 async for events in self._changes:
                     self._events.extend(events)
@@ -359,6 +367,13 @@ class Term:
                     if session.outbox is not None:
                         session.outbox.end(Unavailable("the manager's store was replaced: open the stream again"))
                 self._open_watch()
+
+    def _resume_draining(self) -> Iterator[None]:
+        """Hold the tasks that were told to stop just now. An earlier leader may not have withdrawn them everywhere."""
+        for task in self._assignments.stopping():
+            if self._clock.now() - seconds(task.meta.updated_at) < _RECENT_STOP:
+                self._hold_task(task.id, starts=False)
+            yield
 
     def _catch_up(self) -> None:
         """Process all pending store events."""
@@ -445,7 +460,7 @@ class Term:
         )
 
     def _touch(self, nodes: Collection[str], keys: Iterable[Key], urgency: Urgency) -> None:
-        if not self._outboxes:
+        if not self._outboxes and urgency is not Urgency.STOP:
             return
         if urgency in (Urgency.STOP, Urgency.START):
             for _, task_id in keys:
@@ -463,6 +478,12 @@ class Term:
         asked, absent = [], []
         if starts:
             self._held_back.add(("task", task_id))
+        elif task_id not in self._assignments.draining:
+            self._assignments.draining.add(task_id)
+            task = self._store.tasks.get(task_id)
+            if task is not None and task.endpoint.spec.mode == EndpointSpec.MODE_DNSRR:
+                # Its service's name resolves to it, also on nodes that do not report their DNS answers.
+                self._withdrawals.await_dns_caches(task_id)
         affected = (self._assignments.enforcers if starts else self._assignments.senders)(task_id)
         pause = gap(Urgency.START, 1) if starts else gap(Urgency.WITHDRAWN, len(affected))
         for node_id, keys in affected.items():
@@ -497,6 +518,7 @@ class Term:
 
     def _release_task(self, task_id: str) -> None:
         self._held_back.discard(("task", task_id))
+        self._assignments.draining.discard(task_id)
         task = self._store.tasks.get(task_id)
         if task is not None:
             self._touch((task.node_id,), (("task", task_id),), Urgency.OWN)

@@ -6,6 +6,7 @@ name.
 """
 
 import ipaddress
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
@@ -16,21 +17,20 @@ from flota.overlay.dns import wire
 from flota.overlay.dns.names import NameTable, Stacks, names_of_all_tasks, virtual_addresses
 from flota.overlay.model import Model
 from flota.v1.links import parse_link
+from flota.v1.network_options import DNS_CACHE_TIMEOUT, DNS_TTL
 from flota.v1.objects_pb2 import Task
 
 T = TypeVar("T")
 # A container's link aliases: alias → (network ID, target name on that network).
 Links = Mapping[str, Sequence[tuple[str, str]]]
 
-# The TTL of answers, in seconds. It is short, so that caching clients soon see changes.
-TTL = 2
 # Size of the record cache, in names; when it is full, it is cleared.
 _MAX_CACHED_NAMES = 4096
 
 
 @lru_cache(maxsize=65536)
 def _record(address: str) -> bytes:
-    return wire.address_record(address, TTL)
+    return wire.address_record(address, DNS_TTL)
 
 
 def _records(kind: int, addresses: Iterable[str]) -> list[bytes]:
@@ -64,6 +64,22 @@ class Resolver:
         self._seeing_starting_tasks: set[str] = set()
         # By task id: the task, and whether it has a health check.
         self._replicas: dict[str, tuple[Task, bool]] = {}
+        # When each address record was last part of an answer.
+        self._answered_at: dict[bytes, float] = {}
+
+    def cached_tasks(self) -> list[str]:
+        """The ids of the tasks that get no traffic, but whose addresses a client may still have in its cache."""
+        expired = time.monotonic() - DNS_CACHE_TIMEOUT
+        self._answered_at = {record: at for record, at in self._answered_at.items() if at > expired}
+        if not self._answered_at:
+            return []
+        return [
+            peer.task_id
+            for network_id in self._model.networks
+            for peer in self._model.peers(network_id)
+            if not peer.ready
+            and any(_record(address.partition("/")[0]) in self._answered_at for address in peer.addresses)
+        ]
 
     @contextmanager
     def with_own_name(self, task: Task, *, is_checked: bool) -> Iterator[None]:
@@ -109,7 +125,7 @@ class Resolver:
             places = self._find(question.name, networks, NameTable.service, self._holders(service, networks, stack))
             if places is None:
                 return None
-            records = [wire.service_record(target, port, TTL) for target, port in places]
+            records = [wire.service_record(target, port, DNS_TTL) for target, port in places]
             self._shuffle(records)
             return wire.reply(question, wire.NOERROR, records, limit)
         known = self._linked(question, links, stack) if links else None
@@ -120,6 +136,7 @@ class Resolver:
             if not self._model.complete and "." not in question.name:
                 return wire.reply(question, wire.SERVFAIL)
             return None
+        self._answered_at.update(dict.fromkeys(known, time.monotonic()))
         if task_id in self._seeing_starting_tasks:
             known = [*known, *_records(question.kind, self._starting_tasks(question.name, networks, task_id))]
         if len(known) > 1:
@@ -233,7 +250,7 @@ class Resolver:
             name = table.reverse(address) if table else None
             if name is not None:
                 full = f"{name}.{network.spec.annotations.name}" if network else name
-                return wire.reply(question, wire.NOERROR, [wire.name_record(full, TTL)], limit)
+                return wire.reply(question, wire.NOERROR, [wire.name_record(full, DNS_TTL)], limit)
             if network is not None and self._within(address, [ipam.subnet for ipam in network.ipam]):
                 return wire.reply(question, wire.NXDOMAIN)
         return None

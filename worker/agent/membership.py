@@ -118,7 +118,7 @@ class Membership:
         words: SessionMessages,
         companions: Sequence[Companion] = (),
         bulk_companion: BulkCompanion | None = None,
-        in_force: Callable[[], Awaitable[None]] | None = None,
+        in_force: Callable[[], Awaitable[list[str]]] | None = None,
     ) -> None:
         """`in_force` waits until the latest assignments have taken effect."""
         self._identity = identity
@@ -305,10 +305,9 @@ class Membership:
                 if assigned.complete:
                     conditions.clear(Code.COMPONENT_FAILING, subject)
 
-    async def in_force(self) -> None:
+    async def in_force(self) -> list[str]:
         """Wait until the latest assignments have taken effect."""
-        if self._in_force is not None:
-            await self._in_force()
+        return await self._in_force() if self._in_force is not None else []
 
     async def find_quicker_manager(self, session_id: str) -> FlotaError:
         """Wait until another manager answers for this session, and return the error with which the session ends."""

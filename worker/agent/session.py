@@ -81,8 +81,11 @@ class Listener(Protocol):
         """Apply new assignments."""
         ...
 
-    async def in_force(self) -> None:
-        """Wait until DNS, forwarding and load balancing reflect the latest assignments."""
+    async def in_force(self) -> list[str]:
+        """Wait until DNS, forwarding and load balancing reflect the latest assignments.
+
+        Returns the ids of the withdrawn tasks that DNS caches may still have.
+        """
         ...
 
     async def find_quicker_manager(self, session_id: str) -> FlotaError:
@@ -286,8 +289,8 @@ class Session:
             await self._confirmable.wait()
             self._confirmable.clear()
             sequence = self._to_confirm
-            await self._listener.in_force()
-            request = ConfirmAssignmentsRequest(session_id=self.id, sequence=sequence)
+            cached = await self._listener.in_force()
+            request = ConfirmAssignmentsRequest(session_id=self.id, sequence=sequence, cached_task_ids=cached)
             await self._reports.confirm(request, REPORT_TIMEOUT)
 
     async def _send(self, updates: list[Update]) -> None:

@@ -9,11 +9,16 @@ Likewise, a new task waits up to `START_LIMIT` seconds for the nodes that enforc
 Those times are short, because a service without a ready task waits too. While another task serves, waiting does no
 harm, and a slow or restarting node gets more time (`extra_time`).
 
+A client that has resolved the task's own address bypasses the load balancer. If there may be one, the task also keeps
+running until the last DNS answer has expired.
+
 No I/O. The module works with ids only.
 """
 
 import asyncio
 from collections.abc import Callable, Iterable
+
+from flota.v1.network_options import DNS_CACHE_TIMEOUT
 
 # Seconds to wait for a node's confirmation. It usually takes milliseconds, and a few hundred on a very busy node.
 LIMIT = 1.0
@@ -35,6 +40,7 @@ class ConnectionDraining:
         # Task → node → deadline for its confirmation.
         self._waiting: dict[str, dict[str, float]] = {}
         self._limits: dict[str, asyncio.TimerHandle] = {}
+        self._cached: set[str] = set()
         self._time = asyncio.get_running_loop().time
         # The time at which each node's session ended. Sessions with an earlier leader count as ended at `_began`.
         self._began = self._time()
@@ -49,6 +55,10 @@ class ConnectionDraining:
         waiting |= {node_id: self._left.get(node_id, self._began) + RETURN for node_id in absent}
         self._waiting[task_id] = waiting
         self._poll(task_id)
+
+    def await_dns_caches(self, task_id: str) -> None:
+        """Hold the task for DNS_CACHE_TIMEOUT after its last confirmation. It must be held, or be about to be."""
+        self._cached.add(task_id)
 
     def confirmed(self, node_id: str, task_ids: Iterable[str]) -> None:
         """Record that the node no longer sends to these tasks."""
@@ -91,6 +101,9 @@ class ConnectionDraining:
         if waiting:
             at = max(min(waiting.values()), now + _POLL_INTERVAL)
             self._limits[task_id] = asyncio.get_running_loop().call_at(at, self._poll, task_id)
+        elif task_id in self._cached:
+            self._cached.remove(task_id)
+            self._limits[task_id] = asyncio.get_running_loop().call_later(DNS_CACHE_TIMEOUT, self._poll, task_id)
         else:
             del self._waiting[task_id]
             self._release(task_id)

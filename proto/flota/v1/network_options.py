@@ -33,6 +33,10 @@ PREDEFINED = (BRIDGE, HOST, NONE)
 DEFAULT_NETWORK = "flota"
 # The prefix of `container:ID`, which shares another local container's network namespace instead of naming a network.
 SHARED = "container:"
+# The TTL of the cluster's DNS answers, in seconds. It is short, so that caching clients soon see changes.
+DNS_TTL = 2
+# Seconds for which a client may use an answer. Caches that count whole seconds, such as nginx's, add up to one.
+DNS_CACHE_TIMEOUT = DNS_TTL + 1.0
 
 
 def is_local(spec: NetworkSpec) -> bool:

@@ -238,8 +238,8 @@ class Agent:
             self._confirmations.add(confirmation)
             confirmation.add_done_callback(self._confirmations.discard)
 
-    async def confirm(self, sequence: int) -> None:
-        request = ConfirmAssignmentsRequest(session_id=self.session_id, sequence=sequence)
+    async def confirm(self, sequence: int, cached: Iterable[str] = ()) -> None:
+        request = ConfirmAssignmentsRequest(session_id=self.session_id, sequence=sequence, cached_task_ids=cached)
         await self.call(self.stub.ConfirmAssignments(request, wait_for_ready=True))
 
     def _read(self, call: Any, take: Callable[[Any], None]) -> Stream:

@@ -1,5 +1,7 @@
 """The assignments streams of workers, against a real server with mutual TLS."""
 
+import time
+
 import pytest
 
 from flota.manager.dispatcher.networks import connection_draining
@@ -98,6 +100,53 @@ async def test_a_task_is_stopped_only_after_all_nodes_stopped_routing_to_it(
     await slow.confirm(slow.messages[-1].results_in)
     await own.until(lambda: own.held["task", "t1"].desired_state == SHUTDOWN)
     assert not any(message.confirm for message in other.messages[:2])
+
+
+async def test_a_task_is_stopped_only_after_dns_answers_with_its_address_have_expired(
+    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection_draining, "LIMIT", 10_000)
+    monkeypatch.setattr(connection_draining, "DNS_CACHE_TIMEOUT", 0.5)
+    own, _, slow = await stopping(swarm)
+    confirmed_at = time.monotonic()
+    await slow.confirm(slow.messages[-1].results_in, cached=["t1"])
+    await own.until(lambda: own.held["task", "t1"].desired_state == SHUTDOWN)
+    assert time.monotonic() - confirmed_at > 0.45
+
+
+async def test_a_new_leader_continues_to_drain_a_task(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    for limit in ("LIMIT", "RETURN"):
+        monkeypatch.setattr(connection_draining, limit, 10_000)
+    _, second, third = await stopping(swarm)
+    await second.report({"t2": RUNNING})
+    await third.report({"t3": RUNNING})
+    await swarm.lose()
+    await swarm.lead()
+    own = await swarm.agent("w1").join()
+    assert own.held["task", "t1"].desired_state == RUNNING
+    for name in ("w2", "w3"):
+        await swarm.agent(name).join()
+    await own.until(lambda: own.held["task", "t1"].desired_state == SHUTDOWN)
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_connections_are_held_only_during_a_planned_replacement(swarm: Swarm, crashes: bool) -> None:
+    agent = await (await swarm.node("w1")).join()
+    await swarm.create(network("n1"), service("web", "n1"), task("old", "w1", "n1"))
+    await agent.report({"old": TaskState.TASK_STATE_FAILED if crashes else RUNNING})
+    new = task("new", "w1", "n1")
+    new.replaces = "old"
+    if crashes:
+        new.not_before.seconds = 1
+    await swarm.create(new)
+    await agent.until(lambda: "new" in agent.held.ids("task"))
+    assert not agent.held["service", "n1", "web"].holds_connections
+    await swarm.change("old", set_desired(SHUTDOWN))
+    await agent.until(lambda: agent.held["task", "old"].desired_state == SHUTDOWN)
+    assert agent.held["service", "n1", "web"].holds_connections != crashes
+    await agent.report({"new": RUNNING})
+    await agent.until(lambda: agent.held["peer", "n1", "new"].ready)
+    assert not agent.held["service", "n1", "web"].holds_connections
 
 
 async def test_a_disconnected_or_unresponsive_node_does_not_block_a_tasks_shutdown(
