@@ -5,6 +5,7 @@ no proxy repeats. The log gets the line `START LABEL sent` for a request, and la
 """
 
 import asyncio
+import errno
 import sys
 import time
 from typing import TextIO
@@ -23,7 +24,7 @@ async def post(address: str, port: str, host: str) -> str:
             finally:
                 writer.close()
     except OSError as error:
-        return type(error).__name__
+        return errno.errorcode.get(error.errno or 0, type(error).__name__)
     return "ok" if status == "200" else status or "closed"
 
 

@@ -6,7 +6,7 @@ After a crash or the loss of a node, connections are refused as usual, so that c
 from flota.manager.store import ReadTables
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import failed_to_listen, is_replica
+from flota.v1.task_states import is_replica
 
 _COMING = (Phase.PENDING, Phase.UNSCHEDULABLE, Phase.STANDBY, Phase.STARTING, Phase.ON_TRIAL)
 
@@ -38,7 +38,7 @@ class PlannedOutages:
         return changed
 
     def _is_planned_replacement(self, task: Task) -> bool:
-        if not task.replaces or not is_replica(task) or classify(task) not in _COMING or failed_to_listen(task):
+        if not task.replaces or not is_replica(task) or classify(task) not in _COMING:
             return False
         if not task.HasField("not_before"):
             return True

@@ -91,3 +91,14 @@ async def test_an_update_that_drops_an_unpublished_port_waits_once_and_warns():
         assert [task.status.error for task in world.up(web) if task.status.error] == [warning]
         rollout = evaluate(world.store.services.get(web), world.tasks(web), world.store.nodes, None, 0.0).rollout
         assert [text.endswith(warning) for text in rollout.skipped] == [True]
+
+
+@virtual
+async def test_a_version_that_never_opens_its_published_port_fails_its_update():
+    async with SlowWeather(1).alive(nodes=2) as world:
+        web = await world.serving()
+        await world.set_image(web, "deaf")
+        await world.until(lambda: world.store.services.get(web).update_status.state == UpdateStatus.STATE_PAUSED, 320)
+        assert "did not listen on port 80" in world.store.services.get(web).update_status.failure
+        assert len(world.listening()) == REPLICAS - 1
+        assert world.machines[0].balanced == world.listening()
