@@ -180,6 +180,10 @@ class Assignments:
         for task in tasks:
             yield self._task_change(task)
 
+    def holds_connections(self, service_id: str) -> bool:
+        """Whether a planned change has left the service without a ready task."""
+        return service_id in self._outages
+
     def stopping(self) -> list[Task]:
         """The tasks that must stop, and that may keep running while their connections are drained."""
         tasks = (self._tables.tasks.get(id) for id, placement in self._placements.items() if not placement.ready)

@@ -504,7 +504,8 @@ class Term:
         if task is None or ("task", task_id) in self._held_back or not self._is_expected(node_id):
             return 0.0
         if not self._assignments.replicas.is_served(task.service_id):
-            return 0.0
+            # The other nodes hold their connections meanwhile, whereas a late node would lose its own.
+            return TOLERATED_PAUSE if self._assignments.holds_connections(task.service_id) else 0.0
         now = self._time()
         if not self._presence.is_punctual(node_id, now):
             # The node returns, or is marked DOWN.

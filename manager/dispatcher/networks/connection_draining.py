@@ -6,8 +6,8 @@ removal. The wait for a node that does not answer (it may be partitioned) is lim
 a session keeps sending, and its worker may be restarting, so it has `RETURN` seconds from the session's end to confirm.
 Likewise, a new task waits up to `START_LIMIT` seconds for the nodes that enforce a network policy.
 
-Those times are short, because a service without a ready task waits too. While another task serves, waiting does no
-harm, and a slow or restarting node gets more time (`extra_time`).
+Those times are short, because a service without a ready task waits too. While another task serves, or new connections
+are held, waiting fails no request, and a slow or restarting node gets more time (`extra_time`).
 
 A client that has resolved the task's own address bypasses the load balancer. If there may be one, the task also keeps
 running until the last DNS answer has expired.
