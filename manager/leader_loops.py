@@ -150,7 +150,11 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         _reused(parts.problems),
         *map(_reused, parts.servicers),
         *(external(_reused(loop)) for loop in parts.external_servicers),
-        _alone(lambda: ImageReplicator(store, dispatcher.image_holders, partial(keep_image, node_calls))),
+        _alone(
+            lambda: ImageReplicator(
+                store, dispatcher.image_holders, partial(keep_image, node_calls), dispatcher.credentials
+            )
+        ),
         _alone(lambda: Prefetcher(store, clock, node_calls, dispatcher.credentials)),
         after_restore(_alone(lambda: StackController(operations, parts.control.warnings))),
         external(_alone(lambda: FollowedImages(operations))),

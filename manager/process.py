@@ -147,7 +147,7 @@ class Manager:
         self._log_broker = LogBroker(self.store)
         self._copies = Copies(self.store, clock, CalledNodes(self._node_calls))
         self._audit = Audit(self.store, clock)
-        registry = WorkerRegistry(self._node_calls, config.node_id)
+        registry = WorkerRegistry(self._node_calls, config.node_id, self._dispatcher.credentials)
         self._operations = Operations(
             self.store, clock, rng, registry, self._audit, lambda: [member.address for member in self._members()]
         )
@@ -166,6 +166,7 @@ class Manager:
             members=self._members,
             clones=self._dispatcher.clones,
             leader_outage=lambda: self.raft.last_outage if self.raft is not None else None,
+            missing_standby_images=self._dispatcher.missing_standby_images,
             loop_failures=self._loop_health.failures,
             move_progress=lambda: self._moves.progress_times(),
         )

@@ -55,7 +55,7 @@ async def pin(session: Session, spec: ServiceSpec, stored: ServiceSpec | None = 
     # Drop the platforms of the previous image.
     del spec.task.placement.platforms[:]
     try:
-        found = await _pinned(session, spec.task.container.image)
+        found = await _pinned(session, spec.task.container.image, [spec.annotations.name])
     except _NotPinned as failure:
         return [str(failure)]
     is_same_name = current.image.partition("@")[0] == found.image.partition("@")[0]
@@ -129,7 +129,8 @@ async def pin_all(
         fallback = next(known, _Pinned(image))
         async with turns:
             try:
-                found = await _pinned(session, image)
+                names = [spec.annotations.name for spec in wanted[image]]
+                found = await _pinned(session, image, [name for name in names if name in there] or names[:1])
             except _NotPinned as failure:
                 for spec in wanted[image]:
                     _set(spec, running.get(spec.annotations.name, fallback))
@@ -173,8 +174,8 @@ async def _why_kept(session: Session, spec: ServiceSpec, image: str, found: _Pin
     return f"keeps its image, which is newer than the node's {name}" if is_newer else ""
 
 
-async def _pinned(session: Session, image: str) -> _Pinned:
-    """Resolve an image to NAME:TAG@DIGEST. Raises _NotPinned, ClientError (credentials)."""
+async def _pinned(session: Session, image: str, services: Sequence[str]) -> _Pinned:
+    """Resolve an image to NAME:TAG@DIGEST, with the user's login or that of one of `services`. Raises _NotPinned."""
     import grpc
 
     from flota.client.registry_auth import credentials_for
@@ -190,7 +191,7 @@ async def _pinned(session: Session, image: str) -> _Pinned:
         return _Pinned(image)
     request = ResolveImageRequest(reference=image, registry_auth=credentials_for(image, session.warn))
     try:
-        found = await _resolve(session, request)
+        found = await _resolve_for(session, request, services)
     except grpc.aio.AioRpcError as error:
         old_daemon = is_unimplemented(error) and not session.remote
         if old_daemon or await _was_loaded(session, name):
@@ -204,6 +205,32 @@ async def _pinned(session: Session, image: str) -> _Pinned:
     platforms = [one for index, one in enumerate(found.platforms) if one not in found.platforms[:index]]
     named_at = found.named_at.ToNanoseconds()
     return _Pinned(f"{name.familiar}@{found.digest}", tuple(platforms), found.warning, named_at, found.built_for)
+
+
+async def _resolve_for(session: Session, request: ResolveImageRequest, services: Sequence[str]) -> ResolveImageResponse:
+    """Resolve with the request's login. If the registry denies that, let the leader use the services' logins."""
+    import grpc
+
+    from flota.v1.image_references import ImageReference
+    from flota.v1.local_pb2 import ResolveImageRequest
+
+    denials = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.NOT_FOUND
+    try:
+        return await _resolve(session, request)
+    except grpc.aio.AioRpcError as error:
+        # UNAVAILABLE may be the rate limit for anonymous requests.
+        if error.code() not in (*denials, grpc.StatusCode.UNAVAILABLE):
+            raise
+        if await _was_loaded(session, ImageReference.parse(request.reference).tagged()):
+            raise
+        for service in services:
+            try:
+                retry = ResolveImageRequest(reference=request.reference, service=service)
+                return await session.control.ResolveImage(retry, timeout=_LIMIT)
+            except grpc.aio.AioRpcError as next_error:
+                if next_error.code() not in denials:
+                    break
+        raise
 
 
 async def _resolve(session: Session, request: ResolveImageRequest) -> ResolveImageResponse:

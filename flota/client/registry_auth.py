@@ -31,10 +31,24 @@ def registry_of(image: str) -> str:
 
 
 def credentials_for(image: str, warn: Callable[[str], None] | None = None) -> str:
-    """Docker's X-Registry-Auth for the registry of `image`; empty when there are none. Raises ClientError."""
+    """Docker's X-Registry-Auth for the registry of `image`; empty when there are none.
+
+    Raises ClientError if they cannot be read. With `warn` that is only a warning, because the image may be public.
+    """
     registry = registry_of(image)
-    found = _from_variable(registry, os.environ.get(_VARIABLE, ""), warn) or _from_config(registry)
+    try:
+        found = _from_variable(registry, os.environ.get(_VARIABLE, ""), warn) or _from_config(registry)
+    except ClientError as error:
+        if warn is None:
+            raise
+        _warn_once(warn, f"continuing without a registry login: {error}")
+        return ""
     return encoded(found, registry) if found else ""
+
+
+@cache
+def _warn_once(warn: Callable[[str], None], text: str) -> None:
+    warn(text)
 
 
 def encoded(credentials: dict[str, str], registry: str) -> str:

@@ -3,18 +3,21 @@
 import asyncio
 from typing import Any
 
+from flota.manager.access.permissions import may_change, stack_of
 from flota.manager.access.redaction import shown_service
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.operations import Operation, runs, services
 from flota.manager.operations.address_capacity import too_small
 from flota.manager.operations.git_sync import note_service_rollback
 from flota.manager.operations.lookup import candidates, find, matching
+from flota.manager.operations.registry_logins import stored_login
 from flota.manager.operations.revisions import rollback_warnings
 from flota.manager.operations.routes import on_proxy_ports, resolution_warnings, route_warnings
 from flota.manager.operations.statuses import status_of
 from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
 from flota.manager.volumes.forecast import empty_copies, other_volumes
+from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.constraints import node_fits
 from flota.specs.networks.policy import policy_warnings
@@ -122,8 +125,11 @@ class Services(ControlBase):
 
     async def ResolveImage(self, request: ResolveImageRequest, context: Any) -> ResolveImageResponse:
         """The digest of a tag, for clients on other machines. Raises InvalidArgument, and the registry's errors."""
-        await self._fresh()
-        return await self._operations.resolve_image(request.reference, request.registry_auth)
+        store = await self._fresh()
+        service, of_service = store.services.by_name(request.service), ""
+        if service is not None and may_change(current_caller(), stack_of(service.spec.annotations)):
+            of_service = stored_login(request.reference, service.spec)
+        return await self._operations.resolve_image(request.reference, request.registry_auth, of_service)
 
     async def RemoveService(self, request: RemoveServiceRequest, context: Any) -> RemoveServiceResponse:
         """Remove a service. The orchestrators then stop and delete its tasks."""

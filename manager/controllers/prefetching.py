@@ -135,13 +135,14 @@ class Prefetcher(KeyedController[_Key]):
             if spec.container.image_variants:
                 images = images_on(spec, self._store.nodes.get(key.node_id))
                 request = PrefetchImagesRequest(references=images, registry_auth=request.registry_auth)
-            fetches.answers[key.node_id] = await self._ask(key.node_id, request)
+            fetches.answers[key.node_id] = await self._ask(key.node_id, key.service_id, request)
             self.enqueue(_Key(key.service_id))
 
-    async def _ask(self, node_id: str, request: PrefetchImagesRequest) -> str:
+    async def _ask(self, node_id: str, service_id: str, request: PrefetchImagesRequest) -> str:
         attempts = 0
         while True:
             asked = PrefetchImagesRequest(references=request.references, registry_auth=request.registry_auth)
+            asked.service_id = service_id
             with suppress(FlotaError):
                 asked.registry_auth = await self._credentials(request.references[0]) or request.registry_auth
             try:

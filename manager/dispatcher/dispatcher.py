@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 from flota.manager.clock import Clock
+from flota.manager.dispatcher.images.grants import is_granted
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.needed import NeededImages
 from flota.manager.dispatcher.images.registry_auth import Helpers
@@ -122,6 +123,10 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     def image_holders(self) -> ImageHolders | None:
         """Which nodes have which images; None while this manager does not lead."""
         return self._term.images.holders if self._term is not None else None
+
+    def missing_standby_images(self) -> Mapping[tuple[str, str], str] | None:
+        """See `ImageHolders.missing_on_standbys`."""
+        return self._term.images.holders.missing_on_standbys if self._term is not None else None
 
     def is_image_lost(self, image_id: str) -> bool:
         """Whether the image is missing from all nodes that are not down. False while that is uncertain."""
@@ -257,7 +262,9 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         found = term.images.holders.find(request.reference, caller.node_id)
         if request.or_pulled and not found.id:
             users = partial(term.images.runs, reference=request.reference)
-            return term.images.holders.find_pulled(request.reference, caller.node_id, users)
+            found = term.images.holders.find_pulled(request.reference, caller.node_id, users)
+        if found.access != found.ACCESS_PUBLIC and is_granted(self._store, request.service_id, request.reference):
+            found.access = found.ACCESS_GRANTED
         return found
 
     async def ClaimLayer(self, request: ClaimLayerRequest, context: Any) -> ClaimLayerResponse:

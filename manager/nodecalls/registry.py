@@ -1,6 +1,11 @@
 """The leader's requests to the nodes' image stores. Registry lookups go through the worker on its own machine."""
 
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TypeVar
+
 from flota.manager.nodecalls.calls import NodeCalls
+from flota.rpc.errors import FlotaError, NotFound, PermissionDenied
 from flota.v1.local_pb2 import (
     GetSignaturesRequest,
     GetSignaturesResponse,
@@ -10,20 +15,45 @@ from flota.v1.local_pb2 import (
     ResolveImageResponse,
 )
 
+T = TypeVar("T")
+
 
 class WorkerRegistry:
-    """Implements `operations.image_pins.Registry`."""
+    """Implements `operations.image_pins.Registry`.
 
-    def __init__(self, nodes: NodeCalls, node_id: str) -> None:
+    `credentials` asks the managers' credential helpers, whose login every service has for its pulls.
+    """
+
+    def __init__(
+        self, nodes: NodeCalls, node_id: str, credentials: Callable[[str], Awaitable[str]] | None = None
+    ) -> None:
         self._nodes, self._node_id = nodes, node_id
+        self._credentials = credentials
 
     async def resolve(self, reference: str, registry_auth: str) -> ResolveImageResponse:
-        request = ResolveImageRequest(reference=reference, registry_auth=registry_auth)
-        return await self._nodes.ask(self._node_id, "/flota.v1.Agent/ResolveImage", request, ResolveImageResponse)
+        async def ask(login: str) -> ResolveImageResponse:
+            request = ResolveImageRequest(reference=reference, registry_auth=login)
+            return await self._nodes.ask(self._node_id, "/flota.v1.Agent/ResolveImage", request, ResolveImageResponse)
+
+        return await self._with_logins(ask, reference, registry_auth)
 
     async def signatures(self, reference: str, registry_auth: str) -> GetSignaturesResponse:
-        request = GetSignaturesRequest(reference=reference, registry_auth=registry_auth)
-        return await self._nodes.ask(self._node_id, "/flota.v1.Agent/GetSignatures", request, GetSignaturesResponse)
+        async def ask(login: str) -> GetSignaturesResponse:
+            request = GetSignaturesRequest(reference=reference, registry_auth=login)
+            return await self._nodes.ask(self._node_id, "/flota.v1.Agent/GetSignatures", request, GetSignaturesResponse)
+
+        return await self._with_logins(ask, reference, registry_auth)
+
+    async def _with_logins(self, ask: Callable[[str], Awaitable[T]], reference: str, login: str) -> T:
+        try:
+            return await ask(login)
+        except (PermissionDenied, NotFound):
+            of_helper = ""
+            with suppress(FlotaError):
+                of_helper = await self._credentials(reference) if self._credentials is not None else ""
+            if not of_helper:
+                raise
+        return await ask(of_helper)
 
 
 async def keep_image(nodes: NodeCalls, node_id: str, request: KeepImageRequest) -> KeepImageResponse:

@@ -2,12 +2,13 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Protocol
 
 from flota.manager.operations.registries import is_allowed
-from flota.manager.operations.registry_logins import login_for
+from flota.manager.operations.registry_logins import stored_login
 from flota.manager.store import Transaction
-from flota.rpc.errors import FlotaError, Unavailable
+from flota.rpc.errors import FlotaError, NotFound, PermissionDenied, Unavailable
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetSignaturesResponse, ResolveImageResponse
 from flota.v1.specs_pb2 import ServiceSpec
@@ -25,11 +26,17 @@ class Registry(Protocol):
     async def signatures(self, reference: str, registry_auth: str) -> GetSignaturesResponse: ...
 
 
-async def resolve(registry: Registry, image: str, login: str) -> ResolveImageResponse:
-    """Return the digest and platforms of an image. Raises FlotaError, including on a timeout."""
+async def resolve(registry: Registry, image: str, login: str, of_service: str = "") -> ResolveImageResponse:
+    """Return the digest and platforms of an image. Raises FlotaError, including on a timeout.
+
+    The caller's `login` is tried before that of the service. The node repeats a refused request without a login.
+    """
     try:
         async with asyncio.timeout(_TIMEOUT):
-            return await registry.resolve(image, login)
+            if login and of_service not in ("", login):
+                with suppress(PermissionDenied, NotFound):
+                    return await registry.resolve(image, login)
+            return await registry.resolve(image, of_service or login)
     except TimeoutError:
         raise Unavailable(f"its registry did not answer within {_TIMEOUT:g} s") from None
 
@@ -46,21 +53,22 @@ async def pin_all(
     `logins` holds credentials by image, used only for the lookup. `fallback` maps service names to the spec whose
     digest is kept if the registry does not answer. Registries that the cluster does not allow are not contacted.
     """
-    wanted: dict[tuple[str, str], list[ServiceSpec]] = {}
+    wanted: dict[tuple[str, str, str], list[ServiceSpec]] = {}
     for spec in specs:
         image = spec.task.container.image
         if _has_only_tag(image) and is_allowed(tx, image):
             stored = tx.services.by_name(spec.annotations.name)
-            login = logins.get(image) or login_for(spec, stored.spec if stored is not None else None)
-            wanted.setdefault((image, login), []).append(spec)
+            login = logins.get(image) or spec.task.container.registry_auth
+            of_service = stored_login(image, stored.spec if stored is not None else None)
+            wanted.setdefault((image, login, of_service), []).append(spec)
     turns = asyncio.Semaphore(_MAX_CONCURRENT)
 
-    async def pin(image: str, login: str) -> str:
+    async def pin(image: str, login: str, of_service: str) -> str:
         try:
             async with turns:
-                found = await resolve(registry, image, login)
+                found = await resolve(registry, image, login, of_service)
         except FlotaError as error:
-            for spec in wanted[image, login]:
+            for spec in wanted[image, login, of_service]:
                 if (before := fallback.get(spec.annotations.name)) is not None:
                     spec.task.container.image = before.task.container.image
                     if not spec.task.placement.platforms:
@@ -71,13 +79,13 @@ async def pin_all(
             )
         # An architecture may have several variants, which the scheduler does not distinguish.
         platforms = [one for index, one in enumerate(found.platforms) if one not in found.platforms[:index]]
-        for spec in wanted[image, login]:
+        for spec in wanted[image, login, of_service]:
             spec.task.container.image = f"{ImageReference.parse(image).tagged().familiar}@{found.digest}"
             if not spec.task.placement.platforms:
                 spec.task.placement.platforms.extend(platforms)
         return found.warning
 
-    warnings = await asyncio.gather(*(pin(image, login) for image, login in wanted))
+    warnings = await asyncio.gather(*(pin(*lookup) for lookup in wanted))
     return list(dict.fromkeys(filter(None, warnings)))
 
 

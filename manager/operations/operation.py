@@ -59,13 +59,13 @@ class Operations:
         with self.claims.open() as claim:
             yield Operation(self, caller, claim)
 
-    async def resolve_image(self, image: str, login: str) -> ResolveImageResponse:
+    async def resolve_image(self, image: str, login: str, of_service: str = "") -> ResolveImageResponse:
         """Ask an allowed registry for an image's digest. Raises InvalidArgument, and the registry's errors."""
         check_image(image)
         check_allowed(self.store.trial(), image)
         if self.registry is None:
             raise Unsupported("this manager cannot ask registries")
-        return await resolve(self.registry, image, login)
+        return await resolve(self.registry, image, login, of_service)
 
 
 class Operation:

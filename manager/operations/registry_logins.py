@@ -11,7 +11,11 @@ def login_for(spec: ServiceSpec, before: ServiceSpec | None) -> str:
     login.
     """
     container = spec.task.container
-    if container.registry_auth or before is None:
-        return container.registry_auth
-    stored = before.task.container
-    return stored.registry_auth if same_registry(container.image, stored.image) else ""
+    return container.registry_auth or stored_login(container.image, before)
+
+
+def stored_login(image: str, stored: ServiceSpec | None) -> str:
+    """Return the service's login if it is for the registry of `image`."""
+    if stored is None or not same_registry(image, stored.task.container.image):
+        return ""
+    return stored.task.container.registry_auth

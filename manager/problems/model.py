@@ -37,6 +37,8 @@ class Facts:
     loop_failures: Callable[[], Sequence[Failure]] = tuple
     # When each volume move that is copying data last made progress, by the move's id.
     move_progress: Callable[[], Mapping[str, float]] = dict
+    # Why a standby lacks an image, by (service id, node id); empty during the first attempt. None while unknown.
+    missing_standby_images: Callable[[], Mapping[tuple[str, str], str] | None] = dict
 
 
 @dataclass(frozen=True)

@@ -91,6 +91,7 @@ class Adding:
             manifest=image.digests[-1] if image.manifest else "",
             index=image.digests[0] if image.indexes else "",
             inner_indexes=image.digests[1 : len(image.indexes)],
+            provenance=image.provenance,
         )
         async with self._layers.provided(image) as layers, self._index.changing:
             record = replace(record, layers=tuple(layers))

@@ -16,6 +16,7 @@ from flota.worker.images.config import ImageConfig
 from flota.worker.images.contents import Contents
 from flota.worker.images.errors import BadImage
 from flota.worker.images.incoming_layer import ArrivingLayer
+from flota.worker.images.index import Provenance
 from flota.worker.images.json_documents import from_json
 from flota.worker.images.platforms import MachinePlatform
 
@@ -45,6 +46,7 @@ class FoundImage:
     # Positions of the layers that the source has not yet proved to have. Such a layer must be read even if the store
     # already has it as a private layer (layers.py).
     unproven: frozenset[int] = frozenset()
+    provenance: Provenance = field(default_factory=Provenance)
 
     @property
     def id(self) -> str:

@@ -100,8 +100,11 @@ class ImageCalls(EventSource):
             yield PullImageMessage(image=self.image_store.describe(image.id), newer=image.id != before)
 
     async def KeepImage(self, request: KeepImageRequest, context: Any) -> KeepImageResponse:
-        """Raises ImageNotFound, Unavailable, ResourceExhausted."""
-        await self.image_store.keep(request.reference, request.image_id)
+        """Raises the same errors as PullImage."""
+        if request.service_id:
+            await self.image_store.keep_for(request.service_id, request.reference, request.registry_auth)
+        else:
+            await self.image_store.keep(request.reference, request.image_id)
         return KeepImageResponse()
 
     async def PrefetchImages(self, request: PrefetchImagesRequest, context: Any) -> PrefetchImagesResponse:
@@ -113,7 +116,7 @@ class ImageCalls(EventSource):
         for reference in request.references:
             shown = credentials if same_registry(reference, request.references[0]) else no_credentials
             await self.image_store.refresh(reference, shown)
-            await self.image_store.provide(reference, shown)
+            await self.image_store.provide(reference, shown, request.service_id)
         return PrefetchImagesResponse()
 
     async def PushImage(self, request: PushImageRequest, context: Any) -> AsyncIterator[PushImageMessage]:

@@ -66,8 +66,14 @@ class Catalogue:
     def __contains__(self, image_id: str) -> bool:
         return image_id in self._images
 
+    def kept_for(self, image_id: str) -> tuple[str, ...]:
+        """The only services that may use the image; empty if it is not restricted."""
+        return self.index.images[image_id].provenance.kept_for
+
     def is_private(self, image_id: str) -> bool:
-        """Whether the image was built for a stack, and is in no registry."""
+        """Whether the image was built for a stack and is in no registry, or is kept only for some services."""
+        if self.kept_for(image_id):
+            return True
         image, record = self._images[image_id], self.index.images[image_id]
         return has_owner(image.config.labels, image.references) and not record.is_from_registry(image_id)
 

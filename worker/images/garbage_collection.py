@@ -168,12 +168,14 @@ class ImageReferences:
     ) -> PruneImagesResponse:
         """Remove unused images that match `wanted`. Tagged images are removed only if `all` is set.
 
-        `only` restricts the removal to these image IDs. Images that services need and no registry has are kept.
+        `only` restricts the removal to these image IDs. Images that services need and no registry has are kept, and so
+        are those that a service is pinned to now, because their registry may refuse the next pull.
         """
         needed = await self._needed()
+        pinned = await self._pinned(needed)
         async with self._index.changing:
             index = self._index.newest()
-            held = self._held()
+            held = self._held() | pinned
             going = [
                 image_id
                 for image_id, record in index.images.items()
@@ -197,6 +199,16 @@ class ImageReferences:
                 # Partial layers belong to no stored image.
                 answer.reclaimed_bytes += await self._partial_blobs.collect(0)
             return answer
+
+    async def _pinned(self, needed: Needed | None) -> set[str]:
+        """The images whose registry digest is in a service's current spec."""
+        pinned = set()
+        for image_id, record in self._index.catalogue.index.images.items():
+            if needed is None or image_id not in needed.images or not record.is_from_registry(image_id):
+                continue
+            if await self.services_of(sorted(record.digests)):
+                pinned.add(image_id)
+        return pinned
 
     async def collect_always(self, rules: Rules) -> None:
         """Collect periodically; runs until cancelled."""

@@ -44,6 +44,23 @@ class LayerRecord:
 
 
 @dataclass(frozen=True)
+class Provenance:
+    """How a node got a registry's image, which decides who may use it. Empty if that is unknown or does not apply."""
+
+    # Whether the registry gave it out without credentials, and whether with them.
+    anonymous: bool = False
+    with_login: bool = False
+    # If any, only these services may use the node's copy. It was not pulled for a task or user of this node.
+    kept_for: tuple[str, ...] = ()
+
+    def merged(self, other: Provenance) -> Provenance:
+        """Return the provenance of an image that the node got in both ways."""
+        services = {*self.kept_for, *other.kept_for} if self.kept_for and other.kept_for else set()
+        anonymous = self.anonymous or other.anonymous
+        return Provenance(anonymous, self.with_login or other.with_login, tuple(sorted(services)))
+
+
+@dataclass(frozen=True)
 class ImageRecord:
     """A stored image. All names are fully qualified."""
 
@@ -71,6 +88,7 @@ class ImageRecord:
     built: float = 0.0
     # Tag → when the image was last built, loaded or tagged with that tag on this node (Unix time; see naming.py).
     named: Mapping[str, float] = field(default_factory=dict, hash=False)
+    provenance: Provenance = field(default_factory=Provenance)
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
@@ -131,6 +149,7 @@ class Index:
                     replaced=one.get("replaced", False),
                     built=one.get("built", 0.0),
                     named=one.get("named", {}),
+                    provenance=_provenance(one.get("provenance", {})),
                     rest=_unknown(one, ImageRecord),
                 )
                 for image_id, one in document["images"].items()
@@ -160,7 +179,12 @@ class Index:
     def write(self, path: Path) -> None:
         """Raises OSError."""
         images = {
-            image_id: {**_with_rest(one), "tags": sorted(one.tags), "digests": sorted(one.digests)}
+            image_id: {
+                **_with_rest(one),
+                "tags": sorted(one.tags),
+                "digests": sorted(one.digests),
+                "provenance": vars(one.provenance),
+            }
             for image_id, one in self.images.items()
         }
         layers = {chain_id: _with_rest(one) for chain_id, one in self.layers.items()}
@@ -193,6 +217,7 @@ class Index:
             built=known.built if image.pulled else image.built,
             named={tag: at for tag, at in {**known.named, **image.named}.items() if tag in known.tags | image.tags},
             used=max(image.used, known.used),
+            provenance=known.provenance.merged(image.provenance) if image_id in self.images else image.provenance,
         )
         return replace(self, images=images, layers={**self.layers, **layers})
 
@@ -231,6 +256,11 @@ class Index:
         """Digests of all manifests and configurations."""
         described = {digest for one in self.images.values() for digest in one.manifests}
         return {*self.images, *described}
+
+
+def _provenance(stored: Mapping[str, Any]) -> Provenance:
+    services = tuple(stored.get("kept_for", ()))
+    return Provenance(stored.get("anonymous", False), stored.get("with_login", False), services)
 
 
 def _unknown(found: Mapping[str, Any], kind: type[ImageRecord | LayerRecord | StepRecord]) -> dict[str, Any]:

@@ -19,7 +19,9 @@ from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import digest_of, made
 from flota.worker.images.compression import Readable
 from flota.worker.images.config import ImageConfig
+from flota.worker.images.credentials import credentials
 from flota.worker.images.errors import BadImage
+from flota.worker.images.index import Provenance
 from flota.worker.images.layers import Layers
 from flota.worker.images.metrics import PULL, PULLS
 from flota.worker.images.platforms import MachinePlatform
@@ -36,9 +38,11 @@ if TYPE_CHECKING:
 # lookups need the rest.
 _MAX_PULLS, _MAX_STACK_PULLS = 14, 8
 
+_UNKNOWN = Provenance()
+
 _Work = Callable[[Report], Coroutine[Any, Any, str]]
-# (name, credentials, platform) for a registry pull, or (name, image ID, platform) for a copy from other nodes.
-_Key = tuple[str, str, MachinePlatform]
+# The second item is the credentials for a registry pull, or the image ID for a copy from other nodes.
+_Key = tuple[str, str, MachinePlatform, Provenance]
 
 
 @dataclass(eq=False)
@@ -70,22 +74,35 @@ class Puller:
         self._tasks: set[asyncio.Task[str]] = set()
         self._stopping = False
 
-    async def pull(self, name: ImageReference, auth: str, report: Report, platform: MachinePlatform) -> str:
+    async def pull(
+        self, name: ImageReference, auth: str, report: Report, platform: MachinePlatform, kept_for: tuple[str, ...] = ()
+    ) -> str:
         """Pull the image for `platform` and return its ID. `report` receives progress messages.
 
+        An image that is pulled with credentials is restricted to the services `kept_for`, if there are any.
         Raises ImageNotFound, BadImage, InvalidArgument (auth), PullRefused, RegistryUnavailable, Unavailable, OSError.
         """
-        return await self._share((str(name), auth, platform), report, partial(self._pull, name, auth, platform))
+        has_login = credentials(auth) is not None
+        provenance = Provenance(with_login=True, kept_for=kept_for) if has_login else Provenance(anonymous=True)
+        work = partial(self._pull, name, auth, platform, provenance)
+        return await self._share((str(name), auth, platform, provenance), report, work)
 
     async def copy(
-        self, name: ImageReference, image_id: str, nodes: "OtherNodes", report: Report, *, or_pulled: bool = False
+        self,
+        name: ImageReference,
+        image_id: str,
+        nodes: "OtherNodes",
+        report: Report,
+        *,
+        or_pulled: bool = False,
+        provenance: Provenance = _UNKNOWN,
     ) -> str:
         """Copy an image from other nodes. `or_pulled` must have the value that was passed to `find`.
 
         Raises NodesUnavailable, Unavailable, OSError.
         """
-        work = partial(self._copy, name, image_id, nodes, or_pulled)
-        return await self._share((str(name), image_id, self._platform), report, work)
+        work = partial(self._copy, name, image_id, nodes, or_pulled, provenance)
+        return await self._share((str(name), image_id, self._platform, provenance), report, work)
 
     async def _share(self, key: "_Key", report: Report, work: "_Work") -> str:
         """Run `work` once for all concurrent callers with the same key.
@@ -145,7 +162,9 @@ class Puller:
         pull = _Pull(task, listeners, owner, self._limiter.has_slot(owner))
         return pull
 
-    async def _pull(self, name: ImageReference, auth: str, platform: MachinePlatform, report: Report) -> str:
+    async def _pull(
+        self, name: ImageReference, auth: str, platform: MachinePlatform, provenance: Provenance, report: Report
+    ) -> str:
         if name.digest:
             # The digest alone identifies the image; a tag beside it has no effect.
             name = replace(name, tag="")
@@ -162,13 +181,19 @@ class Puller:
                 raise BadImage(f"{name.familiar} is damaged: its configuration's digest is {digest_of(configuration)}")
             blobs = list(zip(manifest.layers, manifest.sizes, strict=True))
             image = made(configuration, [_absent] * len(blobs), names=(name,), digests=digests, manifest=manifest.data)
-            image = replace(image, indexes=tuple(one.data for one in chain[:-1]))
+            image = replace(image, indexes=tuple(one.data for one in chain[:-1]), provenance=provenance)
             image_id = await self.transfers.complete(repository, image, blobs, report, trusted=False)
             report(Progress(f"Digest: {digests[0]}"))
             return image_id
 
     async def _copy(
-        self, name: ImageReference, image_id: str, nodes: "OtherNodes", or_pulled: bool, report: Report
+        self,
+        name: ImageReference,
+        image_id: str,
+        nodes: "OtherNodes",
+        or_pulled: bool,
+        provenance: Provenance,
+        report: Report,
     ) -> str:
         """Copy from other nodes, which send layers uncompressed."""
         asked = name.digest or str(name)
@@ -188,7 +213,7 @@ class Puller:
             digests = tuple(map(digest_of, there.manifests)) or ((image_id,) if name.digest else ())
             manifest = there.manifests[-1] if there.manifests else b""
             image = made(there.configuration, [_absent] * len(blobs), names=(name,), digests=digests, manifest=manifest)
-            image = replace(image, indexes=tuple(there.manifests[:-1]))
+            image = replace(image, indexes=tuple(there.manifests[:-1]), provenance=provenance)
             return await self.transfers.complete(source, image, blobs, report, trusted=True)
 
 

@@ -91,13 +91,12 @@ class PullPolicy:
         """Cancel background work."""
         await self._reachability.stop()
 
-    async def provide(self, reference: str, credentials: Credentials) -> StoredImage:
+    async def provide(self, reference: str, credentials: Credentials, service_id: str = "") -> StoredImage:
         """Return this node's copy of an image, or else fetch it from another node or the registry.
 
         `credentials` (Docker's X-Registry-Auth) is called only if a registry may be used. Raises the errors of `pull`.
         """
-        with suppress(ImageNotFound):
-            found = self._index.catalogue.find(reference).image
+        if (found := await self._local(reference, service_id)) is not None:
             if reference.startswith("sha256:") or self._runs(found):
                 return found
             # The stored image is for another platform. If the registry has no matching image, it may still run under
@@ -105,7 +104,15 @@ class PullPolicy:
             with suppress(FlotaError):
                 return await self._sources.pull(reference, await credentials())
             return found
-        return await self._fetch(reference, await credentials())
+        return await self._fetch(reference, await credentials(), service_id)
+
+    async def _local(self, reference: str, service_id: str) -> StoredImage | None:
+        """Return this node's copy of an image, if it has one that the service may use."""
+        with suppress(ImageNotFound):
+            match = self._index.catalogue.find(reference)
+            if await self._sources.may_use(match, service_id):
+                return match.image
+        return None
 
     async def refresh(self, reference: str, credentials: Credentials) -> str:
         """Update this node's copy of a tag, if it has one, from the registry. Returns a warning if that fails."""
@@ -273,14 +280,14 @@ class PullPolicy:
             return self._pause(name, limit, _SHORTEST_PAUSE, f"registry {name.host} cannot be reached")
         return ""
 
-    async def _fetch(self, reference: str, auth: str) -> StoredImage:
+    async def _fetch(self, reference: str, auth: str, service_id: str = "") -> StoredImage:
         await self._space.free_up_space()
         try:
-            return await self._sources.fetch(reference, auth)
+            return await self._sources.fetch(reference, auth, service_id)
         except ResourceExhausted:
             if not await self._space.free_space():
                 raise
-            return await self._sources.fetch(reference, auth)
+            return await self._sources.fetch(reference, auth, service_id)
 
     def _is_current(self, name: ImageReference, digest: str) -> bool:
         """Whether this node's image of that name is the one with the registry's digest."""

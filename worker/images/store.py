@@ -42,7 +42,7 @@ from flota.worker.images.garbage_collection import (
     no_services,
 )
 from flota.worker.images.gc_policy import Rules
-from flota.worker.images.index import ImageRecord
+from flota.worker.images.index import ImageRecord, Provenance
 from flota.worker.images.index_store import IndexStore
 from flota.worker.images.layers import Layers
 from flota.worker.images.naming import next_dates
@@ -150,12 +150,14 @@ class ImageStore:
         """Find an image by name[:tag], name@sha256:…, ID or ID prefix. Raises ImageNotFound."""
         return self._index.catalogue.find(reference).image
 
-    async def provide(self, reference: str, credentials: Credentials = no_credentials) -> StoredImage:
+    async def provide(
+        self, reference: str, credentials: Credentials = no_credentials, service_id: str = ""
+    ) -> StoredImage:
         """Return a task's image: this node's copy, or else one fetched from another node or the registry.
 
         `credentials` (Docker's X-Registry-Auth) is called only if a registry may be used. Raises the errors of `pull`.
         """
-        return await self._policy.provide(reference, credentials)
+        return await self._policy.provide(reference, credentials, service_id)
 
     async def refresh(self, reference: str, credentials: Credentials = no_credentials) -> str:
         """Update this node's copy of a tag, if it has one, from the registry. Call it before `provide`.
@@ -174,6 +176,14 @@ class ImageStore:
         image = await self._sources.fetch(f"{name.name}@{image_id}", "")
         if not name.digest and self._policy.may_take_tag(name, image):
             await self.tag(image.id, reference)
+
+    async def keep_for(self, service_id: str, reference: str, auth: str = "") -> None:
+        """Get an image in case the service has to start here. Raises the errors of `pull`."""
+        try:
+            self.here(reference)
+        except ImageNotFound:
+            await self.free_up_space()
+            await self._sources.keep_for(service_id, reference, auth)
 
     async def pull(
         self, reference: str, auth: str = "", report: Report = ignore, platform: MachinePlatform | None = None
@@ -369,7 +379,8 @@ class ImageStore:
         async with self._index.changing:
             image_id = self._index.catalogue.find(source).image.id
             index = self._index.catalogue.index
-            record = replace(index.images[image_id], tags=frozenset(named), named=named)
+            # An admin who tags a restricted copy makes it available under that name.
+            record = replace(index.images[image_id], tags=frozenset(named), named=named, provenance=Provenance())
             with as_api_errors():
                 await self._index.change(index.with_image(image_id, record, {}))
 

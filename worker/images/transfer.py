@@ -60,7 +60,8 @@ class Transfers:
         """
         diff_ids = image.config.diff_ids
         chain = chain_ids(diff_ids)
-        is_private = trusted and has_owner(image.config.labels, [str(name) for name in image.names])
+        is_built = trusted and has_owner(image.config.labels, [str(name) for name in image.names])
+        is_private = is_built or bool(image.provenance.kept_for)
         partial_blobs = self._partial_blobs.private() if is_private else self._partial_blobs
         with self._layers.pinned(chain), reusing_large_blocks():
             if is_private:

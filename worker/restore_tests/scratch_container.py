@@ -57,7 +57,7 @@ class Trial:
         async def credentials() -> str:
             return container.registry_auth
 
-        image = await self._parts.images.provide(container.image, credentials)
+        image = await self._parts.images.provide(container.image, credentials, self._task.service_id)
         self._parts.images.hold(self._id, image.id)
         if not self._request.commands and Check.of(decide(self._task, image.id, image.config).healthcheck) is None:
             raise ContainerError(

@@ -28,6 +28,7 @@ from flota.base.background import cancel
 from flota.base.wall_time import wall_time, wall_time_ns
 from flota.overlay import BadAddress, OverlayError
 from flota.rpc.errors import DeadlineExceeded, FlotaError, ResourceExhausted, Unavailable
+from flota.specs.services.hooks import steps_of
 from flota.specs.volumes.copies import LEASE_KILL_ERROR, lease_of
 from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Task
@@ -49,7 +50,7 @@ from flota.worker.tasks.clients import ABANDONED_AFTER, Clients
 from flota.worker.tasks.config_renewal import ConfigRenewal
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Unhealthy
-from flota.worker.tasks.hooks import POST_START_TIMEOUT, STEP_SUFFIX, HookFailed, run_commands, run_steps, steps_of
+from flota.worker.tasks.hooks import POST_START_TIMEOUT, STEP_SUFFIX, HookFailed, run_commands, run_steps
 from flota.worker.tasks.listening import WAITING
 from flota.worker.tasks.preparing import prepare_with_steps
 from flota.worker.tasks.readiness import ReadinessMonitor, check_of

@@ -54,7 +54,9 @@ class Image(Protocol):
 class Images(Protocol):
     """The image store (worker/images)."""
 
-    async def provide(self, reference: str, credentials: Callable[[], Awaitable[str]] = ...) -> Image:
+    async def provide(
+        self, reference: str, credentials: Callable[[], Awaitable[str]] = ..., service_id: str = ""
+    ) -> Image:
         """Return the local image, or pull it with `credentials`.
 
         Raises ImageNotFound or another FlotaError.

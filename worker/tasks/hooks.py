@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 import structlog
 
 from flota.base.background import cancel, to_the_end
+from flota.specs.services.hooks import runs_hooks
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import Hook
-from flota.v1.task_states import is_canary, is_release, is_replica
 from flota.worker.runtime.container import Container, ContainerError, ContainerState
 from flota.worker.runtime.exec_spec import Execution
 from flota.worker.tasks.dependencies import Containers
@@ -32,17 +32,6 @@ _MAX_OUTPUT = 200
 
 class HookFailed(ContainerError):
     """A hook did not succeed. It may have had effects, so it is not retried within its task."""
-
-
-def _serves(task: Task) -> bool:
-    """Whether the task runs the service's own program. Hooks do not apply to one-off tasks."""
-    return is_replica(task) or is_canary(task)
-
-
-def steps_of(task: Task) -> list[Hook]:
-    """The steps of `pre_start` that this task runs."""
-    steps = task.spec.container.pre_start if _serves(task) or is_release(task) else ()
-    return [step for step in steps if step.per_replica or task.runs_service_steps]
 
 
 def step_task(task: Task, step: Hook) -> Task:
@@ -113,7 +102,7 @@ async def remove_steps(found: Mapping[str, ContainerState], containers: Containe
 
 async def run_commands(kind: str, task: Task, containers: Containers, limit: float) -> None:
     """Run the hooks of `kind`, post_start or pre_stop, in turn and within `limit` seconds in all. Raises HookFailed."""
-    hooks: Sequence[Hook] = getattr(task.spec.container, kind) if _serves(task) else ()
+    hooks: Sequence[Hook] = getattr(task.spec.container, kind) if runs_hooks(task) else ()
     now = asyncio.get_running_loop().time
     deadline = now() + limit
     for number, hook in enumerate(hooks, 1):

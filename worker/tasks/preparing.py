@@ -53,7 +53,7 @@ async def prepare_with_steps(
         # A restarted standalone container keeps its image.
         if not parts.again and "@" not in reference:
             warnings.append(await parts.images.refresh(reference, login))
-        image = await parts.images.provide(reference, login)
+        image = await parts.images.provide(reference, login, task.service_id)
         stacks = task.image_limits[reference].split(",") if reference in task.image_limits else ()
         if stacks and (reason := why_refused(reference, image.id, image.config.labels, image.references, stacks)):
             raise BadContainer(reason)

@@ -11,6 +11,7 @@ import structlog
 from flota.base import conditions
 from flota.base.conditions import Code
 from flota.overlay import OverlayError
+from flota.specs.services.hooks import steps_of
 from flota.specs.volumes.writers import written_mounts
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
@@ -18,7 +19,7 @@ from flota.v1.types_pb2 import TaskStatus
 from flota.worker.runtime.container import ContainerError, Exit, signal_number
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import seconds
-from flota.worker.tasks.hooks import STEP_SUFFIX, HookFailed, run_commands, steps_of
+from flota.worker.tasks.hooks import STEP_SUFFIX, HookFailed, run_commands
 
 _log = structlog.get_logger("tasks")
 _DEFAULT_GRACE_PERIOD = 10.0

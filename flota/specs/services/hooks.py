@@ -7,7 +7,9 @@ has stopped.
 
 from flota.specs.services.replicas import max_replicas
 from flota.specs.volumes.writers import is_on_server, lasting_volumes
+from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import Hook, ServiceSpec
+from flota.v1.task_states import is_canary, is_release, is_replica
 from flota.v1.types_pb2 import Mount
 
 # The hook names, used both as ContainerSpec fields and as Compose service keys.
@@ -36,3 +38,14 @@ def runs_service_steps_in_task(spec: ServiceSpec) -> bool:
 def has_release_task(spec: ServiceSpec) -> bool:
     """Whether each new version first runs a separate task for its release command or its once-per-service steps."""
     return bool(spec.release.command) or (bool(service_steps(spec)) and not runs_service_steps_in_task(spec))
+
+
+def runs_hooks(task: Task) -> bool:
+    """Whether the task runs the service's own program. Hooks do not apply to one-off tasks."""
+    return is_replica(task) or is_canary(task)
+
+
+def steps_of(task: Task) -> list[Hook]:
+    """The steps of `pre_start` that this task runs."""
+    steps = task.spec.container.pre_start if runs_hooks(task) or is_release(task) else ()
+    return [step for step in steps if step.per_replica or task.runs_service_steps]

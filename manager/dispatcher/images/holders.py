@@ -5,7 +5,7 @@ already have the image serve the others.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
 from random import Random
@@ -48,6 +48,14 @@ class ImageHolders:
         self._copies: dict[str, set[str]] = {}
         # By node: the image that the node was asked to keep a copy of (images/replicator.py).
         self.keeping: dict[str, str] = {}
+        # Image → nodes that report it as public, and nodes that have it in any way other than through a login.
+        self._public: dict[str, set[str]] = {}
+        self._without_login: dict[str, set[str]] = {}
+        # Image → repository → nodes that got the image from it through a login.
+        self._repositories: dict[str, dict[str, set[str]]] = {}
+        # Why a standby node lacks an image of a service, by (service id, node id); empty until an attempt has failed.
+        # None until the replicator has checked.
+        self.missing_on_standbys: dict[tuple[str, str], str] | None = None
         # Counts the (node, base image) pairs of running builds from Git.
         self._bases = Counter[tuple[str, str]]()
         # Number of reports and node removals so far.
@@ -66,6 +74,12 @@ class ImageHolders:
             for tag, at in image.named_at.items():
                 times = self._named_at.setdefault(image.id, {})
                 times[tag] = max(times.get(tag, 0), at.ToNanoseconds())
+            if image.public:
+                self._public.setdefault(image.id, set()).add(node_id)
+            if not image.private_repositories:
+                self._without_login.setdefault(image.id, set()).add(node_id)
+            for repository in image.private_repositories:
+                self._repositories.setdefault(image.id, {}).setdefault(repository, set()).add(node_id)
             if image.copied:
                 self._copies.setdefault(image.id, set()).add(node_id)
             for index, name in self._names(image):
@@ -113,7 +127,25 @@ class ImageHolders:
             holders=self._holders(self._by_id[image_id] - {asking}),
         )
         found.named_at.FromNanoseconds(self._named(image_id, reference))
+        if image_id in self._public:
+            found.access = found.ACCESS_PUBLIC
+        elif image_id not in self._without_login:
+            found.access = found.ACCESS_DENIED
+            found.private_repositories.extend(sorted(self._repositories[image_id]))
         return found
+
+    def nodes_with(self, reference: str) -> set[str]:
+        """The nodes that have an image of this id, digest or full name with tag, for any platform."""
+        named = (*self._by_name.get(reference, {}).values(), *self._by_pulled_name.get(reference, {}).values())
+        return self._by_id.get(reference, set()).union(*named)
+
+    def registry_images(self, reference: str) -> Collection[str]:
+        """The ids of the images that nodes got from a registry by this digest, or full name with tag."""
+        return (self._by_name if reference.startswith("sha256:") else self._by_pulled_name).get(reference, {}).keys()
+
+    def may_be_private(self, reference: str) -> bool:
+        """Whether nodes have a registry's image by this reference that none of them got without credentials."""
+        return any(image_id not in self._public for image_id in self.registry_images(reference))
 
     def _named(self, image_id: str, name: str) -> int:
         """Return when the image was tagged with `name`, or its creation time if that is unknown.
@@ -214,7 +246,12 @@ class ImageHolders:
                         del index[name]
             _drop(self._by_id, image.id, node_id)
             _drop(self._copies, image.id, node_id)
+            _drop(self._public, image.id, node_id)
+            _drop(self._without_login, image.id, node_id)
+            for repository in image.private_repositories:
+                _drop(self._repositories.get(image.id, {}), repository, node_id)
             if image.id not in self._by_id:
+                self._repositories.pop(image.id, None)
                 self._images.pop(image.id, None)
                 self._named_at.pop(image.id, None)
 

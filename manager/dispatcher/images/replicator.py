@@ -1,8 +1,9 @@
-"""Keeps a second copy of each needed image that no registry has, so that the image survives the loss of a node.
+"""Keeps copies of the images that services need, so that they survive the loss of a node and of their registry.
 
-The copy goes to a manager, or else to a worker that satisfies the constraints of a service with that image. Other
-workers must not see the image's content. Nodes retain needed images on their own (images/needed.py). If no node can
-take the copy, that is recorded in the service (only_copies.py).
+The copy of an image that no registry has goes to a manager, or else to a worker that satisfies the constraints of a
+service with that image. Other workers must not see the image's content. If no node can take the copy, that is recorded
+in the service (only_copies.py). service_copies.py lists the copies of registries' images, and those for standbys. Nodes
+retain needed images on their own (images/needed.py).
 """
 
 import asyncio
@@ -10,19 +11,26 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import structlog
 
 from flota.base.background import TaskGroup
+from flota.manager.dispatcher.images.grants import with_new_grants
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.needed import NeededImages, Use
 from flota.manager.dispatcher.images.only_copies import OnlyCopies
-from flota.manager.store import Store
+from flota.manager.dispatcher.images.service_copies import MissingCopy, missing_copies, standbys
+from flota.manager.store import Store, Transaction
 from flota.rpc.errors import FlotaError
 from flota.specs.constraints import node_fits
+from flota.specs.image_ownership import image_key
+from flota.specs.rules.images import same_registry
+from flota.specs.services.task_images import may_run_on
+from flota.v1 import features
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import KeepImageRequest
-from flota.v1.objects_pb2 import Node
+from flota.v1.objects_pb2 import Node, Service, ServiceHistory
 from flota.v1.types_pb2 import NodeRole, NodeState
 
 _log = structlog.get_logger("dispatcher")
@@ -34,6 +42,8 @@ _REPORTED_AFTER = 5.0
 _RETRY_AFTER = 60.0
 _COPY_LIMIT = 3600.0
 _AT_ONCE = 4
+# Services that are checked before other tasks may run, and grants that are written in one iteration.
+_BATCH_SIZE = 20
 
 # Asks a node to copy an image from the others. Raises FlotaError.
 Keep = Callable[[str, KeepImageRequest], Awaitable[object]]
@@ -49,11 +59,21 @@ class _Wanted:
 
 
 class ImageReplicator:
-    """The leader's image replication loop. `holders` returns None until the dispatcher is running."""
+    """The leader's image replication loop. `holders` returns None until the dispatcher is running.
+
+    `credentials` returns X-Registry-Auth for an image from the managers' credential helpers, or "".
+    """
 
     name = "image replicator"
 
-    def __init__(self, store: Store, holders: Callable[[], ImageHolders | None], keep: Keep) -> None:
+    def __init__(
+        self,
+        store: Store,
+        holders: Callable[[], ImageHolders | None],
+        keep: Keep,
+        credentials: Callable[[str], Awaitable[str]] | None = None,
+    ) -> None:
+        self._credentials = credentials
         self._store = store
         self._holders = holders
         self._keep = keep
@@ -63,6 +83,8 @@ class ImageReplicator:
         # The images that are being copied, and the earliest retry time for each (node, image).
         self._copying: set[str] = set()
         self._failed: dict[tuple[str, str], float] = {}
+        # Why the last attempt to copy an image to a standby failed, by (node, image).
+        self._errors: dict[tuple[str, str], str] = {}
         # The number of copies requested from each node, used to spread the copies.
         self._asked: Counter[str] = Counter()
         # Images for which no second node was found. An entry stays until the image has its second copy.
@@ -75,8 +97,62 @@ class ImageReplicator:
         async with TaskGroup() as group:
             while True:
                 if (holders := self._holders()) is not None:
+                    await self._check_services(holders, group)
                     await self._round(holders, group)
                 await asyncio.sleep(_PERIOD)
+
+    async def _check_services(self, holders: ImageHolders, group: TaskGroup) -> None:
+        """Record new grants, and start the missing copies of each service's images."""
+        if not features.supports(self._store.cluster, features.SERVICE_IMAGE_COPIES):
+            return
+        standby_ids = standbys(self._store)
+        grants: list[ServiceHistory] = []
+        errors: dict[tuple[str, str], str] = {}
+        on_standbys: dict[tuple[str, str], str] = {}
+        for number, service in enumerate(list(self._store.services), 1):
+            if number % _BATCH_SIZE == 0:
+                await asyncio.sleep(0)
+            if len(grants) < _BATCH_SIZE and (history := with_new_grants(self._store, holders, service)) is not None:
+                grants.append(history)
+            nodes = standby_ids.get(service.spec.annotations.name, set())
+            for missing in missing_copies(self._store, holders, service, nodes):
+                self._copy_for(service, missing, holders, group)
+                if missing.is_for_standby:
+                    (node,), key = missing.candidates, image_key(missing.image)
+                    errors[node.id, key] = error = self._errors.get((node.id, key), "")
+                    on_standbys[service.id, node.id] = error or on_standbys.get((service.id, node.id), "")
+        self._errors = {attempt: error for attempt, error in self._errors.items() if attempt in errors}
+        holders.missing_on_standbys = on_standbys
+        for changed in grants:
+            # A failed write is retried in the next iteration.
+            with suppress(FlotaError):
+                await self._store.update(partial(Transaction.update, thing=changed))
+
+    def _copy_for(self, service: Service, missing: MissingCopy, holders: ImageHolders, group: TaskGroup) -> None:
+        """Start the copy, unless it has to wait. It goes to a node that could run the service, if there is one."""
+        spec, key = service.spec.task, image_key(missing.image)
+        if key in self._copying or len(holders.keeping) >= _AT_ONCE:
+            return
+        able = (
+            node
+            for node in missing.candidates
+            if (node.id, key) not in self._failed and (missing.is_for_standby or not node.description.pressures)
+        )
+        best = min(able, key=lambda node: (not may_run_on(spec, node), self._asked[node.id]), default=None)
+        if best is None or best.id in holders.keeping:
+            return
+        request = KeepImageRequest(reference=missing.image, service_id=service.id)
+        # Only a standby gets the login, because it may need the image for another platform.
+        with_login = missing.is_for_standby and same_registry(missing.image, spec.container.image)
+        if with_login:
+            request.registry_auth = spec.container.registry_auth
+        self._reserve(holders, best, key)
+        group.create_task(self._copy(holders, best, key, request, with_login=with_login), name=f"copy {key}")
+
+    def _reserve(self, holders: ImageHolders, node: Node, key: str) -> None:
+        self._copying.add(key)
+        self._asked[node.id] += 1
+        holders.keeping[node.id] = key
 
     async def _round(self, holders: ImageHolders, group: TaskGroup) -> None:
         alone = holders.only_copies(self._is_alive) if len(self._store.nodes) > 1 else {}
@@ -91,10 +167,9 @@ class ImageReplicator:
             if image_id in self._copying or holder is None or not _is_ready(holder):
                 continue
             if (node := self._choose(holders, holder, image_id, one)) is not None:
-                self._copying.add(image_id)
-                self._asked[node.id] += 1
-                holders.keeping[node.id] = image_id
-                group.create_task(self._copy(holders, node, image_id, one.reference), name=f"copy {image_id}")
+                self._reserve(holders, node, image_id)
+                request = KeepImageRequest(reference=one.reference, image_id=image_id)
+                group.create_task(self._copy(holders, node, image_id, request), name=f"copy {image_id}")
         nodes = {image_id: self._store.nodes.get(alone[image_id]) for image_id in self._reported}
         await self._only_copies.store(
             {name: node.description.hostname for one, node in nodes.items() if node for name in wanted[one].names}
@@ -129,22 +204,29 @@ class ImageReplicator:
         best = min(able, key=lambda one: (one.role != NodeRole.NODE_ROLE_MANAGER, self._asked[one.id]), default=None)
         return best if best is not None and best.id not in holders.keeping else None
 
-    async def _copy(self, holders: ImageHolders, node: Node, image_id: str, reference: str) -> None:
-        where = {"image": reference, "node": node.description.hostname}
+    async def _copy(
+        self, holders: ImageHolders, node: Node, key: str, request: KeepImageRequest, *, with_login: bool = False
+    ) -> None:
+        where = {"image": request.reference, "node": node.description.hostname}
         try:
             try:
+                if with_login and self._credentials is not None:
+                    with suppress(FlotaError):
+                        request.registry_auth = await self._credentials(request.reference) or request.registry_auth
                 async with asyncio.timeout(_COPY_LIMIT):
-                    await self._keep(node.id, KeepImageRequest(reference=reference, image_id=image_id))
+                    await self._keep(node.id, request)
             finally:
                 del holders.keeping[node.id]
-            _log.info("a second node has an image that no registry has", **where)
+            self._errors.pop((node.id, key), None)
+            _log.info("a further node has a copy of an image", **where)
             await asyncio.sleep(_REPORTED_AFTER)
         except (FlotaError, TimeoutError) as error:
-            _log.warning("cannot copy an image to a second node", reason=str(error) or "timed out", **where)
+            reason = self._errors[node.id, key] = str(error) or "timed out"
+            _log.warning("cannot copy an image to a second node", reason=reason, **where)
         finally:
             # Back off after a success too, so that a node which fails to report its copy is not asked repeatedly.
-            self._failed[node.id, image_id] = asyncio.get_running_loop().time() + _RETRY_AFTER
-            self._copying.discard(image_id)
+            self._failed[node.id, key] = asyncio.get_running_loop().time() + _RETRY_AFTER
+            self._copying.discard(key)
 
     def _is_alive(self, node_id: str) -> bool:
         node = self._store.nodes.get(node_id)

@@ -98,6 +98,7 @@ class CalledTransferNodes:
         for image in images_of(task):
             stored = container.registry_auth if same_registry(image, container.image) else ""
             request = FetchImageRequest(reference=image, registry_auth=await self._credentials(image) or stored)
+            request.service_id = task.service_id
             await self._calls.ask(node_id, f"{_SERVICE}FetchImage", request, FetchImageResponse)
 
     async def adopt(self, node_id: str, request: AdoptCopyRequest) -> str:

@@ -24,6 +24,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -71,12 +72,16 @@ class HeldImage(_message.Message):
     PULLED_TAGS_FIELD_NUMBER: _builtins.int
     NAMED_AT_FIELD_NUMBER: _builtins.int
     BUILT_FOR_FIELD_NUMBER: _builtins.int
+    PUBLIC_FIELD_NUMBER: _builtins.int
+    PRIVATE_REPOSITORIES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The digest (sha256:…) of the image configuration."""
     copied: _builtins.bool
     """The image was copied from another node, where its tags may have moved to another image since."""
     built_for: _builtins.str
     """The stack that it was built for, if any."""
+    public: _builtins.bool
+    """A registry gave the image to a node without credentials."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Fully qualified names with tags that were assigned locally, not by a pull."""
@@ -97,6 +102,10 @@ class HeldImage(_message.Message):
     def named_at(self) -> _containers.MessageMap[_builtins.str, _timestamp_pb2.Timestamp]:
         """When the image got each of `tags` on this node, if known. Empty for a copied image."""
 
+    @_builtins.property
+    def private_repositories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If the node has the image only because of a login: the full names of the repositories that it came from."""
+
     def __init__(
         self,
         *,
@@ -109,10 +118,12 @@ class HeldImage(_message.Message):
         pulled_tags: _abc.Iterable[_builtins.str] | None = ...,
         named_at: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
         built_for: _builtins.str = ...,
+        public: _builtins.bool = ...,
+        private_repositories: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_for", b"built_for", "copied", b"copied", "created_at", b"created_at", "digests", b"digests", "id", b"id", "named_at", b"named_at", "platform", b"platform", "pulled_tags", b"pulled_tags", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_for", b"built_for", "copied", b"copied", "created_at", b"created_at", "digests", b"digests", "id", b"id", "named_at", b"named_at", "platform", b"platform", "private_repositories", b"private_repositories", "public", b"public", "pulled_tags", b"pulled_tags", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -150,19 +161,23 @@ class GetImageHoldersRequest(_message.Message):
 
     REFERENCE_FIELD_NUMBER: _builtins.int
     OR_PULLED_FIELD_NUMBER: _builtins.int
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """An image id, a registry digest (sha256:…), or a fully qualified name with its tag."""
     or_pulled: _builtins.bool
     """Also match images that nodes have pulled under this name. Set when the registry is unavailable."""
+    service_id: _builtins.str
+    """The service that needs the image, if any."""
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
         or_pulled: _builtins.bool = ...,
+        service_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["or_pulled", b"or_pulled", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["or_pulled", b"or_pulled", "reference", b"reference", "service_id", b"service_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -171,6 +186,33 @@ Global___GetImageHoldersRequest: _TypeAlias = GetImageHoldersRequest  # noqa: Y0
 @_typing.final
 class GetImageHoldersResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
+
+    class _Access:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _AccessEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[GetImageHoldersResponse._Access.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        ACCESS_UNSPECIFIED: GetImageHoldersResponse._Access.ValueType  # 0
+        """The image was built or loaded, or the leader or the node that pulled it ran a release before 0.5.0."""
+        ACCESS_PUBLIC: GetImageHoldersResponse._Access.ValueType  # 1
+        """Everybody may have it."""
+        ACCESS_GRANTED: GetImageHoldersResponse._Access.ValueType  # 2
+        """This service may have it, and the node must withhold its copy from others. Set even if `id` is empty."""
+        ACCESS_DENIED: GetImageHoldersResponse._Access.ValueType  # 3
+        """Only a login that one of `private_repositories` accepts may have it."""
+
+    class Access(_Access, metaclass=_AccessEnumTypeWrapper):
+        """Whether the service may have the image without its registry's consent."""
+
+    ACCESS_UNSPECIFIED: GetImageHoldersResponse.Access.ValueType  # 0
+    """The image was built or loaded, or the leader or the node that pulled it ran a release before 0.5.0."""
+    ACCESS_PUBLIC: GetImageHoldersResponse.Access.ValueType  # 1
+    """Everybody may have it."""
+    ACCESS_GRANTED: GetImageHoldersResponse.Access.ValueType  # 2
+    """This service may have it, and the node must withhold its copy from others. Set even if `id` is empty."""
+    ACCESS_DENIED: GetImageHoldersResponse.Access.ValueType  # 3
+    """Only a login that one of `private_repositories` accepts may have it."""
 
     @_typing.final
     class Holder(_message.Message):
@@ -199,12 +241,15 @@ class GetImageHoldersResponse(_message.Message):
     PLATFORM_FIELD_NUMBER: _builtins.int
     NAMED_AT_FIELD_NUMBER: _builtins.int
     BUILT_FOR_FIELD_NUMBER: _builtins.int
+    ACCESS_FIELD_NUMBER: _builtins.int
+    PRIVATE_REPOSITORIES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The image for the caller's platform; empty = no node has one. If several match, the one that got the name last."""
     several_platforms: _builtins.bool
     """The name refers to images for several platforms, on different nodes."""
     built_for: _builtins.str
     """As in HeldImage."""
+    access: Global___GetImageHoldersResponse.Access.ValueType
     @_builtins.property
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___GetImageHoldersResponse.Holder]:
         """Some of the nodes that have the image, in the order in which to try them. The caller is never listed."""
@@ -215,6 +260,10 @@ class GetImageHoldersResponse(_message.Message):
     def named_at(self) -> _timestamp_pb2.Timestamp:
         """When the image got the requested name; if that is unknown, or for an id, when it was created."""
 
+    @_builtins.property
+    def private_repositories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in HeldImage."""
+
     def __init__(
         self,
         *,
@@ -224,10 +273,12 @@ class GetImageHoldersResponse(_message.Message):
         platform: _types_pb2.Platform | None = ...,
         named_at: _timestamp_pb2.Timestamp | None = ...,
         built_for: _builtins.str = ...,
+        access: Global___GetImageHoldersResponse.Access.ValueType = ...,
+        private_repositories: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["named_at", b"named_at", "platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["built_for", b"built_for", "holders", b"holders", "id", b"id", "named_at", b"named_at", "platform", b"platform", "several_platforms", b"several_platforms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "built_for", b"built_for", "holders", b"holders", "id", b"id", "named_at", b"named_at", "platform", b"platform", "private_repositories", b"private_repositories", "several_platforms", b"several_platforms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

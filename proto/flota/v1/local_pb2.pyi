@@ -1378,19 +1378,27 @@ class KeepImageRequest(_message.Message):
 
     REFERENCE_FIELD_NUMBER: _builtins.int
     IMAGE_ID_FIELD_NUMBER: _builtins.int
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    REGISTRY_AUTH_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """The reference in the service's spec: name:tag or name@ID."""
     image_id: _builtins.str
-    """The digest (sha256:…) of the image configuration."""
+    """For an image that no registry has: the digest (sha256:…) of its configuration."""
+    service_id: _builtins.str
+    """In place of image_id: the service for which the image is kept. Feature level 7."""
+    registry_auth: _builtins.str
+    """The service's credentials, in case no other node has the image for this node's platform."""
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
         image_id: _builtins.str = ...,
+        service_id: _builtins.str = ...,
+        registry_auth: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_id", b"image_id", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_id", b"image_id", "reference", b"reference", "registry_auth", b"registry_auth", "service_id", b"service_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2556,19 +2564,25 @@ class ResolveImageRequest(_message.Message):
 
     REFERENCE_FIELD_NUMBER: _builtins.int
     REGISTRY_AUTH_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """name[:tag] or name@sha256:…"""
     registry_auth: _builtins.str
     """As in PullImageRequest."""
+    service: _builtins.str
+    """Only for Control: the name of a service whose stored login is tried after registry_auth, if the caller may update
+    that service.
+    """
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
         registry_auth: _builtins.str = ...,
+        service: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reference", b"reference", "registry_auth", b"registry_auth"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reference", b"reference", "registry_auth", b"registry_auth", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2627,8 +2641,11 @@ class PrefetchImagesRequest(_message.Message):
 
     REFERENCES_FIELD_NUMBER: _builtins.int
     REGISTRY_AUTH_FIELD_NUMBER: _builtins.int
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
     registry_auth: _builtins.str
     """Credentials for the registry of the first reference."""
+    service_id: _builtins.str
+    """The service whose images these are."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The container's image first, then those that it mounts."""
@@ -2638,10 +2655,11 @@ class PrefetchImagesRequest(_message.Message):
         *,
         references: _abc.Iterable[_builtins.str] | None = ...,
         registry_auth: _builtins.str = ...,
+        service_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["references", b"references", "registry_auth", b"registry_auth"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["references", b"references", "registry_auth", b"registry_auth", "service_id", b"service_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

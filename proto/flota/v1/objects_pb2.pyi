@@ -1329,6 +1329,7 @@ class ServiceHistory(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     REVISIONS_FIELD_NUMBER: _builtins.int
+    GRANTED_IMAGES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The service's id."""
     @_builtins.property
@@ -1337,16 +1338,23 @@ class ServiceHistory(_message.Message):
     def revisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceRevision]:
         """Oldest first."""
 
+    @_builtins.property
+    def granted_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The private images that the service has run, each as its digest or else its full name. Nodes give them to its tasks
+        even if the registry refuses.
+        """
+
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         meta: _types_pb2.Meta | None = ...,
         revisions: _abc.Iterable[Global___ServiceRevision] | None = ...,
+        granted_images: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "revisions", b"revisions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["granted_images", b"granted_images", "id", b"id", "meta", b"meta", "revisions", b"revisions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -532,18 +532,22 @@ class FetchImageRequest(_message.Message):
 
     REFERENCE_FIELD_NUMBER: _builtins.int
     REGISTRY_AUTH_FIELD_NUMBER: _builtins.int
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     registry_auth: _builtins.str
     """Base64 of Docker's X-Registry-Auth; empty = none."""
+    service_id: _builtins.str
+    """The service that needs the image."""
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
         registry_auth: _builtins.str = ...,
+        service_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reference", b"reference", "registry_auth", b"registry_auth"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reference", b"reference", "registry_auth", b"registry_auth", "service_id", b"service_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

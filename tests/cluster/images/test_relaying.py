@@ -225,6 +225,7 @@ async def test_a_task_whose_credentials_have_expired_gets_its_image_from_another
     await one.provide(name, good)
     with pytest.raises(PullRefused):
         await two.provide(name)
-    await two.provide(name, expired)
+    cluster.granted.add("app")
+    await two.provide(name, expired, "app")
     assert await has_app(two, name)
     assert [list(image.tags) for image in two.shared.held()] == [[]], "the name is still the registry's"

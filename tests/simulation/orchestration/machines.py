@@ -81,7 +81,7 @@ class Kernel(Node):
         await asyncio.sleep(self._world.rng.uniform(0.005, 0.1))
         await self._machine.until(lambda: not self._machine.stalled)
 
-    async def provide(self, reference, credentials=None):
+    async def provide(self, reference, credentials=None, service_id=""):
         await asyncio.sleep(self._world.rng.uniform(*self._machine.pull))
         return FakeImage(reference, self.image)
 

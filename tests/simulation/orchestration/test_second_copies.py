@@ -2,14 +2,19 @@
 
 import asyncio
 
+from flota.manager.dispatcher.images.grants import is_granted
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.replicator import ImageReplicator
+from flota.rpc.errors import PermissionDenied
 from flota.v1.images_pb2 import HeldImage, HeldImages
+from flota.v1.objects_pb2 import VolumeHome
 from tests.simulation.orchestration.scheduled import jobs
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.problems.support import found
 
 IMAGE = "sha256:" + "a" * 64
+DIGEST = "sha256:" + "b" * 64
+PRIVATE = HeldImages(port=1, images=[HeldImage(id=IMAGE, digests=[DIGEST], private_repositories=["r.test/app"])])
 
 
 @on_virtual_time
@@ -46,3 +51,65 @@ async def test_an_image_that_no_other_node_may_copy_is_reported() -> None:
         await asyncio.sleep(60)
         assert (asked, await told()) == ([second.id], [])
         watchdog.cancel()
+
+
+def holders_in(world, holder):
+    holders = ImageHolders(world.rng, lambda _: "host")
+    for node in world.store.nodes:
+        holders.put(node.id, PRIVATE if node.id == holder.id else HeldImages(port=1))
+    return holders
+
+
+@on_virtual_time
+async def test_a_private_image_gets_a_second_copy_once_its_service_has_run_it() -> None:
+    async with jobs(3) as world:
+        first, excluded, allowed = world.store.nodes
+        holders, asked = holders_in(world, first), []
+
+        async def keep(node_id, request):
+            asked.append((node_id, request.service_id, request.registry_auth))
+            holders.put(node_id, PRIVATE)
+
+        task = f'container {{ image: "r.test/app@{DIGEST}" registry_auth: "e30=" }}'
+        task += f' placement {{ constraints: "node.id!={excluded.id}" }}'
+        web = await world.add(f"replicated {{ replicas: 0 }} task {{ {task} }}", "web")
+        replicator = asyncio.create_task(ImageReplicator(world.store, lambda: holders, keep).run())
+        await asyncio.sleep(30)
+        assert asked == []
+        for replicas in (1, 0):
+            await world.edit(f"replicated {{ replicas: {replicas} }}", "web")
+            await asyncio.sleep(90)
+        assert asked == [(allowed.id, web.id, "")]
+        assert not world.store.tasks.by("service", web.id)
+        assert is_granted(world.store, web.id, DIGEST), "the grant outlasts the tasks"
+        replicator.cancel()
+
+
+@on_virtual_time
+async def test_a_standby_gets_the_image_and_is_listed_until_then() -> None:
+    async with jobs(3) as world:
+        first, _, standby = world.store.nodes
+        holders, errors = holders_in(world, first), [PermissionDenied("the login has expired")]
+
+        async def keep(node_id, request):
+            if errors:
+                raise errors.pop()
+            holders.put(node_id, PRIVATE)
+
+        async def listed():
+            facts = {"missing_standby_images": lambda: holders.missing_on_standbys}
+            return [problem.text for problem in await found(world.store, 0, "standby-lacks-image", **facts)]
+
+        mount = 'mounts { type: TYPE_VOLUME source: "data" target: "/data" volume_copies: 2 }'
+        await world.add(
+            f'replicated {{ replicas: 0 }} task {{ container {{ image: "r.test/app@{DIGEST}" {mount} }} }}', "db"
+        )
+        home = VolumeHome(id="h", name="data", node_id=first.id, writers=["db"], copies=[{"node_id": standby.id}])
+        await world.store.update(lambda tx: tx.create(home))
+        replicator = asyncio.create_task(ImageReplicator(world.store, lambda: holders, keep).run())
+        await asyncio.sleep(30)
+        (text,) = await listed()
+        assert text.endswith("could not start service db, because it lacks an image: the login has expired")
+        await asyncio.sleep(60)
+        assert (await listed(), holders.nodes_with(DIGEST)) == ([], {first.id, standby.id})
+        replicator.cancel()

@@ -86,7 +86,7 @@ class Node:
 
     # Images.
 
-    async def provide(self, reference: str, credentials: Callable[[], Awaitable[str]] = ...) -> FakeImage:  # type: ignore[assignment]
+    async def provide(self, reference: str, credentials=..., service_id="") -> FakeImage:
         await self._do("find")
         if reference != "busybox":
             raise ImageNotFound(f"no such image: {reference}")

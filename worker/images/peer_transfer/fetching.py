@@ -63,13 +63,18 @@ class OtherNodes:
         self._find = find
         self._claim = claim
 
-    async def find(self, reference: str, *, or_pulled: bool = False) -> GetImageHoldersResponse | None:
+    async def find(
+        self, reference: str, *, or_pulled: bool = False, service_id: str = ""
+    ) -> GetImageHoldersResponse | None:
         """Return the nodes that have an image, by ID, digest or name:tag; None if no manager responds or supports this.
 
-        With `or_pulled`, a tag also matches images that nodes have pulled with that tag.
+        With `or_pulled`, a tag also matches images that nodes have pulled with that tag. The response's `access`
+        is that of the service `service_id`.
         """
         try:
-            return await self._find(GetImageHoldersRequest(reference=reference, or_pulled=or_pulled))
+            return await self._find(
+                GetImageHoldersRequest(reference=reference, or_pulled=or_pulled, service_id=service_id)
+            )
         except FlotaError:
             return None
 

@@ -90,6 +90,9 @@ class SharedImages:
                 for tag in () if held.copied else record.named.keys() & tags:
                     held.named_at[tag].FromMicroseconds(int(record.named[tag] * 1e6))
                 held.pulled_tags.extend(sorted(record.tags.difference(tags)))
+                held.public = record.provenance.anonymous
+                if record.provenance.with_login and not (held.public or record.built or record.named):
+                    held.private_repositories.extend(sorted({name.partition("@")[0] for name in record.digests}))
                 if known.HasField("created_at"):
                     held.created_at.CopyFrom(known.created_at)
                 found.append(held)

@@ -13,6 +13,7 @@ from flota.worker.images.credentials import credentials, name_and_password
 from flota.worker.images.errors import PullRefused
 from flota.worker.images.registry.configuration import Configuration, Endpoint, SwarmRegistries, with_ranges
 from flota.worker.images.registry.connectivity import takes_connections
+from flota.worker.images.registry.document_cache import DocumentCache
 from flota.worker.images.registry.failures import Failures
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ class Registries:
     ) -> None:
         self.of_swarm = SwarmRegistries()
         self._stored = stored
+        self._cache = DocumentCache()
         self._insecure = frozenset(insecure)
         self._limit = limit
         self._threads = threads
@@ -50,7 +52,7 @@ class Registries:
             repository = await asyncio.to_thread(_for_pulling)
             endpoints = await self._endpoints(name)
             async with AsyncExitStack() as stack:
-                yield repository(name, endpoints, known, self._limit, self._threads, stack, self._stored)
+                yield repository(name, endpoints, known, self._limit, self._threads, stack, self._stored, self._cache)
 
     @asynccontextmanager
     async def destination(
@@ -87,6 +89,10 @@ class Registries:
                     await made.check()
             except PullRefused as error:
                 raise PullRefused(f"registry {host} does not take these credentials: {error.said}") from None
+
+    async def check_not_blocked(self, name: ImageReference) -> None:
+        """Raises RegistryBlocked, RegistryUnavailable (unreadable configuration)."""
+        await self._endpoints(name)
 
     async def takes_connections(self, name: ImageReference) -> bool:
         """Whether the registry or a mirror accepts connections. Raises PullRefused (blocked registry), Unavailable."""

@@ -14,6 +14,7 @@ _NOT_THERE = {"manifest_unknown", "name_unknown", "name_invalid", "not_found"}
 # Transient errors of a gateway in front of the registry.
 _TRANSIENT = {408, 500, 502, 503, 504}
 _LONGEST = 300
+_LOGIN_HINT = "credentials: flota login, --with-registry-auth"
 # The distribution registry reports every storage failure as _UNKNOWN_ERROR, with the cause in `detail`. Only a full
 # disk (_FULL) is a permanent failure.
 _UNKNOWN_ERROR, _FULL = "unknown error", "no space left on device"
@@ -48,13 +49,14 @@ class Failures:
         self._image = image
         self._host = host
         self._limit = limit
+        self._is_pull = not doing
         self._doing = doing or f"pulling {image} from"
 
     def refusal(self, said: str) -> PullRefused:
         """Return the error for denied access to the image."""
-        message = (
-            f"registry {self._host} refuses {self._image}: {said} (credentials: flota login, --with-registry-auth)"
-        )
+        # Docker Hub and GHCR answer for a missing repository as for a private one.
+        doubt = "the image may not exist, or may need " if self._is_pull else ""
+        message = f"registry {self._host} refuses {self._image}: {said} ({doubt}{_LOGIN_HINT})"
         return PullRefused(message, said)
 
     def other(self, said: str) -> RegistryUnavailable:

@@ -1,12 +1,12 @@
 """A repository to pull from: each request goes to its endpoints in order, until one succeeds."""
 
 import asyncio
-import json
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import AsyncExitStack
-from typing import TypeVar
+from typing import Any, TypeVar
+from urllib.parse import urljoin
 
 import structlog
 
@@ -14,17 +14,21 @@ from flota.rpc.errors import FlotaError
 from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import digest_of
 from flota.worker.images.credentials import Credentials
-from flota.worker.images.errors import BadImage, ImageNotFound, RateLimited, RegistryUnreachable
+from flota.worker.images.errors import BadImage, ImageNotFound, PullRefused, RateLimited, RegistryUnreachable
+from flota.worker.images.json_documents import from_json
 from flota.worker.images.registry.configuration import Endpoint
+from flota.worker.images.registry.document_cache import DocumentCache
 from flota.worker.images.registry.failures import Failures, TemporaryFailure
 from flota.worker.images.registry.fetching import MAX_RETRY_AFTER, WAITS, Note, fetch
 from flota.worker.images.registry.mirror_logins import login_for
 from flota.worker.images.registry.partial_blobs import PartialBlobs
-from flota.worker.images.registry.transport import Transport
+from flota.worker.images.registry.transport import Answer, Transport
 
 _log = structlog.get_logger("images")
 _LARGEST_DOCUMENT = 16 << 20
-_MAX_TAGS = 10_000
+_MAX_PAGES = 1000
+# The link to the next page of a list (RFC 8288).
+_NEXT_PAGE = re.compile(r'<([^<>]*)>[^,<]*;\s*rel="?next\b', re.IGNORECASE)
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 # Timeout multiplier for documents from the registry itself, which may be a cache. A slow mirror is skipped instead.
 _TIMEOUT_FACTOR = 5
@@ -55,7 +59,9 @@ class Repository:
         threads: Executor,
         stack: AsyncExitStack,
         stored: Callable[[str], bytes] = lambda _: b"",
+        cache: DocumentCache | None = None,
     ) -> None:
+        self._cache = cache or DocumentCache()
         self._stored = stored
         # Whether the registry has granted the caller access to a manifest. Only then may local documents be used.
         self._is_admitted = False
@@ -79,17 +85,18 @@ class Repository:
 
         async def ask(transport: Transport) -> bytes:
             # Pull rate limits count GET requests, but not HEAD requests.
-            if not name.digest and (digest := await self._head(transport, path)):
+            may_be_known = not name.digest or self._cache.get(self._name.name, name.digest)
+            if may_be_known and (digest := await self._head(transport, path)):
                 self._is_admitted = True
-                if known := await self._known(digest):
+                if known := await self._known(name.digest or digest):
                     return known
             return await self._document(transport, path, {"Accept": _MANIFESTS})
 
         return await self._first(ask)
 
     async def digest(self, name: ImageReference) -> str:
-        """The digest of a tag, if possible without a request that counts as a pull. Raises like `manifest`."""
-        path = f"manifests/{name.tag}"
+        """The digest of a name, if possible without a request that counts as a pull. Raises like `manifest`."""
+        path = f"manifests/{name.digest or name.tag}"
 
         async def ask(transport: Transport) -> str:
             found = await self._head(transport, path)
@@ -99,14 +106,30 @@ class Repository:
 
     async def tags(self) -> list[str]:
         """All tags. Raises BadImage, and like `manifest`."""
-        data = await self._first(lambda transport: self._document(transport, f"tags/list?n={_MAX_TAGS}", {}))
-        try:
-            tags = json.loads(data)["tags"] or []
-        except (ValueError, KeyError, TypeError):
-            tags = None
-        if not isinstance(tags, list) or not all(isinstance(tag, str) for tag in tags):
+        tags = await self._first(lambda transport: self._list(transport, "tags/list", "tags"))
+        if not all(isinstance(tag, str) for tag in tags):
             raise BadImage(f"the registry has no list of the tags of {self._name.familiar_name}")
         return tags
+
+    async def _list(self, transport: Transport, path: str, key: str) -> list[Any]:
+        """Fetch the items under `key` from all pages. The registry chooses the page size, since limits differ."""
+        items: list[Any] = []
+        size = 0
+        for _ in range(_MAX_PAGES):
+            data, answer = await self._get(transport, path, {}, _LARGEST_DOCUMENT - size)
+            size += len(data)
+            link = _NEXT_PAGE.search(", ".join(answer.headers("Link")))
+            try:
+                page = from_json(data)[key] or []
+                path = urljoin(answer.url, link[1]) if link else ""
+            except (ValueError, KeyError, TypeError):
+                page = None
+            if not isinstance(page, list):
+                raise BadImage(f"the registry has no list of the {key} of {self._name.familiar_name}")
+            items += page
+            if not path:
+                return items
+        raise BadImage(f"the list of the {key} of {self._name.familiar_name} has more than {_MAX_PAGES} pages")
 
     async def configuration(self, digest: str, largest: int = _LARGEST_DOCUMENT) -> bytes:
         """Fetch a configuration, or another document of up to `largest` bytes, by digest. Raises like `manifest`."""
@@ -130,7 +153,7 @@ class Repository:
         # Try the last successful endpoint first, so that all parts of an image come from the same endpoint.
         for endpoint in sorted(self._endpoints, key=lambda one: one != self._chosen):
             try:
-                found = await ask(await self._transport(endpoint))
+                found = await self._ask_endpoint(endpoint, ask)
             except FlotaError as error:
                 if endpoint is not self._endpoints[-1] and not isinstance(error, ImageNotFound):
                     _log.warning("a mirror fails", mirror=endpoint.host, reason=str(error))
@@ -141,6 +164,22 @@ class Repository:
                 return found
         assert said is not None
         raise said
+
+    async def _ask_endpoint(self, endpoint: Endpoint, ask: Callable[[Transport], Awaitable[T]]) -> T:
+        """Ask with the credentials, and then without: token servers refuse a stale login even for a public image."""
+        transport = await self._transport(endpoint)
+        try:
+            return await ask(transport)
+        except PullRefused as refusal:
+            if self._credentials is None or endpoint.host != self._name.host:
+                raise
+            anonymous = Transport(endpoint, None, transport.failures, self._limit, self._threads)
+            try:
+                result = await ask(await self._stack.enter_async_context(anonymous))
+            except (PullRefused, ImageNotFound):
+                raise refusal from None
+        self._open[endpoint] = anonymous
+        return result
 
     async def _transport(self, endpoint: Endpoint) -> Transport:
         if endpoint not in self._open:
@@ -153,7 +192,9 @@ class Repository:
         return self._open[endpoint]
 
     async def _known(self, digest: str) -> bytes:
-        return await asyncio.to_thread(self._stored, digest) if self._is_admitted else b""
+        if not self._is_admitted:
+            return b""
+        return self._cache.get(self._name.name, digest) or await asyncio.to_thread(self._stored, digest)
 
     def _timeout(self, transport: Transport) -> float:
         return _TIMEOUT_FACTOR if transport is self._open.get(self._endpoints[-1]) else 1
@@ -176,11 +217,18 @@ class Repository:
     async def _document(
         self, transport: Transport, path: str, headers: dict[str, str], largest: int = _LARGEST_DOCUMENT
     ) -> bytes:
+        document, _ = await self._get(transport, path, headers, largest)
+        self._cache.put(self._name.name, document)
+        return document
+
+    async def _get(
+        self, transport: Transport, path: str, headers: dict[str, str], largest: int
+    ) -> tuple[bytes, Answer]:
         waited = 0.0
         for wait in (*WAITS, None):
             try:
                 async with transport.get(path, headers, timeout_factor=self._timeout(transport)) as answer:
-                    return await answer.document(largest)
+                    return await answer.document(largest), answer
             except TemporaryFailure as error:
                 # Report a long rate limit instead of waiting for it.
                 is_lasting = waited + error.wait > MAX_RETRY_AFTER or (isinstance(error, RateLimited) and waited > 1)

@@ -131,7 +131,7 @@ class TransferCalls:
         async def credentials() -> str:
             return request.registry_auth
 
-        await self._images.provide(request.reference, credentials)
+        await self._images.provide(request.reference, credentials, request.service_id)
         return FetchImageResponse()
 
 

@@ -57,3 +57,17 @@ def image_on_one_node(scene):
     flags = ("--replicas", "0", "--constraint", "node.hostname==m1")
     scene.flota("service", "create", "-d", "--name", "lonely", *flags, "mine:1", "/only")
     scene.run_fix((yield), REGISTRY=address, NAME="mine")
+
+
+@row("standby-lacks-image", "services", "stranded", "standby node m1 could not start", first="remove the cause")
+def image_that_no_standby_can_get(scene):
+    image, mount = "127.0.0.1:1/stranded:1", "source=stranded,target=/data,copies=2,every=5s"
+    scene.nodes["w1"].flota("image", "tag", "busybox", image)
+    scene.flota("node", "update", "--label-add", "stranded=yes", "w1")
+    flags = ("--no-resolve-image", "--constraint", "node.labels.stranded==yes", "--stop-grace-period", "0s")
+    scene.flota("service", "create", "--name", "stranded", *flags, "--mount", mount, image, "sleep", "1d")
+    scene.nodes["w1"].flota("image", "rm", "--force", image)
+    scene.flota("node", "update", "--label-add", "stranded=yes", "m1")
+    yield
+    for node in scene.nodes.values():
+        node.flota("image", "tag", "busybox", image)

@@ -85,6 +85,34 @@ async def test_a_node_may_fetch_the_image_of_an_update_to_its_services(swarm: Sw
     assert [[source.node_id for source in claim.sources] for claim in claims] == [[], [], [], ["n2"]]
 
 
+async def test_a_private_image_is_granted_only_to_services_that_ran_it_or_share_their_login(swarm: Swarm) -> None:
+    digest, agent = "sha256:" + "3" * 64, await swarm.node("n1")
+    await agent.join()
+    held = HeldImages(port=7946, images=[HeldImage(id=ID, digests=[digest], private_repositories=["r.test/app"])])
+    await agent.stub.Heartbeat(HeartbeatRequest(session_id=agent.session_id, images=held))
+    logins = {"ran": "ours", "sibling": "ours", "anonymous": "", "guessing": "theirs", "skipped-step": ""}
+    for name, login in logins.items():
+        service = Service(id=name)
+        service.spec.annotations.name = name
+        container = service.spec.task.container
+        container.image, container.registry_auth = f"r.test/app@{digest}", login
+        if name == "skipped-step":
+            container.pre_start.add(image=container.image)
+            container.image = "busybox"
+        made = task(f"t-{name}", "n1")
+        made.service_id = name
+        made.spec.CopyFrom(service.spec.task)
+        if name in ("ran", "skipped-step"):
+            made.running_since.seconds = 1
+        await swarm.create(service)
+        await swarm.create(made)
+    for name in (*logins, ""):
+        response = await agent.stub.GetImageHolders(GetImageHoldersRequest(reference=digest, service_id=name))
+        assert response.access == (response.ACCESS_GRANTED if name in ("ran", "sibling") else response.ACCESS_DENIED), (
+            name
+        )
+
+
 def test_layer_claims_form_a_tree_and_nodes_fetch_only_from_earlier_claimants() -> None:
     claims, nodes = LayerClaims(), [f"n{number}" for number in range(100)]
     sources = {node: list(claims.claim("registry", ID, node)) for node in nodes}

@@ -34,6 +34,8 @@ class Cluster:
         self.rotate_root()
         self.hosts: dict[str, str] = {}
         self.removed: set[str] = set()
+        # The services that the leader grants every private image.
+        self.granted: set[str] = set()
         self.leader = ImageHolders(Random(1), lambda node_id: self.hosts.get(node_id, ""), lambda _: platform.machine())
 
     def rotate_root(self) -> None:
@@ -62,7 +64,9 @@ class Cluster:
         async def find(request: GetImageHoldersRequest) -> GetImageHoldersResponse:
             found = self.leader.find(request.reference, node_id)
             if request.or_pulled and not found.id:
-                return self.leader.find_pulled(request.reference, node_id, lambda user: True)
+                found = self.leader.find_pulled(request.reference, node_id, lambda user: True)
+            if request.service_id in self.granted and found.access != found.ACCESS_PUBLIC:
+                found.access = found.ACCESS_GRANTED
             return found
 
         async def claim(request: ClaimLayerRequest) -> ClaimLayerResponse:

@@ -170,7 +170,7 @@ def test_as_it_runs_shows_expanded_templates_unless_they_are_invalid() -> None:
 async def test_a_login_goes_only_to_the_registry_of_the_tasks_own_image() -> None:
     node, one, logins = Node(), task(), {}
 
-    async def provide(reference, credentials):
+    async def provide(reference, credentials, service_id):
         logins[reference] = await credentials()
         return FakeImage("sha256:1", node.image)
 

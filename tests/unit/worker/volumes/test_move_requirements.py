@@ -25,7 +25,7 @@ def fetched():
 
 @pytest.fixture
 def nodes(tmp_path, fetched):
-    async def provide(reference, credentials):
+    async def provide(reference, credentials, service_id):
         fetched[reference] = await credentials()
 
     worker = TransferCalls(Copies(Volumes(tmp_path / "volumes")), SimpleNamespace(provide=provide), None)

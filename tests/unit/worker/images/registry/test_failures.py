@@ -19,7 +19,8 @@ def body(code: str, message: str, detail: object = None) -> bytes:
             401,
             body("UNAUTHORIZED", "authentication required"),
             PullRefused,
-            "registry r.io refuses web:1: unauthorized: authentication required (credentials: flota login, "
+            "registry r.io refuses web:1: unauthorized: authentication required (the image may not exist, or may need "
+            "credentials: flota login, "
             "--with-registry-auth)",
         ),
         (403, b"", PullRefused, "status 403 (forbidden)"),
