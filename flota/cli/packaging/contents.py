@@ -1,7 +1,8 @@
 """The contents of the Debian package: flota's files, its libraries, units, manual pages and maintainer scripts.
 
-One package serves Debian 12, Debian 13 and Ubuntu 24.04. A repository therefore needs only one suite, and a machine
-keeps its package across a Debian upgrade.
+One package serves all releases of Debian and its derivatives, so a repository needs only one suite. It depends on any
+one of its Python versions, and not on the default one: an upgrade of the distribution to a later Python then keeps the
+former interpreter instead of removing flota. postinst selects the interpreter.
 """
 
 import gzip
@@ -96,16 +97,19 @@ def _documents(scratch: Path) -> _Entries:
 
 def _control(version: str, architecture: str, data: Mapping[str, File | Link]) -> dict[str, File]:
     """Return the control file and the maintainer scripts."""
-    major, minor = PYTHONS[-1].split(".")
+    interpreters = [f"python{python}" for python in reversed(PYTHONS)]
     fields = {
         "version": version,
         "architecture": architecture,
         "size": sum(entry.size for entry in data.values() if isinstance(entry, File)) // 1024,
         "first": PYTHONS[0],
-        "after": f"{major}.{int(minor) + 1}",
+        "interpreters": " | ".join(interpreters),
         "packages": ", ".join(installation.needed_packages()),
     }
     control = {"control": File((_DEBIAN / "control").read_text().format(**fields).encode())}
     for name in ("preinst", "postinst", "prerm", "postrm"):
-        control[name] = File((_DEBIAN / name).read_text().replace("@version@", version).encode(), is_executable=True)
+        script = (_DEBIAN / name).read_text().replace("@version@", version)
+        control[name] = File(script.replace("@interpreters@", " ".join(interpreters)).encode(), is_executable=True)
+    triggers = (f"interest-noawait /usr/bin/{name}\n" for name in ("python3", *interpreters))
+    control["triggers"] = File("".join(triggers).encode())
     return control

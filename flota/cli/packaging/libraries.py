@@ -19,14 +19,16 @@ from pathlib import Path
 from flota.base import blocking_programs
 from flota.base.package_files import BadPackage
 
-# The Python versions of Debian 12, Ubuntu 24.04 and Debian 13.
-PYTHONS = ("3.11", "3.12", "3.13")
+# Every Python version for which uv.lock has the wheels of all libraries; a test compares the two.
+PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 # Maps Debian's architecture names to those in wheel tags.
 PROCESSORS = {"amd64": "x86_64", "arm64": "aarch64"}
 # The range of glibc minor versions that wheels may require. Debian 12 has 2.36.
 _OLDEST_GLIBC, _NEWEST_GLIBC = 17, 34
 _TIMEOUT = 1800.0
 _UNUSED_SUFFIXES = (".pyc", ".pyi", ".pyx", ".pxd", ".c", ".h")
+# Programs, zstandard's backend for PyPy, and cryptography's for free-threaded Python. The last two would add 75 MB.
+_UNUSED_PREFIXES = ("bin/", "zstandard/_cffi.", "cryptography/hazmat/bindings/_rust.abi3t.")
 # Bookkeeping files that the installer writes.
 _INSTALLER_FILES = ("INSTALLER", "RECORD", "REQUESTED", "direct_url.json", "uv_cache.json")
 
@@ -73,7 +75,9 @@ def fetch_libraries(architecture: str, scratch: Path) -> dict[str, Path]:
         if done.code:
             raise BadPackage(f"its libraries could not be fetched: {_reason(done)}")
         for name, file in files_below(target):
-            if name.startswith("bin/") or (file.parent.suffix == ".dist-info" and file.name in _INSTALLER_FILES):
+            if name.startswith(_UNUSED_PREFIXES) or (
+                file.parent.suffix == ".dist-info" and file.name in _INSTALLER_FILES
+            ):
                 continue
             first = found.setdefault(name, file)
             if ".dist-info/" not in name and not filecmp.cmp(first, file, shallow=False):

@@ -6,6 +6,7 @@ import itertools
 import re
 import subprocess
 import tarfile
+import tomllib
 import zipfile
 from pathlib import Path
 
@@ -14,11 +15,12 @@ import zstandard
 
 from flota.base.package_files import BadPackage, describe
 from flota.cli.packaging import libraries
-from flota.cli.packaging.contents import make_package
+from flota.cli.packaging.contents import _control, make_package
 from flota.cli.packaging.versions import debian_version, is_newer
 
 ROOT = Path(__file__).resolve().parents[4]
 UV = ROOT / ".cache/uv/bin/uv"
+PYTHONS = [python.replace(".", "") for python in libraries.PYTHONS]
 
 
 @pytest.fixture
@@ -26,7 +28,7 @@ def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder of wheels, configured as the only package index."""
     (folder := tmp_path / "index").mkdir()
     hashes = ""
-    for python, processor in itertools.product(("311", "312", "313"), ("x86_64", "aarch64")):
+    for python, processor in itertools.product(PYTHONS, ("x86_64", "aarch64")):
         tag = f"cp{python}-cp{python}-manylinux_2_28_{processor}"
         with zipfile.ZipFile(path := folder / f"tiny-1-{tag}.whl", "w") as wheel:
             wheel.writestr("tiny/__init__.py", "")
@@ -70,7 +72,7 @@ def test_a_package_for_another_architecture_is_complete_and_reproducible(index: 
     assert (describe(made).version, describe(made).architecture) == ("1.2+3", "arm64")
     found, site = members(made), "usr/lib/flota/package/lib/site-packages"
     assert [name.rpartition("cpython-")[2] for name in found if name.endswith(".so")] == [
-        f"{python}-aarch64-linux-gnu.so" for python in (311, 312, 313)
+        f"{python}-aarch64-linux-gnu.so" for python in PYTHONS
     ]
     for name in (
         *(f"{site}/flota/{name}" for name in ("worker/upgrade.sh", "v1/ids.py", "cli/packaging/uv.lock")),
@@ -93,6 +95,32 @@ def test_a_wheel_with_another_hash_is_refused(index: Path, only, tmp_path: Path,
         libraries.fetch_libraries("arm64", tmp_path)
     assert (tmp_path / "3.11/tiny/fast.cpython-311-aarch64-linux-gnu.so").exists()
     assert not (tmp_path / "3.12/tiny").exists()
+
+
+def test_the_package_supports_every_python_that_has_all_wheels() -> None:
+    needed = re.findall(r"^(\S+)==", libraries.requirements(), re.MULTILINE)
+    locked = [entry for entry in tomllib.loads((ROOT / "uv.lock").read_text())["package"] if entry["name"] in needed]
+
+    def has_wheels(minor: int, processor: str) -> bool:
+        fits = re.compile(rf"-none-any|-(cp3{minor}|abi3)-manylinux.*{processor}")
+        return all(any(fits.search(wheel["url"]) for wheel in entry["wheels"]) for entry in locked)
+
+    for processor in libraries.PROCESSORS.values():
+        assert tuple(f"3.{minor}" for minor in range(11, 30) if has_wheels(minor, processor)) == libraries.PYTHONS
+
+
+def test_postinst_follows_the_default_python_only_to_a_supported_version(tmp_path: Path) -> None:
+    script = _control("1", "amd64", {})["postinst"].content.decode()
+    script = script.replace("/usr/", f"{tmp_path}/").replace("/run/", f"{tmp_path}/")
+    link, default = tmp_path / "lib/flota/1/bin/python", tmp_path / "bin/python3"
+    for path in (link, default):
+        path.parent.mkdir(parents=True)
+    for installed, chosen in (("3.13", "3.13"), ("3.12", "3.12"), ("3.99", "3.13")):
+        default.with_name(f"python{installed}").touch(0o755)
+        default.unlink(missing_ok=True)
+        default.symlink_to(f"python{installed}")
+        subprocess.run(["sh", "-c", script, "postinst", "triggered"], check=True)
+        assert link.readlink().name == f"python{chosen}"
 
 
 def test_the_requirements_match_uv_export() -> None:
