@@ -100,7 +100,7 @@ storm-bugs: setup ## short storms with seeded bugs; prints which rows of the sto
 
 ##@ The Debian package
 
-deb: ## flota as a package for Debian 12 and 13 and Ubuntu 24.04, in build/, without root (VERSION=1.2.0+1, ARCHITECTURE=arm64)
+deb: ## flota as a package for Debian and Ubuntu, in build/, without root (VERSION=1.2.0+1, ARCHITECTURE=arm64)
 	@tools/deb/build $(if $(VERSION),--version $(VERSION)) $(if $(ARCHITECTURE),--architecture $(ARCHITECTURE))
 
 repository: packaging ## a signed apt repository of the packages in build/ (URL=https://… where it will be, KEY=… of your gpg keyring)

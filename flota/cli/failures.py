@@ -8,6 +8,7 @@ interrupt. docs/reference/cli.md has the table. A bug in flota prints one line t
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from collections.abc import Iterable
 
@@ -111,6 +112,13 @@ def fail_with(failures: Iterable[str]) -> None:
 
 
 def require_linux(what: str) -> None:
-    """Raise CommandFailed unless this machine runs Linux."""
+    """Raise CommandFailed unless this machine runs Linux, and this Python has its system calls."""
     if sys.platform != "linux":
         raise CommandFailed(f"{what} needs Linux: run the command on a node, or on another Linux machine")
+    # A Python that was built against an old C library, such as conda-forge's, lacks these.
+    calls = (os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_send_signal")
+    if missing := [name for module, name in calls if not hasattr(module, name)]:
+        raise CommandFailed(
+            f"{what} needs {', '.join(missing)}, which {sys.executable} was built without: install flota with the "
+            "distribution's Python (uv tool install --python /usr/bin/python3)"
+        )

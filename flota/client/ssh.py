@@ -21,8 +21,18 @@ from flota.client import private_socket
 from flota.client.addresses import BEAT, BEAT_SECONDS, GREETING, WITHOUT_LEADER, parts_of
 from flota.client.errors import Unavailable
 
-# Only root may use the daemon's socket. The script runs with `sh -c`, because the user may have any login shell.
-_SCRIPT = 'if [ "$(id -u)" = 0 ]; then exec flota dial-stdio "$@"; else exec sudo -n flota dial-stdio "$@"; fi'
+# Only root may use the daemon's socket. The scripts run with `sh -c`, because the user may have any login shell.
+# Implementations of sudo word their errors differently, so the first script tests whether sudo is what has failed.
+_SUDO_FAILED, _SUDO_WORKS = "flota-sudo-failed", "flota-sudo-works"
+_SCRIPT = (
+    '[ "$(id -u)" != 0 ] || exec flota dial-stdio "$@"; sudo -n flota dial-stdio "$@" || '
+    f"(! command -v sudo || sudo -n true || sudo -n flota dial-stdio --help) >/dev/null 2>&1 || echo {_SUDO_FAILED}"
+)
+# Reads the password from the first line of its input, even if sudo remembers an earlier one.
+SUDO_WITH_PASSWORD = ("sudo", "-k", "-S", "-p", "", "--")
+_PASSWORD_SCRIPT = f'exec {shlex.join(SUDO_WITH_PASSWORD)} flota dial-stdio "$@"'
+# The passwords that sudo has accepted during this process, each with its line break, by machine.
+sudo_passwords: dict[str, bytes] = {}
 # A manager that loses power is noticed within about ten seconds.
 _OPTIONS = ("ConnectTimeout=10", "ServerAliveInterval=3", "ServerAliveCountMax=3")
 # Override the user's configuration so that ssh runs flota's command in the foreground and forwards standard input.
@@ -54,6 +64,13 @@ def ssh_command(machine: str, options: Sequence[str] = ()) -> list[str]:
     user, host, port = parts_of(machine)
     command = ["ssh", "-T", *(word for option in (*options, *_OPTIONS, *_AS_A_PIPE) for word in ("-o", option))]
     return [*command, *(["-l", user] if user else []), *(["-p", str(port)] if port else []), "--", host.strip("[]")]
+
+
+def ask_sudo_password(machine: str) -> bytes:
+    """Prompt on the terminal. This blocks, so that Ctrl-C reaches the prompt."""
+    from getpass import getpass
+
+    return getpass(f"{machine}: password for sudo: ").encode() + b"\n"
 
 
 class _Link:
@@ -103,12 +120,17 @@ class _Link:
             if self._missed is not None:
                 self._missed += 1
 
-    async def why_ended(self) -> str:
+    async def why_ended(self, output: str = "") -> str:
+        """`output` is what the machine has printed instead of the greeting."""
         # With ControlPersist another process keeps standard error open.
         await asyncio.wait([self._errors], timeout=0.5)
         if "no such command" in self._last_line:
             return "its flota is too old for SSH: upgrade it"
-        return self._last_line.removeprefix("flota: ") or "ssh ended without an answer"
+        return (
+            self._last_line.removeprefix("flota: ")
+            or output.strip().rpartition("\n")[2]
+            or "ssh ended without an answer"
+        )
 
     async def close(self) -> None:
         """Stop the ssh process, even if this coroutine is cancelled."""
@@ -153,6 +175,8 @@ class Tunnel:
         self.swarm = swarm
         self._machines = list(machines)
         self._may_ask = may_ask
+        # The machines on which sudo does not work without a password.
+        self._sudo_failed: set[str] = set()
         self.socket = self.machine = ""
         self._listening = ExitStack()
         self._unused: _Link | None = None
@@ -218,9 +242,11 @@ class Tunnel:
         alone = len(self._machines) == 1
         # Parallel ssh processes must not prompt on the same terminal.
         link = await self._race(reasons, batch=not (may_ask and alone))
-        if may_ask and not alone and sys.stdin is not None and sys.stdin.isatty():
+        if may_ask and sys.stdin is not None and sys.stdin.isatty():
             for machine, reason in list(reasons.items()):
-                if link is None and any(words in reason for words in _WOULD_ASK):
+                if link is None and not alone and any(words in reason for words in _WOULD_ASK):
+                    link = await self._attempt(machine, reasons, batch=False)
+                if link is None and machine in self._sudo_failed and await _unlock_sudo(machine, reasons):
                     link = await self._attempt(machine, reasons, batch=False)
         if link is None:
             said = "; ".join(f"{machine}: {reasons[machine]}" for machine in self._machines)
@@ -254,12 +280,15 @@ class Tunnel:
 
     async def _attempt(self, machine: str, reasons: dict[str, str], batch: bool) -> _Link | None:
         # With several machines, each must be a manager. A single machine may be any node.
-        remote = shlex.join(["sh", "-c", _SCRIPT, "sh", *(["--manager"] if self._machines[1:] else [])])
+        password = sudo_passwords.get(machine, b"")
+        script = _PASSWORD_SCRIPT if password else _SCRIPT
+        remote = shlex.join(["sh", "-c", script, "sh", *(["--manager"] if self._machines[1:] else [])])
         command = ssh_command(machine, ["ClearAllForwardings=yes", *(["BatchMode=yes"] if batch else [])])
         try:
             link = await _Link.start(machine, [*command, remote])
         except OSError as error:
             raise Unavailable(f"cannot run ssh: {error.strerror}: install OpenSSH's client") from None
+        link.writer.write(password)
         greeted = False
         try:
             async with asyncio.timeout(_LOGIN if batch else _ASKING_LOGIN):
@@ -270,7 +299,12 @@ class Tunnel:
             greeted = not self.swarm or link.swarm in ("", self.swarm)
             if not greeted:
                 reasons[machine] = f"it is in another swarm now, {link.swarm}: add a context for that one"
-        except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+        except asyncio.IncompleteReadError as error:
+            output = error.partial.decode(errors="replace")
+            reasons[machine] = await link.why_ended(output)
+            if _SUDO_FAILED in output:
+                self._sudo_failed.add(machine)
+        except asyncio.LimitOverrunError:
             reasons[machine] = await link.why_ended()
         except TimeoutError:
             reasons[machine] = "no answer; if ssh shares a connection to it (ControlMaster), end that: ssh -O exit HOST"
@@ -278,6 +312,25 @@ class Tunnel:
             if not greeted:
                 await link.close()
         return link if greeted else None
+
+
+async def _unlock_sudo(machine: str, reasons: dict[str, str]) -> bool:
+    """Ask for sudo's password, and test it with a closed input: after a wrong one, sudo waits for another."""
+    password = ask_sudo_password(machine)
+    command = ssh_command(machine, ["ClearAllForwardings=yes"])
+    link = await _Link.start(machine, [*command, shlex.join([*SUDO_WITH_PASSWORD, "echo", _SUDO_WORKS])])
+    try:
+        link.writer.write(password)
+        link.writer.write_eof()
+        async with asyncio.timeout(_ASKING_LOGIN):
+            await link.reader.readuntil(_SUDO_WORKS.encode())
+    except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, TimeoutError):
+        reasons[machine] = await link.why_ended()
+        return False
+    finally:
+        await link.close()
+    sudo_passwords[machine] = password
+    return True
 
 
 async def _copy(

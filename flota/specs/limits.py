@@ -16,3 +16,7 @@ ULIMITS = (
 )  # fmt: skip
 # A special count for a generic resource: request all that the node has, and at least one.
 ALL_OF_NODE = -1
+# What to do about a missing cgroup controller. Raspberry Pi OS boots without the one for memory.
+CGROUP_REMEDY = (
+    "add cgroup_enable=memory to the kernel's command line (Raspberry Pi: /boot/firmware/cmdline.txt), and reboot"
+)

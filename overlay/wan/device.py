@@ -31,7 +31,7 @@ from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.own_addresses import source_toward
 from flota.overlay.wan.links import Seen, Setting
 from flota.overlay.wireguard.keys import SMALLEST_MTU_IPV6, OwnKeys
-from flota.overlay.wireguard.programs import KERNEL, Programs, run, write_secret
+from flota.overlay.wireguard.programs import KERNEL, STDIN, Programs, run, write_secret
 from flota.v1.node_reach import TUNNEL_PORT, probe_address_of, tunnel_address_of
 from flota.v1.types_pb2 import TunnelKey
 
@@ -115,12 +115,8 @@ class WanDevice:
         namespaces.set_sysctl(f"ipv4.conf.{self.name}.accept_redirects", "0")
         namespaces.set_sysctl(f"ipv4.conf.{self.name}.send_redirects", "0")
         namespaces.set_sysctl(f"ipv6.conf.{self.name}.disable_ipv6", "0" if version == 6 else "1")
-        file = self._directory / "private"
-        write_secret(file, _text(self._keys.newest.private))
-        try:
-            run(["wg", "set", self.name, "private-key", str(file), "listen-port", str(TUNNEL_PORT)])
-        finally:
-            file.unlink()
+        key = _text(self._keys.newest.private)
+        run(["wg", "set", self.name, "private-key", STDIN, "listen-port", str(TUNNEL_PORT)], key)
         self._programs.steer(self.name)
 
     def peers(self) -> dict[bytes, Seen]:

@@ -51,7 +51,7 @@ from flota.overlay.wireguard.keys import (
     tunnel_address,
     tunnel_mtu,
 )
-from flota.overlay.wireguard.programs import KERNEL, PROGRAM, Programs, run, write_secret
+from flota.overlay.wireguard.programs import KERNEL, PROGRAM, STDIN, Programs, run, write_secret
 from flota.v1.types_pb2 import TunnelKey
 
 _log = structlog.get_logger("overlay")
@@ -274,15 +274,10 @@ class Tunnels:
             # Send only the changes. Repeating a peer, as syncconf does, briefly removes its addresses and loses a
             # packet.
             said, gone = changes(self._configured.get(name, ""), text)
-            file = self._directory / f"{name}.conf"
-            write_secret(file, said)
-            try:
-                with namespaces.entered(self.namespace, self._home):
-                    run(["wg", "syncconf" if said == text else "addconf", name, str(file)])
-                    if gone:
-                        run(["wg", "set", name, *(word for key in gone for word in ("peer", key, "remove"))])
-            finally:
-                file.unlink(missing_ok=True)
+            with namespaces.entered(self.namespace, self._home):
+                run(["wg", "syncconf" if said == text else "addconf", name, STDIN], said)
+                if gone:
+                    run(["wg", "set", name, *(word for key in gone for word in ("peer", key, "remove"))])
             self._configured[name] = text
 
     def _load(self) -> OwnKeys:

@@ -18,6 +18,8 @@ _log = structlog.get_logger("overlay")
 
 KERNEL, PROGRAM = "kernel", "wireguard-go"
 _SOCKETS = Path("/var/run/wireguard")
+# wg gets keys through a pipe, because Ubuntu's AppArmor profile lets it open files only in /etc/wireguard.
+STDIN = "/dev/stdin"
 # The timeout in seconds for commands that normally take milliseconds.
 _LIMIT = 20
 
@@ -74,10 +76,10 @@ class Programs:
                 self._has_warned = True
 
 
-def run(command: list[str]) -> str:
+def run(command: list[str], input: str = "") -> str:
     """Run a command and return its output. Raises KernelRefused."""
     try:
-        done = blocking_programs.run(command, timeout=_LIMIT)
+        done = blocking_programs.run(command, input=input, timeout=_LIMIT)
     except OSError as error:
         raise KernelRefused(command[0], 0, str(error)) from None
     if done.code:

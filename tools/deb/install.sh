@@ -1,5 +1,5 @@
 #!/bin/sh
-# Install flota on Debian 12, Debian 13 or Ubuntu 24.04: add the apt source with its key, and install the package.
+# Install flota on Debian, Ubuntu or a derivative: add the apt source with its key, and install the package.
 #
 #   install.sh                                      install or upgrade
 #   install.sh swarm init                           … and run this flota command to create a swarm
@@ -7,7 +7,7 @@
 set -eu
 fail() { echo "install: $*" >&2; exit 1; }
 [ "$(id -u)" = 0 ] || fail "needs root (sudo sh install.sh)"
-command -v apt-get >/dev/null || fail "needs Debian 12 or 13 or Ubuntu 24.04: apt-get was not found"
+command -v apt-get >/dev/null || fail "needs Debian, Ubuntu or a derivative: apt-get was not found"
 
 # If the URL is empty, the repository is the folder that contains this script.
 url="@url@"

@@ -25,12 +25,17 @@ UNCONFINED, DOCKERS = "unconfined", "docker-default"
 _LABEL = Path("/proc/self/attr/current")
 _LOADED = Path("/sys/kernel/security/apparmor/profiles")
 _FILE = Path("/etc/apparmor.d", NAME)
+# Without an ABI, a parser may leave out the network rules. Later ABIs would need rules for further features.
+_ABI = Path("/etc/apparmor.d/abi/3.0")
 _TIMEOUT, _RETRY_AFTER = 60.0, 5.0
 
 _PROFILE = """
 profile flota-default flags=(attach_disconnected, mediate_deleted) {
   capability,
   network,
+  # seccomp cannot see the family of a socket that a 32-bit program opens through socketcall(2).
+  audit deny network alg,
+  audit deny network vsock,
   unix,
   umount,
 
@@ -65,7 +70,8 @@ class NotLoaded(Exception):
 
 def profile(daemon: str = UNCONFINED) -> str:
     """The profile's text; `daemon` is the profile that the daemon itself runs under."""
-    return _PROFILE.replace("@DAEMON@", daemon)
+    abi = f'\nabi "{_ABI}",' if _ABI.exists() else ""
+    return abi + _PROFILE.replace("@DAEMON@", daemon)
 
 
 def load() -> None:

@@ -139,6 +139,8 @@ class Maker:
         config = bundle.configuration(container, account, placed, paths.rootfs, self.machine, found, own)
         if container.options is not None:
             host_options.add(config, container.options)
+            if "io" in self.machine.missing_controllers:
+                config["linux"]["resources"].pop("blockIO", None)
         if given := container.task.assigned_generic:
             catalogue = self.described_devices.read()
             names = cdi.chosen(catalogue, given, of_service=bool(container.task.service_id))

@@ -32,6 +32,8 @@ class Ability:
     swappiness: bool = True
     cpus: str = "0"
     memory_nodes: str = "0"
+    # The cgroup controllers that the kernel lacks, by their names in version 2.
+    missing_controllers: frozenset[str] = frozenset()
 
 
 def resources(wanted: ResourceRequirements, machine: Ability) -> dict[str, Any]:
@@ -42,9 +44,9 @@ def resources(wanted: ResourceRequirements, machine: Ability) -> dict[str, Any]:
     memory = _memory(wanted, machine.swap_accounting)
     if machine.swappiness and wanted.HasField("memory_swappiness"):
         memory["swappiness"] = wanted.memory_swappiness
-    if memory:
+    if memory and "memory" not in machine.missing_controllers:
         result["memory"] = memory
-    if wanted.pids_limit > 0:
+    if wanted.pids_limit > 0 and "pids" not in machine.missing_controllers:
         result["pids"] = {"limit": wanted.pids_limit}
     return result
 
@@ -62,17 +64,22 @@ def changed_resources(wanted: ResourceRequirements, machine: Ability) -> dict[st
 def _cpu(wanted: ResourceRequirements, machine: Ability) -> dict[str, int | str]:
     cpu: dict[str, int | str] = {}
     if wanted.limits.nano_cpus:
+        if "cpu" in machine.missing_controllers:
+            # This is the one limit that Docker refuses instead of omitting it.
+            raise ValueError(
+                "a CPU limit needs the cgroup controller cpu: remove the limit, or boot a kernel that has it"
+            )
         quota = wanted.limits.nano_cpus * _CPU_PERIOD_US // 10**9
         if quota < _MIN_CPU_QUOTA_US:
             raise ValueError(f"invalid cpu limit {wanted.limits.nano_cpus / 1e9:g}: at least 0.01")
         cpu |= {"quota": quota, "period": _CPU_PERIOD_US}
-    if wanted.cpu_shares:
+    if wanted.cpu_shares and "cpu" not in machine.missing_controllers:
         cpu["shares"] = max(_MIN_CPU_SHARES, wanted.cpu_shares)
     for key, said, what, known in (
         ("cpus", wanted.cpuset_cpus, "CPUs", machine.cpus),
         ("mems", wanted.cpuset_mems, "memory nodes", machine.memory_nodes),
     ):
-        if said:
+        if said and "cpuset" not in machine.missing_controllers:
             if not numbers(said) <= numbers(known):
                 raise ValueError(f"Requested {what} are not available - requested {said}, available: {known}")
             cpu[key] = said

@@ -17,6 +17,7 @@ CGROUPS = Path("/sys/fs/cgroup")
 _SECCOMP = Path("/proc/sys/kernel/seccomp")
 _APPARMOR = Path("/sys/module/apparmor/parameters/enabled")
 _SYSTEM = Path("/sys/devices/system")
+_CONTROLLERS = frozenset({"cpu", "cpuset", "io", "memory", "pids"})
 _SYS_RESOURCE = "CAP_SYS_RESOURCE"
 # The inode number of the initial PID namespace (include/linux/proc_ns.h).
 _FIRST_PID_NAMESPACE = 0xEFFFFFFC
@@ -48,11 +49,14 @@ class Machine:
     memory_nodes: str = "0"
     # Without CAP_SYS_RESOURCE, this process may be unable to set an oom_score_adj below its own.
     lowest_oom_score: int = 0
+    missing_controllers: frozenset[str] = frozenset()
 
     @property
     def ability(self) -> limits.Ability:
         """The resource limits that are supported here."""
-        return limits.Ability(self.swap_accounting, not self.unified_cgroups, self.cpus, self.memory_nodes)
+        return limits.Ability(
+            self.swap_accounting, not self.unified_cgroups, self.cpus, self.memory_nodes, self.missing_controllers
+        )
 
 
 def inspect(cgroup_parent: str, init: str) -> Machine:
@@ -73,13 +77,16 @@ def inspect(cgroup_parent: str, init: str) -> Machine:
         apparmor=_APPARMOR.exists() and _APPARMOR.read_text().startswith("Y"),
         cpus=_online("cpu"),
         memory_nodes=_online("node"),
+        missing_controllers=missing_controllers(),
         lowest_oom_score=0 if _SYS_RESOURCE in available else int(Path("/proc/self/oom_score_adj").read_text()),
     )
 
 
 def refreshed(machine: Machine, init: str) -> Machine:
     """Detect again the features that can change while the machine runs."""
-    return replace(machine, init=init, cpus=_online("cpu"), memory_nodes=_online("node"))
+    return replace(
+        machine, init=init, missing_controllers=missing_controllers(), cpus=_online("cpu"), memory_nodes=_online("node")
+    )
 
 
 def is_system_service() -> bool:
@@ -88,13 +95,19 @@ def is_system_service() -> bool:
     return is_on_host and "/flota.service" in Path("/proc/self/cgroup").read_text()
 
 
+def missing_controllers(root: Path = CGROUPS) -> frozenset[str]:
+    """The cgroup controllers for limits that the kernel lacks, by their names in version 2."""
+    listed = root / "cgroup.controllers"
+    names = listed.read_text().split() if listed.exists() else ",".join(os.listdir(root)).split(",")
+    return _CONTROLLERS.difference("io" if name == "blkio" else name for name in names)
+
+
 def enforceable(wanted: ResourceRequirements, root: Path = CGROUPS) -> ResourceRequirements:
     """Drop the limits whose cgroup controller the kernel lacks, because they would prevent a container's start."""
-    listed = root / "cgroup.controllers"
-    controllers = listed.read_text().split() if listed.exists() else os.listdir(root)
-    kept = ResourceRequirements(pids_limit=wanted.pids_limit if "pids" in controllers else 0)
-    kept.limits.memory_bytes = wanted.limits.memory_bytes if "memory" in controllers else 0
-    kept.limits.nano_cpus = wanted.limits.nano_cpus if "cpu" in controllers else 0
+    missing = missing_controllers(root)
+    kept = ResourceRequirements(pids_limit=0 if "pids" in missing else wanted.pids_limit)
+    kept.limits.memory_bytes = 0 if "memory" in missing else wanted.limits.memory_bytes
+    kept.limits.nano_cpus = 0 if "cpu" in missing else wanted.limits.nano_cpus
     return kept
 
 

@@ -29,6 +29,7 @@ import structlog
 
 from flota.base.background import to_the_end
 from flota.base.threads import Threads
+from flota.specs.limits import CGROUP_REMEDY
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.tasks_pb2 import TaskStats
@@ -210,7 +211,7 @@ class Runtime:
         """Restore the parent groups and their controllers, and describe what is still missing. Raises OSError."""
         await self._cgroup_thread.call(self._cgroups.prepare)
         missing = ", ".join(self._cgroups.missing_controllers())
-        return missing and f"containers cannot be limited without these cgroup controllers: {missing}"
+        return missing and f"containers cannot be limited without these cgroup controllers: {missing}; {CGROUP_REMEDY}"
 
     async def maintain_shares(self, running: Callable[[], Sequence[Task]]) -> None:
         """Periodically set each stack's cgroup weight and memory protection from its running tasks' reservations."""

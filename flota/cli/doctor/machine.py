@@ -21,6 +21,7 @@ from flota.base import blocking_programs
 from flota.base.file_systems import file_systems
 from flota.base.port_holders import holder
 from flota.cli.doctor.finding import Finding, failure, ok, warning
+from flota.specs.limits import CGROUP_REMEDY
 from flota.specs.syntax.units import format_size
 
 GIB = 1 << 30
@@ -188,7 +189,7 @@ def control_groups(machine: Machine) -> Iterator[Finding]:
         yield failure(
             "cgroups",
             f"{word}, without {', '.join(missing)}",
-            "limits need them: cgroup_enable=memory on the kernel's line",
+            f"limits need them: {CGROUP_REMEDY}",
         )
     elif word == "version 1":
         yield warning("cgroups", "version 1", "works; version 2 kills containers more reliably: boot with systemd 247+")

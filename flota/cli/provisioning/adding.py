@@ -81,8 +81,7 @@ async def add(session: Session | None, wanted: Wanted) -> None:
         if session is not None:
             await require_admin(session, "node add")
         nodes = await _nodes(session) if session is not None else []
-        begins_at = wanted.destinations[0] if session is None else ""
-        machines, unreachable = await stack.enter_async_context(connected(wanted.destinations, context=begins_at))
+        machines, unreachable = await stack.enter_async_context(connected(wanted.destinations))
         _refuse(unreachable)
         candidates = [_Candidate(machine, wanted.as_managers) for machine in machines]
         first, folder = candidates[0], Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -302,7 +301,7 @@ class _Joining:
             self.node_ids.append(node_id)
             await until_answered(self._session, lambda: change(self._session, node_id, describe_node))
             node = await self._until_ready(node_id, candidate.is_manager)
-        if node.role == NodeRole.NODE_ROLE_MANAGER and not candidate.machine.needs_password:
+        if node.role == NodeRole.NODE_ROLE_MANAGER:
             ssh_destinations.add_manager(self._context, destination)
         role = "manager" if node.role == NodeRole.NODE_ROLE_MANAGER else "worker"
         candidate.say(f"{node.description.hostname} is a {role}, and Ready")

@@ -7,15 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from flota.cli.packaging.libraries import PROCESSORS
+from flota.cli.packaging.libraries import PROCESSORS, PYTHONS
 from flota.cli.provisioning.addresses import shared_versions
 from flota.cli.provisioning.facts import Facts, host_and_port
+from flota.specs.limits import CGROUP_REMEDY
 from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 
-# The systems that the package is made for (packaging/libraries.py).
-_SYSTEMS = ("debian 12", "debian 13", "ubuntu 24.04")
+# The systems on which the tests install the package.
+_TRIED_SYSTEMS = ("debian 12", "debian 13")
 _MIN_FREE_BYTES = 1 << 30
 # Seconds.
 _MAX_CLOCK_OFFSET, _NOTABLE_CLOCK_OFFSET = 60.0, 2.0
@@ -59,9 +60,11 @@ def init_obstacles(machines: Sequence[Facts], nodes: Sequence[Node]) -> Iterator
 
 def installation_obstacles(facts: Facts) -> Iterator[str]:
     """Yield the obstacles to installing the package on the machine."""
-    if facts.system not in _SYSTEMS:
-        yield f"it runs {facts.system_name or 'an unknown system'}: Debian 12, Debian 13 or Ubuntu 24.04 is needed"
+    if not facts.has_apt:
+        yield f"it runs {facts.system_name or 'a system'} without apt: Debian, Ubuntu or a derivative is needed"
         return
+    if facts.pythons and facts.pythons.isdisjoint(PYTHONS):
+        yield f"it has Python {', '.join(sorted(facts.pythons))}: the package needs {PYTHONS[0]} to {PYTHONS[-1]}"
     if not facts.has_systemd:
         yield "it does not run systemd, which the package needs"
     if facts.architecture not in PROCESSORS:
@@ -117,6 +120,11 @@ def version_obstacles(facts: Facts, others: Sequence[tuple[str, Facts]]) -> Iter
 
 def warnings(facts: Facts, managers: Sequence[str]) -> Iterator[str]:
     """Yield the problems of a joining machine that do not prevent the join."""
+    if facts.variant or facts.system not in _TRIED_SYSTEMS:
+        name = facts.variant or facts.system_name or "its system"
+        yield f"flota is untried on {name}, but the machine has what a node needs"
+    if not facts.has_memory_controller:
+        yield f"memory limits are ignored without the cgroup controller for memory: {CGROUP_REMEDY}"
     if _NOTABLE_CLOCK_OFFSET < abs(facts.clock_offset) <= _MAX_CLOCK_OFFSET:
         yield f"{_clock(facts)} (timedatectl set-ntp true)"
     for (protocol, port), effect in _OTHER_PORTS.items():

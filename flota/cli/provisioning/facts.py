@@ -21,7 +21,13 @@ class Facts:
     # ID and VERSION_ID of os-release(5): "debian 12".
     system: str = ""
     system_name: str = ""
+    # The name of a derivative that has its parent's os-release.
+    variant: str = ""
     has_systemd: bool = False
+    has_apt: bool = True
+    has_memory_controller: bool = True
+    # The Python versions that are installed, or that apt would install: "3.13". Empty if unknown.
+    pythons: frozenset[str] = frozenset()
     architecture: str = ""
     # Seconds that the machine's clock is ahead of the client's (negative if behind), less the measurement error.
     clock_offset: float = 0.0
@@ -92,6 +98,10 @@ def parse(text: str, offset: float = 0.0) -> Facts:
         hostname=one("hostname"),
         system=one("system"),
         system_name=one("system_name"),
+        variant=one("variant"),
+        has_apt="apt" not in said["lacks"],
+        has_memory_controller="memory" not in said["lacks"],
+        pythons=frozenset(said["python"]),
         has_systemd=bool(one("systemd")),
         architecture=one("architecture"),
         clock_offset=offset,

@@ -4,6 +4,13 @@ say() { sed "s/^/$1 /"; }
 uname -n | say hostname
 [ ! -e /var/lib/flota/node.json ] || echo member yes
 (. /etc/os-release && echo "$ID $VERSION_ID" | say system && echo "$PRETTY_NAME" | say system_name) 2>/dev/null
+[ ! -e /etc/rpi-issue ] || echo variant Raspberry Pi OS
+command -v apt-get >/dev/null || echo lacks apt
+# The default Python, or else the one that apt would install; then all that are installed.
+{ readlink -e /usr/bin/python3 || apt-cache show --no-all-versions python3 | grep '^Version: '; } 2>/dev/null \
+  | grep -oE '3\.[0-9]+' | head -n 1 | say python
+ls /usr/bin | sed -n 's/^python\(3\.[0-9]*\)$/python \1/p'
+[ ! -e /sys/fs/cgroup/cgroup.controllers ] || grep -qw memory /sys/fs/cgroup/cgroup.controllers || echo lacks memory
 [ ! -d /run/systemd/system ] || echo systemd yes
 dpkg --print-architecture 2>/dev/null | say architecture
 dpkg-query --show --showformat='${db:Status-Status} ${Version}\n' flota 2>/dev/null | sed -n 's/^installed /installed /p'

@@ -34,5 +34,6 @@ apt_get install -qy --no-install-recommends --no-remove --allow-downgrades --rei
   || { rm -f "$new"; fail "apt failed: $(grep -E -m 2 '^E: |Depends: ' "$log" | tr -s ' \n' ' ')(all of it: $log)"; }
 # flota runs HAProxy itself. Packages before 0.3.0 leave its service running.
 [ -n "$had_haproxy" ] || systemctl disable --quiet --now haproxy.service >>"$log" 2>&1
-flota info >/dev/null 2>>"$log" || fail "flota is installed, but its daemon does not answer: see journalctl -u flota"
+flota info >/dev/null 2>>"$log" \
+  || fail "flota is installed, but its daemon does not answer: $(tail -n 1 "$log") (see journalctl -u flota)"
 mv "$new" "$file"

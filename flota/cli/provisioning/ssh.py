@@ -6,7 +6,6 @@ All commands share one connection (ControlMaster in ssh_config(5)), so the user 
 from __future__ import annotations
 
 import asyncio
-import getpass
 import re
 import shlex
 import sys
@@ -19,10 +18,14 @@ from pathlib import Path
 from flota.base import blocking_programs
 from flota.cli.session import warn
 from flota.client.addresses import DEFAULT_HOST, SSH, parts_of
-from flota.client.ssh import ssh_command
+from flota.client.ssh import SUDO_WITH_PASSWORD, ask_sudo_password, ssh_command, sudo_passwords
 
 # ssh's own exit status, as opposed to the command's.
 _SSH_FAILED = 255
+# The exit status of `env` for a program that is not installed.
+_NOT_FOUND = 127
+# How much of a failed command's output is shown.
+_MAX_LINES, _MAX_LINE_LENGTH = 4, 1000
 _TIMEOUT = 120.0
 _OPTIONS = (
     # ControlPersist makes the shared connection expire if this command is killed. The timeouts allow for a machine that
@@ -41,6 +44,26 @@ class MachineFailed(Exception):
 
 class _NeedsAnswer(MachineFailed):
     """A failure that may be resolved if ssh or sudo can prompt the user."""
+
+
+class _CommandFailed(MachineFailed):
+    """The remote command has ended with a status other than 0."""
+
+    def __init__(self, reason: str, status: int) -> None:
+        super().__init__(reason)
+        self.status = status
+
+
+def _reason(output: str, errors: str) -> str:
+    """Condense what a failed command has printed to one line."""
+    lines = [line for line in errors.splitlines() if line.strip() and not line.startswith("Warning: ")]
+    _, mark, own_output = output.rpartition(f"{_MARK}\n")
+    if lines and lines[-1].startswith("flota: "):
+        lines = [lines[-1].removeprefix("flota: ")]
+    elif not mark or not lines:
+        # Without the mark, another program has run instead, such as the one by which cloud images refuse root.
+        lines = [*filter(str.strip, own_output.splitlines()), *lines[1 - _MAX_LINES :]]
+    return "; ".join("".join(filter(str.isprintable, line.strip()))[:_MAX_LINE_LENGTH] for line in lines[-_MAX_LINES:])
 
 
 def destination_of(text: str) -> str:
@@ -62,22 +85,16 @@ class Machine:
         self._password = b""
         self._warned: set[str] = set()
 
-    @property
-    def needs_password(self) -> bool:
-        """Whether sudo requires a password."""
-        return bool(self._password)
-
     def warn(self, text: str) -> None:
         """Print a warning about this machine, once."""
         if text not in self._warned:
             self._warned.add(text)
             warn(f"{self.destination}: {text}")
 
-    async def open(self, interactive: bool, is_context: bool = False) -> None:
+    async def open(self, interactive: bool) -> None:
         """Connect, and determine how to run commands as root. Raises MachineFailed.
 
-        `interactive`: ssh and sudo may prompt the user. `is_context`: later commands will log in to this machine, and
-        cannot answer a sudo prompt.
+        `interactive`: ssh and sudo may prompt the user.
         """
         who = ("sh", "-c", f'echo {_MARK}; id -u; echo "$SSH_CONNECTION"')
         user, _, connection = (await self._call(who, b"", 600.0, interactive)).partition("\n")
@@ -87,18 +104,16 @@ class Machine:
         self._sudo = ("sudo", "-n", "--")
         try:
             await self.run("true")
-        except MachineFailed as error:
-            if "password" in str(error) and is_context:
-                raise MachineFailed(
-                    "sudo asks for a password, but every later command logs in there: use root, or NOPASSWD in sudoers"
-                ) from None
-            if "password" not in str(error) or not interactive:
-                kind = _NeedsAnswer if "password" in str(error) else MachineFailed
-                raise kind(f"the user is not root, and sudo does not work without asking: {error}") from None
-            # Blocking is fine: nothing else runs meanwhile, and Ctrl-C must reach the prompt.
-            self._password = getpass.getpass(f"{self.destination}: password for sudo: ").encode() + b"\n"
-            self._sudo = ("sudo", "-k", "-S", "-p", "", "--")
+        except _CommandFailed as error:
+            if error.status == _NOT_FOUND:
+                raise MachineFailed(f"the user is not root, and there is no sudo: {error}") from None
+            # Implementations of sudo word their errors differently, so any failure may be for want of a password.
+            if not interactive and self.destination not in sudo_passwords:
+                raise _NeedsAnswer(f"the user is not root, and sudo does not work without asking: {error}") from None
+            self._password = sudo_passwords.get(self.destination) or ask_sudo_password(self.destination)
+            self._sudo = SUDO_WITH_PASSWORD
             await self.run("true")
+            sudo_passwords[self.destination] = self._password
 
     async def run(self, *argv: str, given: bytes = b"", limit: float = _TIMEOUT) -> str:
         """Run a command as root, with `given` as its input; returns its output. Raises MachineFailed."""
@@ -140,7 +155,7 @@ class Machine:
             reason = (errors.strip().splitlines() or [f"exit status {process.returncode}"])[-1].strip()
             if process.returncode == _SSH_FAILED:
                 raise self._failure_of_ssh(reason if reason.startswith("ssh") else f"ssh: {reason}", errors)
-            raise MachineFailed(reason.removeprefix("flota: "))
+            raise _CommandFailed(_reason(printed, errors) or f"exit status {process.returncode}", process.returncode)
         for text in re.findall(r"^Warning: (?!Permanently added)(.*)", errors, re.MULTILINE):
             self.warn(text)
         before, mark, after = printed.partition(f"{_MARK}\n")
@@ -173,12 +188,12 @@ class Machine:
 
 @asynccontextmanager
 async def connected(
-    destinations: Sequence[str], may_ask: bool = True, context: str = ""
+    destinations: Sequence[str], may_ask: bool = True
 ) -> AsyncIterator[tuple[list[Machine], list[str]]]:
     """Yield the machines that could be connected to, and an error line for each of the others.
 
     All are first tried in parallel without prompts. On a terminal, those that need a prompt are then retried one at a
-    time, unless another machine has failed permanently. `context` is the destination that later commands log in to.
+    time, unless another machine has failed permanently.
     """
     # Use /tmp: a socket path is limited to 104 bytes, and TMPDIR on macOS takes up half of them.
     with tempfile.TemporaryDirectory(prefix="flota-", dir="/tmp") as folder:
@@ -186,7 +201,7 @@ async def connected(
 
         async def failure(machine: Machine, interactive: bool) -> MachineFailed | None:
             try:
-                await machine.open(interactive, is_context=machine.destination == context)
+                await machine.open(interactive)
             except MachineFailed as error:
                 return error
             return None

@@ -1,10 +1,12 @@
 """Image tags are pinned to digests. An unreachable registry causes a warning and keeps the current image."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from flota.v1.local_pb2 import Image
+from flota.rpc.errors import PermissionDenied
+from flota.v1.local_pb2 import Image, ResolveImageResponse
 from flota.v1.types_pb2 import Platform
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -38,6 +40,22 @@ def test_a_new_service_and_an_update_are_pinned(swarm: Daemon, flota: Flota, reg
     flota("service", "update", "-d", "--image", "web:2", "web")
     assert image_of(swarm, "web") == f"web:2@{TWO}"
     assert len(swarm.agent.resolved) == 2
+
+
+def test_a_missing_helper_is_a_warning_and_the_services_login_is_used(swarm, flota, registry, tmp_path, monkeypatch):
+    async def resolve(reference, auth):
+        if not auth:
+            raise PermissionDenied("refused")
+        return ResolveImageResponse(digest=TWO)
+
+    swarm.control._operations.registry = SimpleNamespace(resolve=resolve)
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    (tmp_path / "config.json").write_text('{"auths": {"docker.io": {"username": "ann", "password": "secret"}}}')
+    flota("service", "create", "-d", "--with-registry-auth", "--name", "web", "--replicas", "0", "web")
+    (tmp_path / "config.json").write_text('{"credsStore": "uninstalled"}')
+    done = flota("service", "update", "-d", "--image", "web:private", "web")
+    assert (done.status, image_of(swarm, "web")) == (0, f"web:private@{TWO}")
+    assert "continuing without a registry login" in done.err
 
 
 def test_placement_platforms_come_from_the_image_unless_the_file_sets_one(

@@ -31,10 +31,11 @@ SSH = """#!/bin/bash
 host=${@: -2:1}
 [ -e "$HERE/$host" ] || { echo "ssh: connect to host $host port 22: No route to host" >&2; exit 255; }
 [ ! -e "$HERE/$host.refuses" ] || { cat "$HERE/$host.refuses" >&2; exit 255; }
+[ ! -e "$HERE/$host.forced" ] || { echo "Warning: Permanently added" >&2; cat "$HERE/$host.forced"; exit 142; }
 echo "Welcome"; echo flota-output-begins
 case "${@: -1}" in
   *"id -u"*) [ -e "$HERE/$host.sudo" ] && echo 1000 || echo 0; echo "192.0.2.9 1 192.0.2.1 22" ;;
-  *"sudo -n"*) echo "sudo: a password is required" >&2; exit 1 ;;
+  *"sudo -n"*) echo "sudo-rs: interactive authentication is required" >&2; exit 1 ;;
   *"date +%s") sed -n 's/^time //p' "$HERE/$host" ;;
   *"sh -s --"*) case "$(cat)" in
     *facts.sh*) cat "$HERE/$host" ;;
@@ -71,7 +72,8 @@ def member(node_id: str, state: str = "active") -> dict[str, str]:
 
 def test_one_failed_preflight_check_leaves_all_machines_unchanged(machine, flota: Flota, tmp_path: Path) -> None:
     cases = {
-        machine("a", system="fedora 42", system_name="Fedora 42"): "it runs Fedora 42: Debian 12,",
+        machine("a", system="fedora 42", system_name="Fedora 42", lacks="apt"): "it runs Fedora 42 without apt",
+        machine("l", python="3.10"): "it has Python 3.10: the package needs 3.11 to",
         machine("b", architecture="riscv64"): "its architecture is riscv64",
         machine("c", architecture="arm64"): "it needs flota's package for arm64",
         machine("d", time=str(int(time.time()) + 3600)): "its clock is 3",
@@ -92,6 +94,20 @@ def test_one_failed_preflight_check_leaves_all_machines_unchanged(machine, flota
         assert line.startswith(f"flota: {destination}: {words}")
     assert not (tmp_path / "changed").exists()
     assert contexts.names() == []
+
+
+def test_an_untried_derivative_is_accepted_with_warnings(machine, flota: Flota, tmp_path: Path) -> None:
+    pi = machine("a", system="ubuntu 26.04", system_name="Ubuntu 26.04", python="3.14", lacks="memory")
+    done = flota("node", "add", "--init", "--package", str(deb(tmp_path / "f.deb", "1")), pi)
+    assert "checked a (Ubuntu 26.04, amd64)" in done.out
+    assert "flota is untried on Ubuntu 26.04" in done.err
+    assert "cgroup_enable=memory" in done.err
+
+
+async def test_the_advice_of_a_forced_command_is_shown(machine, tmp_path: Path) -> None:
+    (tmp_path / "a.forced").write_text("Please log in as ubuntu.\n\n")
+    async with connected([machine("a")]) as (_, failures):
+        assert failures == ["root@a: Please log in as ubuntu."]
 
 
 def test_a_failed_installation_creates_no_swarm(machine, flota: Flota, tmp_path: Path) -> None:
@@ -245,11 +261,8 @@ async def test_the_sudo_password_is_not_requested_if_the_command_would_fail_anyw
     prompts = []
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("getpass.getpass", lambda prompt: prompts.append(prompt) or "secret")
-    for host in "ab":
-        (tmp_path / f"{host}.sudo").touch()
-    first, second = machine("a"), machine("b")
-    async with connected([first, second], context=first) as (_, failures):
-        assert "use root, or NOPASSWD in sudoers" in failures[0]
+    (tmp_path / "b.sudo").touch()
+    second = machine("b")
     async with connected([second, "root@off"]):
         assert prompts == []
     async with connected([second]):

@@ -81,6 +81,18 @@ def test_the_profile_denies_mounts_and_allows_signals_from_the_daemon() -> None:
     assert 'signal (receive) peer="flotad",' in text
 
 
+def test_the_profile_denies_the_kernels_ciphers_under_an_abi_with_network_rules(tmp_path, monkeypatch) -> None:
+    require("apparmor_parser")
+    (abi := tmp_path / "3.0").write_text("network_v8 {af_mask {unix inet alg vsock\n}\n}\n")
+    monkeypatch.setattr(apparmor, "_ABI", abi)
+
+    def compiled(text: str) -> bytes:
+        command = [PARSER, "--stdout", "--skip-cache", "--config-file=/dev/null", f"--kernel-features={abi}"]
+        return subprocess.run(command, input=text.encode(), capture_output=True, check=True).stdout
+
+    assert compiled(apparmor.profile()) != compiled(apparmor.profile().replace("audit deny network alg,", ""))
+
+
 async def test_the_profile_is_loaded_again_when_it_is_missing(tmp_path, monkeypatch) -> None:
     """The machine that runs this test may have no AppArmor, so a file stands for the kernel's list."""
     listed, errors = tmp_path / "profiles", ["", "no parser", ""]
