@@ -49,6 +49,7 @@ TOOLS: dict[str, Path | str] = {
     "restic": "restic",
     "runc": CACHE / "runc/runc",
     "skopeo": "skopeo",
+    "cosign": CACHE / "cosign/bin/cosign",
     "sops": CACHE / "sops/bin/sops",
     "ssh": "ssh",
     "sshd": CACHE / "ssh/sshd",

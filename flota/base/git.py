@@ -1,7 +1,9 @@
 """Runs the git client against a user's repository, isolated from this machine's git settings and keys."""
 
+import asyncio
 import base64
 import os
+import re
 import shlex
 from pathlib import Path
 
@@ -10,6 +12,8 @@ from flota.base import programs
 _PASSED_ON = ("PATH", "http_proxy", "https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY")
 # git's defaults exceed its memory budget: it loads files of up to 512 MiB whole, and caches 96 MiB per thread.
 LOW_MEMORY = {"core.bigFileThreshold": "16m", "core.deltaBaseCacheLimit": "32m", "pack.threads": "1"}
+_MAX_REDIRECTS = 3
+_REDIRECT_STATUS = re.compile(r"\b30[12378]\b")
 _SETTINGS = LOW_MEMORY | {
     # Keep a fetched pack as one file, so that the file size limit bounds it.
     "fetch.unpackLimit": "1",
@@ -51,12 +55,14 @@ class Remote:
             "GIT_CEILING_DIRECTORIES": str(folder.parent),
         }
         self._folder = folder
+        self._authorization = ""
         if is_ssh(url):
             self._environment["GIT_SSH_COMMAND"] = self._ssh(credentials, known_hosts)
         elif login := credentials.strip():
             basic = base64.b64encode(login if b":" in login else b"oauth2:" + login).decode()
-            # Disable redirects, because git would send the credentials to the redirect's target.
-            settings |= {"http.extraHeader": f"Authorization: Basic {basic}", "http.followRedirects": "false"}
+            self._authorization = f"Basic {basic}"
+            # git would send the credentials to the target of any redirect, so the method `git` follows them itself.
+            settings |= {"http.extraHeader": f"Authorization: {self._authorization}", "http.followRedirects": "false"}
         self._environment["GIT_CONFIG_COUNT"] = str(len(settings))
         for number, (key, value) in enumerate(settings.items()):
             self._environment |= {f"GIT_CONFIG_KEY_{number}": key, f"GIT_CONFIG_VALUE_{number}": value}
@@ -89,6 +95,26 @@ class Remote:
 
     async def git(self, *arguments: str, limit: float) -> bytes:
         """Run a git command with a timeout of `limit` seconds, and return its output. Raises GitError."""
+        url = self.url
+        for _ in range(_MAX_REDIRECTS + 1):
+            try:
+                return await self._run(*(url if word == self.url else word for word in arguments), limit=limit)
+            except GitError as error:
+                is_redirect = self._authorization and url.startswith("http") and _REDIRECT_STATUS.search(str(error))
+                if not is_redirect or not (url := await self._redirected(url)):
+                    raise
+        raise GitError(f"the server redirects more than {_MAX_REDIRECTS} times")
+
+    async def _redirected(self, url: str) -> str:
+        """Return the URL to use instead of `url`, or "". Raises GitError if it is on another server."""
+        from flota.base.git_redirects import is_same_server, redirect_of
+
+        target = await asyncio.to_thread(redirect_of, url, self._authorization)
+        if target and not is_same_server(url, target):
+            raise GitError(f"it redirects to another server: if that may get the credentials, use {target[:300]}")
+        return target
+
+    async def _run(self, *arguments: str, limit: float) -> bytes:
         try:
             status, output, errors = await programs.run(
                 ["git", *arguments], timeout=limit, env=self._environment, cwd=self._folder, own_group=not self._nested

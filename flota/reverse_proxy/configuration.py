@@ -23,6 +23,7 @@ from flota.reverse_proxy.files import Files, digest
 from flota.reverse_proxy.frontends import ASKING, asking, frontends, inner_socket, section
 from flota.reverse_proxy.model import State, Target
 from flota.reverse_proxy.servers import HELD, INNER
+from flota.reverse_proxy.temporary_certificate import temporary_certificate
 from flota.v1.reverse_proxy import BY_SERVER_NAME, DASHBOARD, USUAL_PORT
 from flota.v1.route_order import resolution_of
 from flota.v1.routes_pb2 import HttpRoute
@@ -51,6 +52,7 @@ _NO_RETRY = "http-request disable-l7-retry unless { method GET HEAD OPTIONS }"
 _HOLD = "lua.hold if { nbsrv lt 1 }"
 # The file that lists the certificates.
 CERTIFICATES = "certificates"
+_TEMPORARY = "temporary.pem"
 _HEAD = """\
 # Written by flota; changes are lost.
 global
@@ -133,6 +135,10 @@ def configuration(state: State, directory: Path, owner: str, versions: Collectio
     """
     files = Files(directory)
     certificates, names = _certificate_files(tuple(state.certificates.items()), state.time, directory)
+    challenged = state.challenged_hosts.intersection(target.route.host for target in state.targets)
+    if hosts := sorted(host for host in challenged if not is_covered(host, names)):
+        listed = certificates[CERTIFICATES] + f"{directory}/{_TEMPORARY} {' '.join(hosts)}\n".encode()
+        certificates = certificates | {_TEMPORARY: temporary_certificate(), CERTIFICATES: listed}
     targets = {target.backend: target for target in state.targets if not target.route.auth_only}
     simple = _simple_backend((one for one in targets.values() if one.is_simple), names, files)
     backends = {name: section(f"backend {name}", simple) for name in state.spares}

@@ -18,6 +18,7 @@ from flota.v1.reverse_proxy import (
     BY_SERVER_NAME,
     CERTIFICATE,
     CHALLENGE,
+    CHALLENGED_HOST,
     DASHBOARD,
     LARGEST_PAGE,
     PAGE,
@@ -103,6 +104,8 @@ class State:
     time: float | None = None
     # The names of backends that have no route yet.
     spares: tuple[str, ...] = ()
+    # The hosts that `challenges` are for.
+    challenged_hosts: frozenset[str] = frozenset()
 
 
 class Model:
@@ -118,6 +121,8 @@ class Model:
         self._peers: dict[tuple[str, str], dict[str, NetworkPeer]] = {}
         self._service_of: dict[tuple[str, str], str] = {}
         # The purpose and content of each secret, by id.
+        # The host of each challenge, by its secret's id.
+        self._challenged: dict[str, str] = {}
         self._secrets: dict[str, tuple[str, bytes]] = {}
         # `_named` holds user lists and pages by (purpose, name). `_names` maps secret and config ids to those keys.
         self._named: dict[tuple[str, str], bytes] = {}
@@ -164,6 +169,7 @@ class Model:
             # Each service carries a copy of the trusted proxies, and the copies differ while a change propagates. Use
             # the shortest list, which trusts the fewest proxies.
             min(proxies, key=lambda one: (len(one), one), default=()),
+            challenged_hosts=frozenset(host for id, host in self._challenged.items() if id in self._secrets),
         )
 
     def _targets_of(self, service: NetworkService) -> list[Target]:
@@ -265,12 +271,15 @@ class Model:
         return True
 
     def _set_secret(self, secret: Secret, removed: bool) -> bool:
+        self._challenged.pop(secret.id, None)
         if removed:
             return self._secrets.pop(secret.id, None) is not None
         purpose = secret.spec.annotations.labels.get(PURPOSE, "")
         if purpose not in (CERTIFICATE, CHALLENGE):
             return False
         self._secrets[secret.id] = purpose, secret.spec.data
+        if purpose == CHALLENGE and (host := secret.spec.annotations.labels.get(CHALLENGED_HOST)):
+            self._challenged[secret.id] = host
         return True
 
 

@@ -1,8 +1,9 @@
 """Verifies the signature of every image that a service gets, if the cluster's spec requires signatures.
 
-The format is cosign's for keys (github.com/sigstore/cosign, specs/SIGNATURE_SPEC.md): a signed JSON document that names
-the image's digest. A node fetches the signature from the registry. The node need not be trusted, since it cannot forge
-a signature without the private key. The image is then pinned to that digest, so that all nodes run the verified image.
+The formats are cosign's for keys (specs/SIGNATURE_SPEC.md and BUNDLE_SPEC.md of github.com/sigstore/cosign): a signed
+JSON document that names the image's digest. A node fetches the signature from the registry. The node need not be
+trusted, since it cannot forge a signature without the private key. The image is then pinned to that digest, so that all
+nodes run the verified image.
 """
 
 import base64
@@ -16,13 +17,14 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
-from flota.specs.rules.images import comes_from, same_registry
+from flota.specs.rules.images import COSIGN_PREDICATE, comes_from, same_registry
 from flota.specs.services.task_images import images_of, reference_of, variants_of
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetSignaturesResponse
 from flota.v1.specs_pb2 import ClusterSpec, RequiredSignature, ServiceSpec
 from flota.v1.types_pb2 import Mount
 
+_IN_TOTO = "application/vnd.in-toto+json"
 _Key = ec.EllipticCurvePublicKey | rsa.RSAPublicKey | ed25519.Ed25519PublicKey
 # Asks for the signatures of an image, with the credentials for its registry.
 Fetch = Callable[[str, str], Awaitable[GetSignaturesResponse]]
@@ -114,17 +116,31 @@ async def prove(needed: Unproven, fetch: Fetch, proofs: Proofs) -> None:
 
 
 def _signs(key: _Key, signature: GetSignaturesResponse.Signature, digest: str) -> bool:
+    message = signature.payload
+    if payload_type := signature.payload_type.encode():
+        # The pre-authentication encoding of DSSE.
+        message = b"DSSEv1 %d %b %d %b" % (len(payload_type), payload_type, len(message), message)
     try:
         signed = base64.b64decode(signature.signature, validate=True)
         if isinstance(key, ec.EllipticCurvePublicKey):
-            key.verify(signed, signature.payload, ec.ECDSA(hashes.SHA256()))
+            key.verify(signed, message, ec.ECDSA(hashes.SHA256()))
         elif isinstance(key, rsa.RSAPublicKey):
-            key.verify(signed, signature.payload, padding.PKCS1v15(), hashes.SHA256())
+            key.verify(signed, message, padding.PKCS1v15(), hashes.SHA256())
         else:
-            key.verify(signed, signature.payload)
-        return bool(json.loads(signature.payload)["critical"]["image"]["docker-manifest-digest"] == digest)
+            key.verify(signed, message)
+        return digest in _signed_digests(signature)
     except (InvalidSignature, ValueError, KeyError, TypeError):
         return False
+
+
+def _signed_digests(signature: GetSignaturesResponse.Signature) -> list[str]:
+    document = json.loads(signature.payload)
+    if not signature.payload_type:
+        return [document["critical"]["image"]["docker-manifest-digest"]]
+    # An attestation by the same key, such as a vulnerability report, does not approve the image.
+    if signature.payload_type != _IN_TOTO or document["predicateType"] != COSIGN_PREDICATE:
+        return []
+    return [f"sha256:{subject['digest']['sha256']}" for subject in document["subject"]]
 
 
 def load_key(pem: bytes) -> _Key:

@@ -59,6 +59,7 @@ fetch_conda traefik traefik traefik=3.7
 # Debian 12's rclone cannot serve S3.
 fetch_conda rclone rclone rclone
 fetch_conda oauth2-proxy oauth2-proxy oauth2-proxy=7
+fetch_conda cosign cosign cosign=3.0
 fetch_conda sops sops go-sops
 fetch_conda compose docker-compose docker-compose
 

@@ -4,6 +4,7 @@ Requests to S3 are ListObjectsV2 calls, signed with AWS Signature Version 4.
 """
 
 import asyncio
+import base64
 import hashlib
 import hmac
 import http.client
@@ -49,18 +50,29 @@ def _in_directory(address: Address) -> list[str]:
     return os.listdir(f"{root}/volumes") if "volumes" in os.listdir(root) else []
 
 
+def sftp_cd(path: str) -> str:
+    """The command of sftp(1) that enters a directory."""
+    quoted = re.sub(r'(["\\])', r"\\\1", path)
+    return f'cd "{quoted}"'
+
+
+async def sftp(access: BackupRepository, *commands: str) -> list[str]:
+    """Run commands at an SFTP target, and return the lines of their output. Raises OSError."""
+    address = parse_url(access.url)
+    host = f"[{address.host}]" if ":" in address.host else address.host
+    with ExitStack() as stack:
+        options = [*ssh_options(access, stack), "-o", "LogLevel=ERROR", "-P", str(address.port), "-b", "-"]
+        batch = "".join(f"@{command}\n" for command in commands).encode()
+        done = await programs.run(["sftp", *options, f"{address.user}@{host}"], timeout=_TIMEOUT, input=batch)
+    if done.code:
+        lines = done.errors.splitlines()
+        raise OSError(next((line for line in reversed(lines) if not line.startswith("Connection closed")), ""))
+    return done.output.splitlines()
+
+
 async def _at_sftp(access: BackupRepository, address: Address) -> list[str]:
     async def listed(path: str) -> list[str]:
-        quoted = re.sub(r'(["\\])', r"\\\1", path)
-        host = f"[{address.host}]" if ":" in address.host else address.host
-        with ExitStack() as stack:
-            options = [*ssh_options(access, stack), "-o", "LogLevel=ERROR", "-P", str(address.port), "-b", "-"]
-            batch = f'@cd "{quoted}"\n@ls -1\n'.encode()
-            done = await programs.run(["sftp", *options, f"{address.user}@{host}"], timeout=_TIMEOUT, input=batch)
-        if done.code:
-            lines = done.errors.splitlines()
-            raise OSError(next((line for line in reversed(lines) if not line.startswith("Connection closed")), ""))
-        return done.output.splitlines()
+        return await sftp(access, sftp_cd(path), "ls -1")
 
     return await listed(f"{address.path}/volumes") if "volumes" in await listed(address.path or "/") else []
 
@@ -73,7 +85,9 @@ def _at_s3(access: BackupRepository) -> list[str]:
     context = ssl.create_default_context(cadata=access.server_keys or None)
     names: list[str] = []
     while True:
-        page = _s3_get(f"{url.scheme}://{url.netloc}/{quote(bucket)}/", query, keys, context)
+        page = ElementTree.fromstring(
+            s3_request("GET", f"{url.scheme}://{url.netloc}/{quote(bucket)}/", query, keys, context)
+        )
         names += [(one.text or "")[len(prefix) :].rstrip("/") for one in page.iterfind("{*}CommonPrefixes/{*}Prefix")]
         if page.findtext("{*}IsTruncated") != "true":
             return names
@@ -82,13 +96,17 @@ def _at_s3(access: BackupRepository) -> list[str]:
         query["continuation-token"] = token
 
 
-def _s3_get(url: str, query: Mapping[str, str], keys: dict[str, str], context: ssl.SSLContext) -> ElementTree.Element:
-    """Send a signed GET request. If the server names the bucket's region, store it in `keys` and retry."""
+def s3_request(method: str, url: str, query: Mapping[str, str], keys: dict[str, str], context: ssl.SSLContext) -> bytes:
+    """Send a signed request without a body. If the server names a region, store it in `keys` and retry."""
     text = "&".join(f"{name}={quote(value, safe='')}" for name, value in sorted(query.items()))
-    request = urllib.request.Request(f"{url}?{text}", headers=_signed(url, text, keys))
+    headers = _signed(url, text, keys, method)
+    if method == "PUT":
+        # A bucket with object lock requires a checksum.
+        headers["content-md5"] = base64.b64encode(hashlib.md5(usedforsecurity=False).digest()).decode()
+    request = urllib.request.Request(f"{url}?{text}" if text else url, headers=headers, method=method)
     try:
         with urllib.request.urlopen(request, timeout=_TIMEOUT, context=context) as answer:
-            return ElementTree.fromstring(answer.read(_MAX_PAGE))
+            return bytes(answer.read(_MAX_PAGE))
     except urllib.error.HTTPError as error:
         with error:
             body = error.read(_MAX_PAGE).decode(errors="replace")
@@ -97,18 +115,18 @@ def _s3_get(url: str, query: Mapping[str, str], keys: dict[str, str], context: s
             keys["AWS_DEFAULT_REGION"] = region
             if (parts := urlsplit(url)).netloc == "s3.amazonaws.com":
                 url = parts._replace(netloc=f"s3.{region}.amazonaws.com").geturl()
-            return _s3_get(url, query, keys, context)
+            return s3_request(method, url, query, keys, context)
         raise OSError(" ".join([str(error), *re.findall(r"<Code>(\w+)<", body)[:1]])) from None
 
 
-def _signed(url: str, query: str, keys: Mapping[str, str]) -> dict[str, str]:
-    """The headers of a GET request without a body."""
+def _signed(url: str, query: str, keys: Mapping[str, str], method: str = "GET") -> dict[str, str]:
+    """The headers of a request without a body."""
     parts, now, no_body = urlsplit(url), f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}", hashlib.sha256().hexdigest()
     headers = {"host": parts.netloc, "x-amz-content-sha256": no_body, "x-amz-date": now}
     if token := keys.get("AWS_SESSION_TOKEN"):
         headers["x-amz-security-token"] = token
     lines, names = "".join(f"{name}:{value}\n" for name, value in headers.items()), ";".join(headers)
-    request = "\n".join(["GET", parts.path, query, lines, names, no_body])
+    request = "\n".join([method, parts.path, query, lines, names, no_body])
     scope = [now[:8], keys.get("AWS_DEFAULT_REGION") or "us-east-1", "s3", "aws4_request"]
     to_sign = "\n".join(["AWS4-HMAC-SHA256", now, "/".join(scope), hashlib.sha256(request.encode()).hexdigest()])
     digest = f"AWS4{keys['AWS_SECRET_ACCESS_KEY']}".encode()

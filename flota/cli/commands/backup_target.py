@@ -75,6 +75,8 @@ async def create(session: Session, /, name: str, **flags: Any) -> None:
 
     By default, the swarm's state is backed up to it soon after each change, and daily with 14 days of retention.
 
+    The leader tries the target, and the command warns if it cannot be used.
+
     Keep the password outside the swarm, too: no backup can be read without it.
     """
     from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP, parse_backup
@@ -119,6 +121,25 @@ async def _store(
     elif swarm_backup is not None:
         changed.swarm.CopyFrom(read_flag("swarm_backup", parse_backup, swarm_backup))
     click.echo((await session.backups.SetBackupTarget(SetBackupTargetRequest(target=changed))).name)
+    if server_keys is not None or any(texts.values()):
+        await _check(session, changed.name)
+
+
+async def _check(session: Session, name: str) -> None:
+    """Warn of an unusable target. It stays defined, because it may be set up later, or exist only on other nodes."""
+    import grpc
+
+    from flota.client.compat.calls import is_unimplemented
+    from flota.v1.backups_pb2 import CheckBackupTargetRequest
+
+    try:
+        response = await session.backups.CheckBackupTarget(CheckBackupTargetRequest(name=name), timeout=60)
+    except grpc.aio.AioRpcError as error:
+        if not is_unimplemented(error):
+            session.warn(f"backup target {name} could not be tried: {error.details()}")
+        return
+    if response.error:
+        session.warn(f"backup target {name} cannot be used from the leader now: {response.error}")
 
 
 async def _targets(session: Session) -> list[BackupTarget]:

@@ -37,7 +37,9 @@ async def prune(
 ) -> None:
     """Remove images that no task on this node needs. Without --all, remove only untagged images.
 
-    Images that a service uses or can be rolled back to are kept, unless a registry has them. With --filter until=168h,
+    An image that a service is pinned to is kept.
+    Other images that a service uses or can be rolled back to are kept, unless a registry has them.
+    With --filter until=168h,
     only images that were pulled and last used more than 168 hours ago are removed.
     """
     from flota.cli.arguments.times import moment

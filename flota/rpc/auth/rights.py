@@ -47,6 +47,7 @@ Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinToken
 Control/RebootNodes Control/CancelReboots
 NodeDisks/PruneImages NodeDisks/PruneBuildCache NodeDisks/BuildImage
 Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume Backups/UndoRestore
+Backups/CheckBackupTarget
 Recoveries/PlanRecovery Recoveries/RecoverVolume Recoveries/StartRecoveredServices
 Recoveries/FinishRecovery
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade

@@ -13,6 +13,9 @@ _HOST = r"(?:[A-Za-z0-9](?:[A-Za-z0-9._-]{0,252})|\[[0-9A-Fa-f:]{2,39}\])(?::[0-
 _MIRROR = re.compile(rf"https?://{_HOST}(?:/[A-Za-z0-9._~/-]{{0,255}})?")
 _BARE_ID = re.compile(r"[a-f0-9]{64}")
 
+# The predicate type of the statements that `cosign sign` makes.
+COSIGN_PREDICATE = "https://sigstore.dev/cosign/sign/v1"
+
 
 def check_image(reference: str) -> None:
     """Raises SpecError with the error in the reference."""

@@ -15,7 +15,7 @@ from flota.manager.controllers.acme.settings import Settings
 from flota.manager.store import Store
 from flota.specs.constraints import node_fits
 from flota.v1.objects_pb2 import Secret
-from flota.v1.reverse_proxy import ACCOUNT, CHALLENGE, EAB, PURPOSE
+from flota.v1.reverse_proxy import ACCOUNT, CHALLENGE, CHALLENGED_HOST, EAB, PURPOSE
 from flota.v1.types_pb2 import NodeState
 
 _log = structlog.get_logger("acme")
@@ -150,7 +150,7 @@ async def _messages(client: programs.Child) -> AsyncIterator[Message]:
 async def _publish(secrets: records.Secrets, host: str, path: str, answer: str) -> None:
     """Make the reverse proxies serve the HTTP challenge. The certificate loop later removes the challenge's secret."""
     content = f"{path} {answer}".encode()
-    await secrets.put(None, "acme-challenge", content, {PURPOSE: CHALLENGE})
+    await secrets.put(None, "acme-challenge", content, {PURPOSE: CHALLENGE, CHALLENGED_HOST: host})
     await _until_answered(secrets.store, host, path, answer)
 
 

@@ -34,6 +34,8 @@ from flota.v1.backups_pb2 import (
     BackUpResponse,
     BackupSnapshot,
     BackupTarget,
+    CheckBackupTargetRequest,
+    CheckBackupTargetResponse,
     ForgetSnapshotsRequest,
     ListBackupsResponse,
     ListBackupStatusesResponse,
@@ -67,6 +69,15 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         with self._operations.begin(current_caller()) as op:
             await op.commit(lambda tx: set_target(tx, op, request.target))
         return find_target(self._store, request.target.name)
+
+    async def CheckBackupTarget(self, request: CheckBackupTargetRequest, context: Any) -> CheckBackupTargetResponse:
+        """Raises NotFound."""
+        # Its HTTP client and XML parser are rarely needed.
+        from flota.base.restic.target_check import why_unusable
+
+        await self._store.catch_up()
+        access = repository_of(self._store, find_target(self._store, request.name), "")
+        return CheckBackupTargetResponse(error=await why_unusable(access))
 
     async def RemoveBackupTarget(self, request: RemoveBackupTargetRequest, context: Any) -> Empty:
         """Raises NotFound, FailedPrecondition."""

@@ -457,6 +457,45 @@ class SetBackupTargetRequest(_message.Message):
 Global___SetBackupTargetRequest: _TypeAlias = SetBackupTargetRequest  # noqa: Y015
 
 @_typing.final
+class CheckBackupTargetRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckBackupTargetRequest: _TypeAlias = CheckBackupTargetRequest  # noqa: Y015
+
+@_typing.final
+class CheckBackupTargetResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    error: _builtins.str
+    """Why the target cannot be used; empty if it can."""
+    def __init__(
+        self,
+        *,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckBackupTargetResponse: _TypeAlias = CheckBackupTargetResponse  # noqa: Y015
+
+@_typing.final
 class RemoveBackupTargetRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

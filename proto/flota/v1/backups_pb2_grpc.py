@@ -44,6 +44,11 @@ class BackupsStub:
                 request_serializer=flota_dot_v1_dot_backups__pb2.SetBackupTargetRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_backups__pb2.BackupTarget.FromString,
                 _registered_method=True)
+        self.CheckBackupTarget = channel.unary_unary(
+                '/flota.v1.Backups/CheckBackupTarget',
+                request_serializer=flota_dot_v1_dot_backups__pb2.CheckBackupTargetRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_backups__pb2.CheckBackupTargetResponse.FromString,
+                _registered_method=True)
         self.RemoveBackupTarget = channel.unary_unary(
                 '/flota.v1.Backups/RemoveBackupTarget',
                 request_serializer=flota_dot_v1_dot_backups__pb2.RemoveBackupTargetRequest.SerializeToString,
@@ -102,6 +107,13 @@ class BackupsServicer:
 
     def SetBackupTarget(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckBackupTarget(self, request, context):
+        """Tries to read and write the target from the leader.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -178,6 +190,11 @@ def add_BackupsServicer_to_server(servicer, server):
                     servicer.SetBackupTarget,
                     request_deserializer=flota_dot_v1_dot_backups__pb2.SetBackupTargetRequest.FromString,
                     response_serializer=flota_dot_v1_dot_backups__pb2.BackupTarget.SerializeToString,
+            ),
+            'CheckBackupTarget': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckBackupTarget,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.CheckBackupTargetRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_backups__pb2.CheckBackupTargetResponse.SerializeToString,
             ),
             'RemoveBackupTarget': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveBackupTarget,
@@ -258,6 +275,33 @@ class Backups:
             '/flota.v1.Backups/SetBackupTarget',
             flota_dot_v1_dot_backups__pb2.SetBackupTargetRequest.SerializeToString,
             flota_dot_v1_dot_backups__pb2.BackupTarget.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckBackupTarget(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Backups/CheckBackupTarget',
+            flota_dot_v1_dot_backups__pb2.CheckBackupTargetRequest.SerializeToString,
+            flota_dot_v1_dot_backups__pb2.CheckBackupTargetResponse.FromString,
             options,
             channel_credentials,
             insecure,

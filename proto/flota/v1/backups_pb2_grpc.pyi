@@ -40,6 +40,8 @@ class BackupsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> BackupsAsyncStub: ...
     SetBackupTarget: _grpc.UnaryUnaryMultiCallable[_backups_pb2.SetBackupTargetRequest, _backups_pb2.BackupTarget]
+    CheckBackupTarget: _grpc.UnaryUnaryMultiCallable[_backups_pb2.CheckBackupTargetRequest, _backups_pb2.CheckBackupTargetResponse]
+    """Tries to read and write the target from the leader."""
     RemoveBackupTarget: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RemoveBackupTargetRequest, _empty_pb2.Empty]
     ListBackupTargets: _grpc.UnaryUnaryMultiCallable[_empty_pb2.Empty, _backups_pb2.ListBackupTargetsResponse]
     ListBackupStatuses: _grpc.UnaryUnaryMultiCallable[_empty_pb2.Empty, _backups_pb2.ListBackupStatusesResponse]
@@ -63,6 +65,8 @@ class BackupsAsyncStub(BackupsStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     SetBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.SetBackupTargetRequest, _backups_pb2.BackupTarget]  # type: ignore[assignment]
+    CheckBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.CheckBackupTargetRequest, _backups_pb2.CheckBackupTargetResponse]  # type: ignore[assignment]
+    """Tries to read and write the target from the leader."""
     RemoveBackupTarget: _aio.UnaryUnaryMultiCallable[_backups_pb2.RemoveBackupTargetRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     ListBackupTargets: _aio.UnaryUnaryMultiCallable[_empty_pb2.Empty, _backups_pb2.ListBackupTargetsResponse]  # type: ignore[assignment]
     ListBackupStatuses: _aio.UnaryUnaryMultiCallable[_empty_pb2.Empty, _backups_pb2.ListBackupStatusesResponse]  # type: ignore[assignment]
@@ -89,6 +93,14 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.SetBackupTargetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.BackupTarget, _abc.Awaitable[_backups_pb2.BackupTarget]]: ...
+
+    @_abc_1.abstractmethod
+    def CheckBackupTarget(
+        self,
+        request: _backups_pb2.CheckBackupTargetRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.CheckBackupTargetResponse, _abc.Awaitable[_backups_pb2.CheckBackupTargetResponse]]:
+        """Tries to read and write the target from the leader."""
 
     @_abc_1.abstractmethod
     def RemoveBackupTarget(

@@ -2713,18 +2713,22 @@ class GetSignaturesResponse(_message.Message):
 
         PAYLOAD_FIELD_NUMBER: _builtins.int
         SIGNATURE_FIELD_NUMBER: _builtins.int
+        PAYLOAD_TYPE_FIELD_NUMBER: _builtins.int
         payload: _builtins.bytes
         """The signed payload, and its signature in base64."""
         signature: _builtins.str
+        payload_type: _builtins.str
+        """The payload's type if it comes from a DSSE envelope, whose signature covers the type too."""
         def __init__(
             self,
             *,
             payload: _builtins.bytes = ...,
             signature: _builtins.str = ...,
+            payload_type: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload", "signature", b"signature"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload", "payload_type", b"payload_type", "signature", b"signature"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,6 +12,8 @@ PURPOSE = "flota.front-door"
 CERTIFICATE, CHALLENGE, ACCOUNT, AUTHORITY, DNS = "certificate", "challenge", "account", "authority", "dns"
 # The label of all certificate secrets that the managers created.
 ISSUER = f"{PURPOSE}.issuer"
+# The label of a challenge's secret that names the host.
+CHALLENGED_HOST = f"{PURPOSE}.host"
 # The key of an external account at the ACME server, KEY_ID:HMAC_KEY. Only managers read it.
 EAB = "eab"
 # The URL of a notifier. Only managers read it.

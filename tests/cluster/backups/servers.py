@@ -18,14 +18,15 @@ def secret(manager: LabNode, name: str, content: str) -> None:
     manager.exec(["flota", "secret", "create", name, "-"], input=content)
 
 
-def target(manager: LabNode, name: str, url: str, *flags: str, credentials: str = "") -> None:
-    """Create a target. It has no backups of the swarm unless `flags` ask for them."""
+def target(manager: LabNode, name: str, url: str, *flags: str, credentials: str = "") -> str:
+    """Create a target, and return the warnings. It has no backups of the swarm unless `flags` ask for them."""
     flags = ("--swarm-backup", "none", *flags)
     secret(manager, f"{name}-password", PASSWORD)
     if credentials:
         secret(manager, f"{name}-credentials", credentials)
         flags += ("--credentials-secret", f"{name}-credentials")
-    manager.flota("backup", "target", "create", "--password-secret", f"{name}-password", *flags, name, url)
+    create = ["flota", "backup", "target", "create", "--password-secret", f"{name}-password"]
+    return manager.exec([*create, *flags, name, url]).stderr
 
 
 @contextmanager

@@ -103,7 +103,10 @@ def test_sftp_requires_a_known_host_key(lab: Lab, tmp_path: Path) -> None:
     with servers.sshd(m1, tmp_path) as url:
         target(m1, "sftp", url, "--server-keys", f"{tmp_path}/user.pub", credentials=(tmp_path / "user").read_text())
         assert "Host key verification failed" in refusal(m1, "volume", "backup", "create", "--to", "sftp", "by-sftp")
-        m1.flota("backup", "target", "update", "--server-keys", f"{tmp_path}/host.pub", "sftp")
+        assert (
+            m1.exec(["flota", "backup", "target", "update", "--server-keys", f"{tmp_path}/host.pub", "sftp"]).stderr
+            == ""
+        )
         m1.flota("volume", "backup", "create", "--to", "sftp", "by-sftp")
         m1.flota("volume", "backup", "restore", "--from", "sftp", "by-sftp", "from-sftp")
         (tmp_path / "password").write_text(PASSWORD)
@@ -120,7 +123,9 @@ def test_sftp_requires_a_known_host_key(lab: Lab, tmp_path: Path) -> None:
 def test_another_swarm_restores_from_s3(lab: Lab, make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     m1, data = lab.nodes["m1"], new_volume(lab, "by-s3")
     with servers.s3(m1, tmp_path) as url:
-        target(m1, "s3", url, credentials=S3_KEYS)
+        assert "403" in target(m1, "denied", url, credentials=S3_KEYS.replace("s3cret", "other"))
+        m1.flota("backup", "target", "rm", "denied")
+        assert target(m1, "s3", url, credentials=S3_KEYS) == ""
         m1.flota("volume", "backup", "create", "--to", "s3", "by-s3")
     other = make_lab(1, 0).nodes["m1"]
     # Labs cannot reach each other, so serve the same bucket in the second lab.

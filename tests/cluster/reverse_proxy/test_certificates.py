@@ -84,6 +84,8 @@ def test_a_certificate_is_renewed_before_it_expires(swarm: Swarm, tmp_path: Path
         m1.exec(["flota", "swarm", "update", *flags], input=server.root)
         context = ssl.create_default_context(cadata=server.signing_root().decode())
 
+        first = ""
+
         def serial() -> str:
             """Return the served certificate's serial number. Fails the test if the certificate has expired."""
             try:
@@ -93,6 +95,9 @@ def test_a_certificate_is_renewed_before_it_expires(swarm: Swarm, tmp_path: Path
                 ):
                     return str(secure.getpeercert()["serialNumber"])
             except ssl.SSLCertVerificationError as error:
+                # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT: the temporary certificate during the first challenge.
+                if error.verify_code == 18 and not first:
+                    return ""
                 pytest.fail(str(error))
             except OSError:
                 return ""

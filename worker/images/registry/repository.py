@@ -4,7 +4,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from typing import Any, TypeVar
 from urllib.parse import urljoin
 
@@ -14,7 +14,14 @@ from flota.rpc.errors import FlotaError
 from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import digest_of
 from flota.worker.images.credentials import Credentials
-from flota.worker.images.errors import BadImage, ImageNotFound, PullRefused, RateLimited, RegistryUnreachable
+from flota.worker.images.errors import (
+    BadImage,
+    ImageNotFound,
+    PullRefused,
+    RateLimited,
+    RegistryUnavailable,
+    RegistryUnreachable,
+)
 from flota.worker.images.json_documents import from_json
 from flota.worker.images.registry.configuration import Endpoint
 from flota.worker.images.registry.document_cache import DocumentCache
@@ -111,12 +118,28 @@ class Repository:
             raise BadImage(f"the registry has no list of the tags of {self._name.familiar_name}")
         return tags
 
+    async def referrers(self, digest: str) -> list[Any]:
+        """The descriptors of the manifests whose subject is `digest` (OCI distribution 1.1). Raises like `tags`."""
+
+        async def ask(transport: Transport) -> list[Any]:
+            # Registries without this API should answer 404, but some refuse the request in other ways.
+            with suppress(PullRefused, RegistryUnavailable, BadImage):
+                if listed := await self._list(transport, f"referrers/{digest}", "manifests"):
+                    return listed
+            return await self._list(transport, f"manifests/{digest.replace(':', '-')}", "manifests")
+
+        try:
+            return await self._first(ask)
+        except ImageNotFound:
+            return []
+
     async def _list(self, transport: Transport, path: str, key: str) -> list[Any]:
         """Fetch the items under `key` from all pages. The registry chooses the page size, since limits differ."""
         items: list[Any] = []
+        headers = {"Accept": _MANIFESTS} if key == "manifests" else {}
         size = 0
         for _ in range(_MAX_PAGES):
-            data, answer = await self._get(transport, path, {}, _LARGEST_DOCUMENT - size)
+            data, answer = await self._get(transport, path, headers, _LARGEST_DOCUMENT - size)
             size += len(data)
             link = _NEXT_PAGE.search(", ".join(answer.headers("Link")))
             try:

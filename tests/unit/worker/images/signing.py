@@ -28,6 +28,16 @@ class SigningKey:
         payload = json.dumps({"critical": critical, "optional": None}).encode()
         return payload, base64.b64encode(self._key.sign(payload, ec.ECDSA(hashes.SHA256()))).decode()
 
+    def bundle(self, digest: str, predicate: str) -> bytes:
+        """Return a Sigstore bundle with a signed statement about the digest."""
+        payload = json.dumps({"subject": [{"digest": {"sha256": digest[7:]}}], "predicateType": predicate})
+        kind = "application/vnd.in-toto+json"
+        signed = self._key.sign(f"DSSEv1 28 {kind} {len(payload)} {payload}".encode(), ec.ECDSA(hashes.SHA256()))
+        envelope = {"payload": base64.b64encode(payload.encode()).decode(), "payloadType": kind}
+        return json.dumps(
+            {"dsseEnvelope": envelope | {"signatures": [{"sig": base64.b64encode(signed).decode()}]}}
+        ).encode()
+
 
 class Signatures:
     """The OCI artifact that holds an image's signatures."""

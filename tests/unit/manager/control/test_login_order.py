@@ -1,0 +1,36 @@
+"""A lookup uses the caller's login, then that of a service which the caller may update."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from flota.rpc.auth.callers import Caller, set_caller
+from flota.rpc.errors import PermissionDenied
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.local_pb2 import ResolveImageRequest
+from flota.v1.users_pb2 import UserRole
+
+
+@pytest.mark.parametrize(
+    ("stack", "image", "login", "tried"),
+    [
+        ("bank", "r.test/app:2", "own", ["own", "e30="]),
+        ("bank", "r.test/app:2", "", ["e30="]),
+        ("bank", "other.test/app:2", "", [""]),
+        ("shop", "r.test/app:2", "own", ["own"]),
+    ],
+)
+async def test_the_order_of_logins(swarm, stack, image, login, tried):
+    logins = []
+
+    async def resolve(reference, auth):
+        logins.append(auth)
+        raise PermissionDenied("refused")
+
+    await swarm.create("", "bank_web", "task { container { image: 'r.test/app:1' registry_auth: 'e30=' } }", "bank")
+    control = swarm.cluster.control
+    control._operations.registry = SimpleNamespace(resolve=resolve)
+    set_caller(Caller(Kind.CALLER_USER, user="ben", user_role=UserRole.USER_ROLE_OPERATOR, stacks=frozenset({stack})))
+    with pytest.raises(PermissionDenied, match="refused"):
+        await control.ResolveImage(ResolveImageRequest(reference=image, registry_auth=login, service="bank_web"), None)
+    assert logins == tried
