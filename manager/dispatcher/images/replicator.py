@@ -121,6 +121,8 @@ class ImageReplicator:
                     (node,), key = missing.candidates, image_key(missing.image)
                     errors[node.id, key] = error = self._errors.get((node.id, key), "")
                     on_standbys[service.id, node.id] = error or on_standbys.get((service.id, node.id), "")
+                # Choosing a node takes long in a large swarm.
+                await asyncio.sleep(0)
         self._errors = {attempt: error for attempt, error in self._errors.items() if attempt in errors}
         holders.missing_on_standbys = on_standbys
         for changed in grants:

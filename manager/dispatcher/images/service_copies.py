@@ -4,11 +4,12 @@ A standby, which is a node with a copy of one of the service's volumes, needs al
 to a registry's digest needs two nodes in any case.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from flota.manager.dispatcher.images.grants import is_granted
 from flota.manager.dispatcher.images.holders import ImageHolders
+from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.store import Store
 from flota.manager.store.schema import ANY_COPIED
 from flota.specs.image_ownership import image_key
@@ -24,7 +25,8 @@ class MissingCopy(NamedTuple):
     """An image that one of `candidates` should get. For a standby, that node is the only candidate."""
 
     image: str
-    candidates: Sequence[Node]
+    # Computed on demand, because most missing copies wait for others to finish.
+    candidates: Iterable[Node]
     is_for_standby: bool = False
 
 
@@ -63,16 +65,18 @@ def _second_copy(store: Store, holders: ImageHolders, service: Service, image: s
         return
     if _is_being_pulled(store, service, holder):
         return
-    if holders.may_be_private(key) and not is_granted(store, service.id, key):
+    # Until an update has run its image, the other nodes of the service may still be prefetching it.
+    must_have_run = holders.may_be_private(key) or is_under_way(service)
+    if must_have_run and not is_granted(store, service.id, key):
         return
-    candidates = [
+    candidates = (
         node
         for node in store.nodes
         if node.id != holder.id
         and _can_keep(holders, node)
         and architecture_of(node) == architecture_of(holder)
         and (node.role == NodeRole.NODE_ROLE_MANAGER or may_run_on(service.spec.task, node))
-    ]
+    )
     yield MissingCopy(image, candidates)
 
 
