@@ -1,4 +1,4 @@
-"""Decides whether a service's current version may become the target of a rollback. Only a proven version may.
+"""Decides whether a service's current version may become the target of a rollback.
 
 `update_status` describes only the last change, and a stop or a scale to zero clears it. `Service.standing` therefore
 carries the result from one change of the spec to the next.
@@ -8,7 +8,7 @@ from flota.manager.store import ReadTables, Transaction
 from flota.specs.rollout import updates
 from flota.specs.rollout.status import is_about
 from flota.specs.services.replicas import max_replicas
-from flota.specs.services.service_tasks import is_another, is_job
+from flota.specs.services.service_tasks import is_another, is_job, is_outdated
 from flota.v1 import features
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
@@ -16,7 +16,8 @@ from flota.v1.specs_pb2 import ServiceSpec
 
 def standing_of(tables: ReadTables, service: Service) -> "Service.Standing.ValueType":
     """Return what is known about the service's current version."""
-    if updates.has_failed(service) and not updates.awaits_user(service):
+    is_retried = updates.is_unfinished(service) and service.update_status.HasField("retried_at")
+    if is_retried or (updates.has_failed(service) and not updates.awaits_user(service)):
         return Service.STANDING_FAILED
     if updates.is_unfinished(service) or service.gate.stage:
         return service.standing or Service.STANDING_UNPROVEN
@@ -30,6 +31,23 @@ def standing_of(tables: ReadTables, service: Service) -> "Service.Standing.Value
 def is_proven(tables: ReadTables, service: Service) -> bool:
     """Whether a later rollback may return to the service's current version."""
     return standing_of(tables, service) == Service.STANDING_PROVEN
+
+
+def has_failed_in_replicas(tables: ReadTables, service: Service) -> bool:
+    """Whether the version has failed beyond its gate. A rollback to one that failed there meets the gate again."""
+    return standing_of(tables, service) == Service.STANDING_FAILED and not service.gate.stage
+
+
+def may_be_restored(tables: ReadTables, service: Service) -> bool:
+    """Whether a second rollback may undo the rollback of the current version, as in Swarm.
+
+    An update in progress qualifies unless it has tried tasks, and none of them has passed the monitor time.
+    """
+    standing = standing_of(tables, service)
+    if standing != Service.STANDING_UNPROVEN or not updates.is_under_way(service) or service.gate.stage:
+        return standing == Service.STANDING_PROVEN
+    tried = [task for task in tables.tasks.by("service", service.id) if not is_outdated(service, task, None)]
+    return not tried or any(task.proven for task in tried)
 
 
 def _has_run(tables: ReadTables, service: Service) -> bool:

@@ -23,7 +23,13 @@ from flota.manager.operations.references import resolve
 from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.registry_logins import login_for
 from flota.manager.operations.revisions import go_to, is_scaling, record, revision_of
-from flota.manager.operations.rollback_targets import carry_standing, is_first_run, is_proven, standing_of
+from flota.manager.operations.rollback_targets import (
+    carry_standing,
+    has_failed_in_replicas,
+    is_first_run,
+    is_proven,
+    may_be_restored,
+)
 from flota.manager.operations.rollbacks import has_unsigned_target
 from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
@@ -280,7 +286,7 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
     if _keeps_rollback_target(tx, op, changed.spec, stored):
         scale_rollback_target(changed, stored)
     else:
-        _set_rollback_target(changed, None if standing_of(tx, stored) == Service.STANDING_FAILED else stored)
+        _set_rollback_target(changed, None if has_failed_in_replicas(tx, stored) else stored)
     if has_unsigned_target(tx, op, changed):
         _set_rollback_target(changed, None)
     changed.spec_version.index = op.next_version()
@@ -389,8 +395,8 @@ def _begin_rollback(tx: Transaction, op: Operation, changed: Service, stored: Se
     changed.ClearField("repeated_spec_version")
     keep_scale(changed, stored)
     update_status.leave_gate(changed)
-    # A second rollback must not return to a failed or interrupted update. `rollback --to` still can.
-    _set_rollback_target(changed, stored if is_proven(tx, stored) else None)
+    # A second rollback must not return to a bad version. `rollback --to` still can.
+    _set_rollback_target(changed, stored if may_be_restored(tx, stored) else None)
     if is_job(changed):
         _begin_run(changed, op.now())
         return

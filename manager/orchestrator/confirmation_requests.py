@@ -16,9 +16,9 @@ from flota.v1.types_pb2 import TaskState
 
 # Seconds to wait for the nodes after the last confirmation request.
 _TIMEOUT = 5.0
-# To keep a large service from blocking the event loop, each iteration sends at most _AT_ONCE requests. It then sleeps
-# _REST_PER_TASK seconds per unconfirmed task.
-_AT_ONCE, _REST_PER_TASK = 300, 0.0001
+# To keep a large service from blocking the event loop, each iteration sends at most _BATCH_SIZE requests. It then
+# sleeps _REST_PER_TASK seconds per unconfirmed task.
+_BATCH_SIZE, _REST_PER_TASK = 300, 0.0001
 
 
 async def unconfirmed(store: Store, task_ids: Sequence[str], now: float) -> list[str]:
@@ -32,7 +32,7 @@ async def unconfirmed(store: Store, task_ids: Sequence[str], now: float) -> list
         with suppress(WatchClosed), store.watch("task") as changes:
             tasks = [task for task in _running(store, waiting) if not is_confirmed(task, now, store)]
             waiting = [task.id for task in tasks]
-            if to_ask := [task for task in tasks if not is_asked(task)][:_AT_ONCE]:
+            if to_ask := [task for task in tasks if not is_asked(task)][:_BATCH_SIZE]:
                 _, failed = await commit(store, [Group(task.id, update=[asked(task, now)]) for task in to_ask])
                 if failed:
                     raise Unavailable("the leader cannot store its questions to the nodes")

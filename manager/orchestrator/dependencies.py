@@ -50,7 +50,7 @@ def _is_held_back(other: Service, service: Service, tables: ReadTables) -> bool:
 
 def stopped_dependency(service: Service, tables: ReadTables) -> str:
     """The name of a stopped service that the first tasks of `service` wait for; empty if there is none."""
-    others = filter(None, (tables.services.by_name(one.service) for one in service.spec.depends_on))
+    others = filter(None, (tables.services.by_name(dependency.service) for dependency in service.spec.depends_on))
     stopped = next((other.spec.annotations.name for other in others if other.spec.stopped), "")
     has_no_replicas = service.spec.HasField("replicated") and not replicas_of(service)
     is_idle = service.spec.stopped or is_scheduled(service) or has_no_replicas
@@ -86,7 +86,7 @@ def _unmet(dependency: Dependency, tables: ReadTables, first: bool) -> str:
             "succeeded_at"
         )
         return "" if has_run else f"service {name} {goal}"
-    found = survey(other, tables.tasks.by("service", other.id), tables.nodes)
-    if is_met(other, found, GOALS.get(dependency.condition, Goal.STARTED)):
+    surveyed = survey(other, tables.tasks.by("service", other.id), tables.nodes)
+    if is_met(other, surveyed, GOALS.get(dependency.condition, Goal.STARTED)):
         return ""
     return f"service {name} {goal}" + (": it is being updated" if is_under_way(other) else "")

@@ -8,17 +8,7 @@ for the rest of the iteration. Slots are numbered from 1. Otherwise based on Swa
 from flota.manager.availability import availability
 from flota.manager.orchestrator.disruption import Budget
 from flota.manager.orchestrator.replicated import lowest_free
-from flota.manager.orchestrator.slots import (
-    Decision,
-    Key,
-    Slot,
-    World,
-    by_slot,
-    drop,
-    fill,
-    give_up,
-    reconcile,
-)
+from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot, drop, fill, give_up, reconcile
 from flota.manager.orchestrator.tasks import must_leave
 from flota.manager.store import tasks_of
 from flota.specs.node_names import node_name
@@ -100,7 +90,7 @@ def _stops_earlier_run(service: Service, decision: Decision) -> bool:
 
     The stop must be committed before new tasks are created. Otherwise they would not wait for that task to exit.
     """
-    tasks = (one for group in decision.groups for one in group.update if isinstance(one, Task))
+    tasks = (obj for group in decision.groups for obj in group.update if isinstance(obj, Task))
     return any(may_run(task) and task.job_iteration.index != service.job_status.iteration.index for task in tasks)
 
 

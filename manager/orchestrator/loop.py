@@ -48,13 +48,13 @@ _MODES = {
     "global_job": jobs.decide_global,
 }
 # Services decided together, so that one transaction can carry many small decisions.
-_SERVICES_AT_ONCE = 100
+_SERVICE_BATCH_SIZE = 100
 # Tasks examined or created per iteration. More would block the event loop, which sends Raft heartbeats.
-_TASKS_AT_ONCE = 1000
+_TASK_BATCH_SIZE = 1000
 # The maximum number of new tasks that are allocated and scheduled inline per commit.
 _EQUIPPED_AT_ONCE = 100
 # Seconds before rechecking whether a service has its endpoint. The store event usually arrives sooner.
-_ENDPOINT_WITHIN = 0.1
+_ENDPOINT_INTERVAL = 0.1
 # The minimum interval between decisions for a service, in seconds per task. Without it, a service with 1,000 tasks on
 # flapping nodes would keep this loop permanently busy.
 _PAUSE_PER_TASK = 0.000_1
@@ -105,7 +105,7 @@ def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decis
         own = replace(world, held=waiting, undecided=undecided)
         decision = decide_mode(service, own)
         gate.decide(service, own, decision)
-    if service is not before and not any(isinstance(each, Service) for g in decision.groups for each in g.update):
+    if service is not before and not any(isinstance(obj, Service) for group in decision.groups for obj in group.update):
         decision.groups.append(Group(service.id, update=[service]))
     if not is_job(service):
         decision.amendments += filter(None, (updated_in_place(service, task, world.tables) for task in tasks))
@@ -234,8 +234,8 @@ class Orchestrator(WatchLoop):
         world.rollback_refusal = self._rollback_refusal
         groups: list[Group] = []
         checked_at = 0
-        for service_id in list(self._dirty)[:_SERVICES_AT_ONCE]:
-            if checked_at >= _TASKS_AT_ONCE:
+        for service_id in list(self._dirty)[:_SERVICE_BATCH_SIZE]:
+            if checked_at >= _TASK_BATCH_SIZE:
                 break
             del self._dirty[service_id]
             tasks = self._tasks_to_read(service_id)
@@ -245,7 +245,7 @@ class Orchestrator(WatchLoop):
                 self._set_alarm(service_id, calm)
                 continue
             if self._is_endpoint_coming(service_id):
-                self._set_alarm(service_id, world.now + _ENDPOINT_WITHIN)
+                self._set_alarm(service_id, world.now + _ENDPOINT_INTERVAL)
                 continue
             decision = decide(service_id, world)
             checked_at += max(tasks, len(decision.groups))
@@ -270,7 +270,11 @@ class Orchestrator(WatchLoop):
         """Count the tasks that a decision for the service reads, including those of dependencies it waits for."""
         store = self._store
         service = store.services.get(service_id) if service_id in self._waiting else None
-        others = (store.services.by_name(one.service) for one in service.spec.depends_on) if service is not None else ()
+        others = (
+            (store.services.by_name(dependency.service) for dependency in service.spec.depends_on)
+            if service is not None
+            else ()
+        )
         ids = (service_id, *(other.id for other in others if other is not None))
         return sum(store.tasks.count("service", id) for id in ids)
 
@@ -355,7 +359,7 @@ class Orchestrator(WatchLoop):
         moved = old.status.state != task.status.state
         ended = moved and is_terminal(task)
         # Moves and updates react to these changes in a task's state, scheduling error and health.
-        told = (
+        has_news = (
             moved
             or old.status.error != task.status.error
             or old.recovered_at != task.recovered_at
@@ -364,7 +368,7 @@ class Orchestrator(WatchLoop):
             or old.confirmed_until != task.confirmed_until
         )
         is_moved = task.moves or task.failed_move
-        awaited = told and (is_moved or task.standby or task.on_trial or self._is_changing(task.service_id))
+        awaited = has_news and (is_moved or task.standby or task.on_trial or self._is_changing(task.service_id))
         # After an unreachable node returns, the states of both the presumed-lost task and its replacement decide which
         # of them keeps running.
         contested = old.HasField("set_aside") or (moved and bool(task.replaces) and self._is_contested(task))
@@ -382,7 +386,9 @@ class Orchestrator(WatchLoop):
 
     def _is_contested(self, task: Task) -> bool:
         in_slot = self._store.tasks.by("slot", (task.service_id, task.slot or task.node_id))
-        return any(is_presumed_lost(one) and not is_gone(one, self._store.nodes.get(one.node_id)) for one in in_slot)
+        return any(
+            is_presumed_lost(other) and not is_gone(other, self._store.nodes.get(other.node_id)) for other in in_slot
+        )
 
     def _is_changing(self, service_id: str) -> bool:
         service = self._store.services.get(service_id)

@@ -39,10 +39,7 @@ def _why_over(task: Task, world: World, decision: Decision) -> str:
         return "it has ended"
     if task.status.state < TaskState.TASK_STATE_ASSIGNED:
         deadline = max(seconds(task.meta.created_at), world.tables.waits_restart_at) + PLACEMENT_TIMEOUT
-        if world.now >= deadline:
-            return f"it got no node within {PLACEMENT_TIMEOUT:g} s"
-        decision.wake(deadline)
-        return ""
+        return f"it got no node within {PLACEMENT_TIMEOUT:g} s" if decision.has_passed(deadline, world) else ""
     node = world.node(task.node_id)
     if node is None or is_over_for_good(task, node):
         return "its node was lost"

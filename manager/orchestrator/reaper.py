@@ -27,7 +27,7 @@ DEFAULT_LIMIT = 5
 # Seconds for which deletions are batched. Deletions are not urgent.
 _GATHER = 0.25
 # Slots checked per iteration.
-_SLOTS_AT_ONCE = 2000
+_SLOT_BATCH_SIZE = 2000
 
 SlotKey = tuple[str, int | str]
 
@@ -149,7 +149,7 @@ class TaskReaper(WatchLoop):
     async def _reconcile(self) -> float:
         """Delete the tasks that are no longer needed."""
         tables = self._store
-        slots = list(islice(self._slots, _SLOTS_AT_ONCE))
+        slots = list(islice(self._slots, _SLOT_BATCH_SIZE))
         for key in slots:
             del self._slots[key]
         to_remove, self._to_remove = self._to_remove, {}

@@ -94,7 +94,7 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
                 groups[slot.key] = _clear_the_way(service, slot, old, world)
             elif _has_turn(slot, old, unproven.slots, world, budget):
                 groups[slot.key] = [begin(service, old, world, "", _why(service, old, world))]
-    decision.groups += [group for some in groups.values() for group in some]
+    decision.groups += [group for writes in groups.values() for group in writes]
     return [slot for slot in live if not groups.get(slot.key)]
 
 

@@ -4,27 +4,24 @@ from collections.abc import Iterator
 
 from flota.manager.availability import availability, awaits_reboot
 from flota.manager.orchestrator.lost_nodes.replacing import is_away
-from flota.manager.orchestrator.tasks import serves
+from flota.manager.orchestrator.tasks import is_active, serves
 from flota.manager.scheduler.demand import followed_volumes, host_ports
 from flota.manager.store import ReadTables
 from flota.manager.volumes.homes import binding_homes, bindings
 from flota.specs.constraints import affinities_of, task_fits
 from flota.specs.defaults import mode_of
+from flota.specs.rollout.lifecycle import is_down
 from flota.specs.volumes import writers
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.platforms import platform_fits
 from flota.v1.task_states import is_replica
-from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy
+from flota.v1.types_pb2 import NodeAvailability, RestartPolicy
 from flota.v1.volume_moves import outlasts_drain
 
 
 def is_draining(node: Node | None) -> bool:
     """Whether the node is being drained and is not down, so that its tasks can keep running until they move."""
-    return (
-        node is not None
-        and availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN
-        and node.status.state != NodeState.NODE_STATE_DOWN
-    )
+    return node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN and not is_down(node)
 
 
 def starts_first(service: Service) -> bool:
@@ -41,14 +38,14 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
     if not serves(task):
         return False
     node = tables.nodes.get(task.node_id)
-    if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
+    if node is None or is_down(node):
         return False
     if not (task.evicted or is_draining(node)):
         return awaits_reboot(node) and not is_away(node) and moves_before_reboot(service, task, node, tables)
     if not _gets_successor(service, task):
         return False
     if node.description.shutting_down:
-        is_up = (other.status.state != NodeState.NODE_STATE_DOWN for other in _other_nodes(node, tables))
+        is_up = (not is_down(other) for other in _other_nodes(node, tables))
         return starts_first(service) and any(is_up)
     if is_away(node):
         # The node is unreachable, so the task cannot be stopped first.
@@ -63,7 +60,7 @@ def moves_before_reboot(service: Service, task: Task, node: Node, tables: ReadTa
     """
     if not _gets_successor(service, task) or not is_replica(task):
         return False
-    if any(one.same for one in affinities_of(task.spec.placement.constraints)):
+    if any(affinity.same for affinity in affinities_of(task.spec.placement.constraints)):
         return False
     return any(_may_run(task, node, other, tables) for other in _other_nodes(node, tables))
 
@@ -79,7 +76,7 @@ def leaves_with_its_volume(task: Task, tables: ReadTables) -> bool:
     for the machine to return.
     """
     node = tables.nodes.get(task.node_id) if task.spec.container.mounts else None
-    if node is None or node.status.state == NodeState.NODE_STATE_DOWN or node.description.shutting_down:
+    if node is None or is_down(node) or node.description.shutting_down:
         return False
     here = [home for home in binding_homes(task, tables) if home.node_id == node.id]
     if not is_draining(node):
@@ -96,18 +93,16 @@ def _other_nodes(node: Node, tables: ReadTables) -> Iterator[Node]:
     return (
         other
         for other in tables.nodes
-        if other.id != node.id
-        and (other.status.state != NodeState.NODE_STATE_DOWN or is_away(other))
-        and availability(other) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+        if other.id != node.id and (not is_down(other) or is_away(other)) and is_active(other)
     )
 
 
 def _may_run(task: Task, node: Node, other: Node, tables: ReadTables) -> bool:
     """Whether the task could move from `node` to `other`, ignoring CPU and memory."""
-    if not _suits(task, other, tables) or any(other.id not in one.node_ids for one in bindings(task, tables)):
+    if not _suits(task, other, tables) or any(other.id not in binding.node_ids for binding in bindings(task, tables)):
         return False
     bound = followed_volumes(task)
-    here, there = ({volume.name for volume in one.description.volumes} for one in (node, other))
+    here, there = ({volume.name for volume in host.description.volumes} for host in (node, other))
     return all(name in there or name not in here for name in bound)
 
 
@@ -116,12 +111,12 @@ def _suits(task: Task, other: Node, tables: ReadTables) -> bool:
     placement = task.spec.placement
     if not task_fits(task, other):
         return False
-    if not platform_fits([(one.os, one.architecture) for one in placement.platforms], other):
+    if not platform_fits([(platform.os, platform.architecture) for platform in placement.platforms], other):
         return False
     most = 1 if _is_one_per_node(task) else placement.max_replicas
     if most:
-        siblings = (one for one in tables.tasks.by("node", other.id) if one.service_id == task.service_id)
-        if sum(serves(one) and one.slot != task.slot for one in siblings) >= most:
+        siblings = (sibling for sibling in tables.tasks.by("node", other.id) if sibling.service_id == task.service_id)
+        if sum(serves(sibling) and sibling.slot != task.slot for sibling in siblings) >= most:
             return False
     return True
 
@@ -132,5 +127,5 @@ def has_limit_per_node(task: Task) -> bool:
 
 
 def _is_one_per_node(task: Task) -> bool:
-    avoided = (one.service for one in affinities_of(task.spec.placement.constraints) if not one.same)
+    avoided = (affinity.service for affinity in affinities_of(task.spec.placement.constraints) if not affinity.same)
     return bool(host_ports(task)) or task.service_annotations.name in avoided

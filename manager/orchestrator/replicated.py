@@ -14,7 +14,7 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import TaskState
 
 # The maximum number of slots that one decision fills, about 0.1 s of work. The next decision fills the rest.
-AT_ONCE = 2000
+BATCH_SIZE = 2000
 
 
 def decide(service: Service, world: World) -> Decision:
@@ -25,8 +25,8 @@ def decide(service: Service, world: World) -> Decision:
     dead = {slot.key: slot for slot in slots.values() if not slot.live}
     missing = replicas_of(service) - len(live)
     if missing > 0 and (version := version_for_new_slots(service, world.tables)) is not None:
-        if missing > AT_ONCE:
-            missing = AT_ONCE
+        if missing > BATCH_SIZE:
+            missing = BATCH_SIZE
             decision.wake(world.now)
         for key in lowest_free({slot.key for slot in live}, missing):
             dead.pop(key, None)

@@ -40,8 +40,8 @@ def _attempts(task: Task, slot: Iterable[Task]) -> tuple[int, list[float]]:
         count, times = task.restarts.attempts, list(task.restarts.recent)
     else:
         # An older release created the task and stored no counters, so count the slot's history.
-        before = [one for one in slot if one.id != task.id and one.spec_version == task.spec_version]
-        times = [stopped_at(one) for one in before if ended_by_itself(one)]
+        before = [other for other in slot if other.id != task.id and other.spec_version == task.spec_version]
+        times = [stopped_at(other) for other in before if ended_by_itself(other)]
         count = len(times)
     # Add the restarts that the node performed locally while no manager was reachable.
     container = task.status.container
@@ -176,11 +176,13 @@ def may_start_at(task: Task, slot: Iterable[Task], node_of: NodeOf, waits_restar
     another task in its slot is wanted (standby.py).
     """
     slot = list(slot)
-    if task.standby and any(one.id != task.id and one.desired_state <= TaskState.TASK_STATE_RUNNING for one in slot):
+    if task.standby and any(
+        other.id != task.id and other.desired_state <= TaskState.TASK_STATE_RUNNING for other in slot
+    ):
         return math.inf
     earliest = seconds(task.not_before) if task.HasField("not_before") else 0.0
     others = stopping(task.id, slot, node_of)
-    return max([earliest, *(_gone_by(one, node_of(one.node_id), waits_restart_at) for one in others)])
+    return max([earliest, *(_gone_by(other, node_of(other.node_id), waits_restart_at) for other in others)])
 
 
 def _gone_by(task: Task, node: Node | None, waits_restart_at: float) -> float:
@@ -194,8 +196,8 @@ def _gone_by(task: Task, node: Node | None, waits_restart_at: float) -> float:
         grace = container.stop_grace_period.seconds + container.stop_grace_period.nanos / 1e9
     # The grace period starts when the node gets the stop request. Use the task's last update as an upper bound for the
     # request, or the node's return if the node was unreachable.
-    told = max(seconds(task.meta.updated_at), seconds(node.status.since) if node is not None else 0.0)
-    return max(told, waits_restart_at) + grace + STOP_TIMEOUT
+    requested_at = max(seconds(task.meta.updated_at), seconds(node.status.since) if node is not None else 0.0)
+    return max(requested_at, waits_restart_at) + grace + STOP_TIMEOUT
 
 
 def stopping(task_id: str, slot: Iterable[Task], node_of: NodeOf) -> list[Task]:

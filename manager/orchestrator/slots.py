@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from random import Random
 
+from flota.manager.availability import is_restarting
 from flota.manager.changes import Group
 from flota.manager.clock import seconds, timestamp
 from flota.manager.confirmations import asked, is_asked, is_confirmed
@@ -92,7 +93,7 @@ class World:
         """Change `task`, a copy, so that it sorts after all tasks of its slot."""
         task.resumed_at.CopyFrom(timestamp(self.now))
         if features.supports(self.cluster, features.CREATION_INDEX):
-            task.resumed_index = max(one.meta.version.index for one in (task, *slot)) + 1
+            task.resumed_index = max(other.meta.version.index for other in (task, *slot)) + 1
 
     def node(self, node_id: str) -> Node | None:
         """Return the node, or None if it was removed."""
@@ -271,7 +272,7 @@ def give_up(service: Service, slot: Slot, world: World, decision: Decision, may_
 def _is_needed(slot: Slot, task: Task, world: World, may_stop: MayStop) -> bool:
     """Whether a task that has to leave its node is ready, and its service cannot spare it yet."""
     node = world.node(task.node_id)
-    return is_node_ready(node) and is_ready(task, node) and not may_stop(slot)
+    return node is not None and not is_restarting(node) and is_ready(task, node) and not may_stop(slot)
 
 
 def reconcile(service: Service, slot: Slot, world: World, decision: Decision, may_stop: MayStop) -> bool:
@@ -323,7 +324,7 @@ def _stopped_by(service: Service, in_slot: Iterable[Task], world: World) -> floa
 
 
 def _restart(service: Service, slot: Slot, task: Task, world: World) -> Group:
-    why = told = why_ended(task, world.node(task.node_id))
+    why = message = why_ended(task, world.node(task.node_id))
     replaced_already = any(
         other is not task
         and other.desired_state <= TaskState.TASK_STATE_COMPLETE
@@ -333,8 +334,8 @@ def _restart(service: Service, slot: Slot, task: Task, world: World) -> Group:
     )
     restarts = not replaced_already and should_restart(service, task, slot.tasks)
     if not replaced_already and not restarts:
-        told = f"{why}; {no_restart_in_words(service, task)}"
-    stopped = with_desired_state(task, TaskState.TASK_STATE_SHUTDOWN, world.now, told, RESTART)
+        message = f"{why}; {no_restart_in_words(service, task)}"
+    stopped = with_desired_state(task, TaskState.TASK_STATE_SHUTDOWN, world.now, message, RESTART)
     stopped.failed_move = has_failed_move(service, task) and not restarts and not replaced_already
     if replacing.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world):
         replacing.set_aside(stopped, task)
@@ -345,9 +346,9 @@ def _restart(service: Service, slot: Slot, task: Task, world: World) -> Group:
     group = Group(service.id, update=[stopped])
     if restarts:
         node_id = task.node_id if isinstance(slot.key, str) else ""
-        told = f"{short(task.id)} {why}; {restarts_in_words(service, task, slot.tasks, world.now)}"
+        message = f"{short(task.id)} {why}; {restarts_in_words(service, task, slot.tasks, world.now)}"
         successor = new_replacement_task(
-            service, slot.key, task, world, TaskState.TASK_STATE_READY, node_id, told, RESTART
+            service, slot.key, task, world, TaskState.TASK_STATE_READY, node_id, message, RESTART
         )
         successor.on_trial, successor.failed_move = task.on_trial, has_failed_move(service, task)
         schedule(successor, task, world.node(task.node_id), world.now, slot.tasks)
@@ -392,7 +393,7 @@ def fill(service: Service, key: Key, world: World, node_id: str = "", why: str =
     running = TaskState.TASK_STATE_COMPLETE if is_job(service) else TaskState.TASK_STATE_RUNNING
     at_once = service.spec.HasField("sleep_after") and not written_mounts(service.spec.task.container.mounts)
     before = [] if at_once else stopping("", world.in_slot(service.id, key), world.node)
-    before += [one for one in world.in_slot(service.id, key) if _awaited_until(service, one, world) > world.now]
+    before += [other for other in world.in_slot(service.id, key) if _awaited_until(service, other, world) > world.now]
     task = new_slot_task(service, key, world, TaskState.TASK_STATE_READY if before else running, node_id, why)
     if before:
         task.replaces = before[-1].id

@@ -10,13 +10,12 @@ from collections.abc import Iterable
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.constraints import service_fits, task_fits
+from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_job, is_outdated, takes_configs
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.target_ports import target_ports_of
 from flota.v1.task_states import REPLICAS, is_replica
-from flota.v1.types_pb2 import EndpointSpec, PortConfig, TaskState, UpdateStatus
-
-_GOING_BACK = (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
+from flota.v1.types_pb2 import EndpointSpec, PortConfig, TaskState
 
 
 def fits_its_node(service: Service | None, task: Task, node: Node) -> bool:
@@ -40,7 +39,7 @@ def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
     """Return the service to create a replacement for `task` from: unchanged, or with the task's own spec."""
     if (
         is_job(service)
-        or service.update_status.state in _GOING_BACK
+        or is_rolling_back(service)
         or not is_outdated(service, task, tables.nodes.get(task.node_id))
         or task.spec == service.spec.task
         # Ports are allocated only for the current spec, and host ports are tied to one version of the program.
@@ -90,9 +89,9 @@ def _can_be_made_again(task: Task, tables: ReadTables) -> bool:
     """Whether all networks, secrets and configs in the task's spec still exist."""
     container = task.spec.container
     return (
-        all(tables.networks.get(one.target) is not None for one in task.spec.networks)
-        and all(tables.secrets.get(one.secret_id) is not None for one in container.secrets)
-        and all(tables.configs.get(one.config_id) is not None for one in container.configs)
+        all(tables.networks.get(network.target) is not None for network in task.spec.networks)
+        and all(tables.secrets.get(secret.secret_id) is not None for secret in container.secrets)
+        and all(tables.configs.get(config.config_id) is not None for config in container.configs)
     )
 
 

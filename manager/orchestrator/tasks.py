@@ -95,7 +95,11 @@ def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = Fa
             del container.mounts[index]
     spec.restart.CopyFrom(RestartPolicy(condition=RestartPolicy.CONDITION_NONE))
     name = task.service_annotations.name
-    kept = [one for one in spec.placement.constraints if all(it.service != name for it in affinities_of([one]))]
+    kept = [
+        constraint
+        for constraint in spec.placement.constraints
+        if all(affinity.service != name for affinity in affinities_of([constraint]))
+    ]
     spec.placement.constraints[:], spec.placement.max_replicas = kept, 0
     for attachment in spec.networks:
         del attachment.aliases[:], attachment.addresses[:]

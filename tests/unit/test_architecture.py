@@ -242,7 +242,8 @@ LIFECYCLE_FLAGS = {
     "unhealthy_at_on_node": "task_status",
     "recovered_at": "task_status loop",
     "interrupted": "tasks update.updater streams.one_off",
-    "proven": "slots restart update.updater update.verdicts rollout.slots stacks.members docker_api.progress",
+    "proven": "slots restart update.updater update.verdicts rollout.slots stacks.members docker_api.progress "
+    "operations.rollback_targets",
     "failed_move": "slots first_move loop rollout.drains",
     "on_trial": f"{_REPLACING} loop rollout.canary lost_nodes.returned scheduler.flapping scheduler.replacement_fit",
     "standby": f"{_REPLACING} loop disruption update.verdicts services.service_tasks scheduler.flapping "

@@ -92,7 +92,7 @@ def _slowness(gate: Gate, factor: float, significant: float, at_end: bool) -> st
         if mann_whitney(new, at_limit) >= (-significant if at_end else significant):
             return _latencies(gate)
     slow = _limit(_quantile(old, _TAIL), factor)
-    (hits, total), (old_hits, old_total) = (_beyond(one, slow) for one in (new, old))
+    (hits, total), (old_hits, old_total) = (_beyond(counts, slow) for counts in (new, old))
     extra = hits / total - old_hits / old_total
     if extra > _MAX_EXTRA_IN_TAIL and proportions(hits, total, old_hits, old_total) >= significant:
         return f"latency over {1000 * slow:,.0f} ms: {_percent(hits / total)} against {_percent(old_hits / old_total)}"

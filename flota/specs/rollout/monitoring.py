@@ -12,7 +12,6 @@ from typing import NamedTuple
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself
-from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 
@@ -91,11 +90,11 @@ def is_crash_looping(task: Task, history: Iterable[Task], now: float = 0.0) -> b
     """Whether the slot of `task` keeps restarting. `history` are the slot's tasks. `now` matters only if it runs."""
     exits = [old for old in history if ended_by_itself(old) and old.spec.container == task.spec.container]
     # The counters stay correct when the task history limit has removed older tasks.
-    is_job = task.HasField("job_iteration")
+    is_job = task.job_iteration.index > 0
     counted = max(task.restarts.short_runs, task.restarts.attempts if is_job else 0)
     if max(len(exits), counted + ended_by_itself(task)) < CRASH_LOOP_FAILURES:
         return False
-    last_exits = sorted(exits, key=slot_order)[1 - CRASH_LOOP_FAILURES :]
+    last_exits = sorted(exits, key=stopped_at)[1 - CRASH_LOOP_FAILURES :]
     longest = max((ran_for(old) or 0.0 for old in last_exits), default=0.0)
     is_running = task.HasField("running_since") and not is_terminal(task)
     if is_running and now - ran_since(task) >= max(_MIN_RECOVERY, 2 * longest):

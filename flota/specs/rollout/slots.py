@@ -195,16 +195,18 @@ def _representative(service: Service, job: bool, tasks: list[Task], nodes: Nodes
         is_coming = task.moves and not is_ready(task, node)
         return not is_terminal(task), not is_outdated(service, task, node), not is_coming
 
-    return max(wanted or tasks, key=lambda one: (bool(wanted) and rank(one), slot_order(one), one.meta.version.index))
+    return max(
+        wanted or tasks, key=lambda other: (bool(wanted) and rank(other), slot_order(other), other.meta.version.index)
+    )
 
 
 def _count_failures(slot: Slot) -> None:
     task = slot.task
-    ended = [one for one in slot.history if ended_by_itself(one)]
-    slot.failed = max(ended, key=lambda one: (slot_order(one), one.meta.version.index), default=None)
+    ended = [other for other in slot.history if ended_by_itself(other)]
+    slot.failed = max(ended, key=lambda other: (slot_order(other), other.meta.version.index), default=None)
     # The restart counters stay correct when the task history limit has removed older tasks.
     counted = max(task.restarts.attempts, task.restarts.short_runs) + ended_by_itself(task)
-    slot.failures = max(counted, sum(one.spec_version == task.spec_version for one in ended))
+    slot.failures = max(counted, sum(other.spec_version == task.spec_version for other in ended))
 
 
 def _cause_of(service: Service, slot: Slot) -> "RolloutCause.ValueType":
@@ -288,19 +290,19 @@ def count_at(service: Service, slots: Collection[Slot], goal: Goal) -> int:
     return sum(_meets(service, slot, goal) for slot in slots)
 
 
-def is_met(service: Service, found: Survey, goal: Goal) -> bool:
+def is_met(service: Service, surveyed: Survey, goal: Goal) -> bool:
     """Whether the service meets a condition of `depends_on`.
 
     Dependents do not wait for slots that lack a node, as long as another slot meets the condition. A job is complete
     only when all its tasks are.
     """
-    meeting = [slot for slot in found.slots if _meets(service, slot, goal)]
+    meeting = [slot for slot in surveyed.slots if _meets(service, slot, goal)]
     if is_job(service) and goal is not Goal.COMPLETED:
         return bool(meeting)
-    skipped = sum(_is_dispensable(slot) for slot in found.slots) if meeting and goal is not Goal.COMPLETED else 0
+    skipped = sum(_is_dispensable(slot) for slot in surveyed.slots) if meeting and goal is not Goal.COMPLETED else 0
     if updates.is_under_way(service) and not (skipped and all(slot.task.proven for slot in meeting)):
         return False
-    return len(meeting) + skipped >= found.desired and bool(meeting or not is_global(service))
+    return len(meeting) + skipped >= surveyed.desired and bool(meeting or not is_global(service))
 
 
 def _is_dispensable(slot: Slot) -> bool:
@@ -312,8 +314,8 @@ def _is_dispensable(slot: Slot) -> bool:
 def _meets(service: Service, slot: Slot, goal: Goal) -> bool:
     task = slot.task
     if goal is Goal.COMPLETED:
-        completed = (one for one in slot.history if one.status.state == _COMPLETE)
-        return any(is_job(service) or not is_outdated(service, one, None) for one in completed)
+        completed = (other for other in slot.history if other.status.state == _COMPLETE)
+        return any(is_job(service) or not is_outdated(service, other, None) for other in completed)
     if slot.phase == Rollout.PHASE_SUCCEEDED or (slot.is_updated and is_ready(task, slot.node)):
         return True
     # With a health check a task is STARTING until it is healthy, although its container already runs.

@@ -83,18 +83,18 @@ def evaluate_in_steps(
     if previous is None or not is_about(previous, service):
         previous = Rollout()
     own = yield from select(tasks, lambda task: kind_of(task) in ORCHESTRATED)
-    found = yield from survey_in_steps(service, own, nodes)
-    rollout.desired = found.desired
-    rollout.updated = sum(slot.is_updated for slot in found.slots)
-    rollout.ready = sum(slot.phase == Rollout.PHASE_SUCCEEDED for slot in found.slots)
+    survey = yield from survey_in_steps(service, own, nodes)
+    rollout.desired = survey.desired
+    rollout.updated = sum(slot.is_updated for slot in survey.slots)
+    rollout.ready = sum(slot.phase == Rollout.PHASE_SUCCEEDED for slot in survey.slots)
     rollout.phase, rollout.step = Rollout.PHASE_PROGRESSING, _step_of(service)
     yield from _note_progress(rollout, service, own, nodes, awaits_volume)
     unjudged = copy.deepcopy(rollout)
-    if _is_held_by_update(service, found):
+    if _is_held_by_update(service, survey):
         _take_update_result(rollout, service)
-    elif not (yield from _note_wait(rollout, service, own, found, nodes)):
-        rollout.skipped.extend((yield from _skipped(service, own, found, nodes)))
-        yield from _monitor(rollout, service, found, apart_from_update(previous), now)
+    elif not (yield from _note_wait(rollout, service, own, survey, nodes)):
+        rollout.skipped.extend((yield from _skipped(service, own, survey, nodes)))
+        yield from _monitor(rollout, service, survey, apart_from_update(previous), now)
     if updates.is_unsuccessful(service):
         unjudged.apart_from_update.CopyFrom(rollout)
         rollout = unjudged
@@ -103,7 +103,7 @@ def evaluate_in_steps(
         rollout.succeeded_at.CopyFrom(previous.succeeded_at)
     elif rollout.phase == Rollout.PHASE_SUCCEEDED:
         rollout.succeeded_at.FromNanoseconds(round(now * 1e9))
-    return Evaluation(rollout, found)
+    return Evaluation(rollout, survey)
 
 
 def attempt_of(service: Service) -> str:
@@ -190,9 +190,9 @@ def _note_progress(
     rollout.expected_pause.FromNanoseconds(round(pause * 1e9))
 
 
-def _is_held_by_update(service: Service, found: Survey) -> bool:
+def _is_held_by_update(service: Service, survey: Survey) -> bool:
     # A paused update with outdated tasks blocks convergence, even if it was paused before the latest change.
-    is_unfinished = bool(service.gate.stage) or not all(slot.is_updated for slot in found.slots)
+    is_unfinished = bool(service.gate.stage) or not all(slot.is_updated for slot in survey.slots)
     return updates.is_paused(service) and is_unfinished
 
 
@@ -209,17 +209,19 @@ def _take_update_result(rollout: Rollout, service: Service) -> None:
         rollout.cause, rollout.message = RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK, f"service rolled back: {why}"
 
 
-def _note_wait(rollout: Rollout, service: Service, tasks: Collection[Task], found: Survey, nodes: Nodes) -> Steps[bool]:
+def _note_wait(
+    rollout: Rollout, service: Service, tasks: Collection[Task], survey: Survey, nodes: Nodes
+) -> Steps[bool]:
     """Record in `rollout` why the service has not converged. Returns False if there is nothing to wait for."""
     updating = is_updating(service)
-    unready = [slot for slot in found.slots if slot.phase != Rollout.PHASE_SUCCEEDED]
+    unready = [slot for slot in survey.slots if slot.phase != Rollout.PHASE_SUCCEEDED]
     awaited = yield from select(unready, lambda slot: not (rollout.ready and _is_skipped(service, slot)))
-    is_filled = rollout.ready + len(unready) - len(awaited) >= found.desired
+    is_filled = rollout.ready + len(unready) - len(awaited) >= survey.desired
     idle = is_idle(service)
     stopping = yield from first(tasks, lambda task: _has_to_stop(task, nodes, is_service_idle=idle))
     # The orchestrator has yet to choose the slots that a scale-down removes.
-    has_surplus = len(found.slots) > found.desired and not is_job(service)
-    has_no_node = is_global(service) and not idle and not _fits_a_slot(service, found)
+    has_surplus = len(survey.slots) > survey.desired and not is_job(service)
+    has_no_node = is_global(service) and not idle and not _fits_a_slot(service, survey)
     if is_filled and not (updating or stopping or has_surplus or (has_no_node and is_job(service))):
         if has_no_node:
             rollout.cause = RolloutCause.ROLLOUT_CAUSE_NO_NODE
@@ -273,10 +275,10 @@ def _note_gate(rollout: Rollout, service: Service) -> None:
         _block(rollout, RolloutCause.ROLLOUT_CAUSE_NEEDS_PROMOTION, rollout.message)
 
 
-def _fits_a_slot(service: Service, found: Survey) -> bool:
+def _fits_a_slot(service: Service, survey: Survey) -> bool:
     """Whether at least one node can run the current spec of a global service."""
-    is_empty = found.desired > len(found.slots)
-    return is_empty or any(slot.node is None or may_run_on(service.spec.task, slot.node) for slot in found.slots)
+    is_empty = survey.desired > len(survey.slots)
+    return is_empty or any(slot.node is None or may_run_on(service.spec.task, slot.node) for slot in survey.slots)
 
 
 def _is_skipped(service: Service, slot: Slot) -> bool:
@@ -307,10 +309,10 @@ def _is_awaitable(task: Task, nodes: Nodes) -> bool:
     return may_run(task) and node is not None and not is_down(node)
 
 
-def _monitor(rollout: Rollout, service: Service, found: Survey, previous: Rollout, now: float) -> Steps[None]:
+def _monitor(rollout: Rollout, service: Service, survey: Survey, previous: Rollout, now: float) -> Steps[None]:
     """Apply the monitor time once all tasks are ready, unless an update has already monitored them."""
     period, is_proven, newest, completed = monitor_time(service), True, 0.0, 0
-    for slot in found.slots:
+    for slot in survey.slots:
         # `now` may be a client's time, so only a result that needs no clock can spare the wait.
         is_proven &= slot.phase != Rollout.PHASE_SUCCEEDED or monitor(slot.task, period, 0.0).result is Result.PASSED
         newest = max(newest, seconds_of(slot.task.running_since))
@@ -327,16 +329,16 @@ def _monitor(rollout: Rollout, service: Service, found: Survey, previous: Rollou
     if stable_at <= now:
         rollout.phase = Rollout.PHASE_SUCCEEDED
     if completed and not is_job(service):
-        rollout.message = f"{completed} of {found.desired} tasks have exited with status 0, and are not restarted"
+        rollout.message = f"{completed} of {survey.desired} tasks have exited with status 0, and are not restarted"
 
 
-def _skipped(service: Service, tasks: Collection[Task], found: Survey, nodes: Nodes) -> Steps[list[str]]:
+def _skipped(service: Service, tasks: Collection[Task], survey: Survey, nodes: Nodes) -> Steps[list[str]]:
     notes = []
-    unavailable = [slot for slot in found.slots if slot.is_unavailable]
+    unavailable = [slot for slot in survey.slots if slot.is_unavailable]
     if unavailable:
         more = f", and {len(unavailable) - 1} more" if len(unavailable) > 1 else ""
         why = describe(service, unavailable[0], nodes)
-        notes.append(f"skipped {len(unavailable)} of {found.desired} slots: {why}{more}")
+        notes.append(f"skipped {len(unavailable)} of {survey.desired} slots: {why}{more}")
     outdated, removed = set(), set()
     for task in tasks:
         yield
@@ -352,11 +354,11 @@ def _skipped(service: Service, tasks: Collection[Task], found: Survey, nodes: No
         notes.append(f"tasks that should stop may still run on unreachable {_listed(removed)}")
     if unfinished := _left_unfinished(service, tasks, nodes):
         notes.append(f"the job has not completed on unreachable {_listed(unfinished)}")
-    if down := set(map(node_name, found.down)).difference(outdated, unfinished):
+    if down := set(map(node_name, survey.down)).difference(outdated, unfinished):
         notes.append(f"skipped unreachable {_listed(down)}")
-    if found.paused:
-        notes.append(f"skipped paused {_listed(map(node_name, found.paused))}")
-    if closed := (yield from first(found.slots, lambda slot: _started_without_listening(slot.task))):
+    if survey.paused:
+        notes.append(f"skipped paused {_listed(map(node_name, survey.paused))}")
+    if closed := (yield from first(survey.slots, lambda slot: _started_without_listening(slot.task))):
         notes.append(describe(service, closed, nodes))
     return notes
 

@@ -23,7 +23,9 @@ def service_steps(spec: ServiceSpec) -> list[Hook]:
 
 def local_volumes(spec: ServiceSpec) -> list[Mount]:
     """Return the mounts of named volumes that are local to a node."""
-    return [one for one in lasting_volumes(spec.task.container.mounts) if not is_on_server(one.volume_driver.options)]
+    return [
+        mount for mount in lasting_volumes(spec.task.container.mounts) if not is_on_server(mount.volume_driver.options)
+    ]
 
 
 def runs_service_steps_in_task(spec: ServiceSpec) -> bool:

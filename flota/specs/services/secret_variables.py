@@ -46,7 +46,9 @@ def unexpanded_reference(spec: ServiceSpec) -> str:
 
 def find_secret(container: ContainerSpec, wanted: str) -> int | None:
     """Return the index of the secret that a template refers to."""
-    return find_file(wanted, [(each.file.name, each.secret_name) for each in container.secrets], SECRETS_DIRECTORY)
+    return find_file(
+        wanted, [(secret.file.name, secret.secret_name) for secret in container.secrets], SECRETS_DIRECTORY
+    )
 
 
 def find_file(wanted: str, references: Sequence[tuple[str, str]], directory: str) -> int | None:

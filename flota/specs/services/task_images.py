@@ -40,7 +40,7 @@ def for_node(task: Task, node: Node | None) -> Task:
 
 def variants_of(spec: TaskSpec) -> list[ImageVariant]:
     """Return the variants of images that the spec still uses. Changing an image leaves stale variants in the spec."""
-    return [one for one in spec.container.image_variants if one.image in _named(spec)]
+    return [variant for variant in spec.container.image_variants if variant.image in _named(spec)]
 
 
 def reference_of(variant: ImageVariant) -> str:
@@ -50,7 +50,11 @@ def reference_of(variant: ImageVariant) -> str:
 
 def _replacements(spec: TaskSpec, node: Node | None) -> dict[str, str]:
     architecture = architecture_of(node) if node is not None else ""
-    return {one.image: reference_of(one) for one in spec.container.image_variants if one.architecture == architecture}
+    return {
+        variant.image: reference_of(variant)
+        for variant in spec.container.image_variants
+        if variant.architecture == architecture
+    }
 
 
 def _named(spec: TaskSpec) -> list[str]:
@@ -69,7 +73,7 @@ def is_pinned(image: str) -> bool:
 
 def may_run_on(spec: TaskSpec, node: Node) -> bool:
     """Whether the spec's constraints and platforms allow the node."""
-    platforms = [(one.os, one.architecture) for one in spec.placement.platforms]
+    platforms = [(platform.os, platform.architecture) for platform in spec.placement.platforms]
     return node_fits(spec.placement.constraints, node) and platform_fits(platforms, node)
 
 
@@ -81,7 +85,9 @@ def platform_warnings(spec: ServiceSpec, nodes: Iterable[Node]) -> list[str]:
     skipped = (node for node in nodes if node_fits(placement.constraints, node) and not may_run_on(spec.task, node))
     if not (others := sorted(set(map(architecture_of, skipped)) - {""})):
         return []
-    platforms = ", ".join(f"{one.os or 'any'}/{one.architecture or 'any'}" for one in placement.platforms)
+    platforms = ", ".join(
+        f"{platform.os or 'any'}/{platform.architecture or 'any'}" for platform in placement.platforms
+    )
     return [f"the service gets no task on {', '.join(others)} nodes: it is for {platforms}"]
 
 

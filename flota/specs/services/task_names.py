@@ -110,24 +110,24 @@ class TaskResolver:
         for dot in (index for index in reversed(range(len(name))) if name[index] == "."):
             if (service := self.service_by_id_or_name(name[:dot])) is not None:
                 tasks, slot = list(self.tasks_by_service_id(service.id)), name[dot + 1 :]
-                if found := [task for task in tasks if self._is_in(task, slot)]:
-                    return Match(found, name[:dot], slot)
-                if found := [task for task in tasks if self._has_full_name(task, name)]:
-                    return _only(found, name)
+                if matches := [task for task in tasks if self._is_in(task, slot)]:
+                    return Match(matches, name[:dot], slot)
+                if matches := [task for task in tasks if self._has_full_name(task, name)]:
+                    return _only(matches, name)
                 unknown = Match((), name[:dot], slot)
         # A task outlives its service while it stops.
         task = self.task_by_id(name.rpartition(".")[2])
         return Match([task]) if task is not None and self._has_full_name(task, name) else unknown
 
     def _by_prefix(self, prefix: str) -> Match:
-        found = [task for task in self.tasks if task.id.startswith(prefix)]
-        if not found and len(prefix) >= _SHORT_ID:
+        matches = [task for task in self.tasks if task.id.startswith(prefix)]
+        if not matches and len(prefix) >= _SHORT_ID:
             for task in self.tasks:
                 if task.status.container.container_id.startswith(prefix):
                     return Match([task])
                 if task.service_id.startswith(prefix):
                     return Match(list(filter(is_replica, self.tasks_by_service_id(task.service_id))), prefix)
-        return _only(found, prefix)
+        return _only(matches, prefix)
 
     def _has_full_name(self, task: Task, name: str) -> bool:
         rest, _, prefix = name.rpartition(".")

@@ -8,7 +8,10 @@ from flota.v1.volume_labels import DATA_FOLDER
 
 def needed_feature(container: ContainerSpec) -> features.Feature | None:
     """The newest feature that the container's node has to support, if there is one."""
-    if any(one.image_writable or (one.volume_subpath and DATA_FOLDER in one.volume_labels) for one in container.mounts):
+    if any(
+        mount.image_writable or (mount.volume_subpath and DATA_FOLDER in mount.volume_labels)
+        for mount in container.mounts
+    ):
         return features.SHIPPED_FILES
     if container.pre_start or container.post_start or container.pre_stop:
         return features.HOOKS

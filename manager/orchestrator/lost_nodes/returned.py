@@ -24,13 +24,13 @@ from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState
 
-# If a task is not reported within _REPORTED_WITHIN seconds of its node's return, its stored state is assumed. Workers
-# of 0.1.0 report only changes, so the shorter _CHANGES_WITHIN applies to them.
-_REPORTED_WITHIN, _CHANGES_WITHIN = 30.0, 5.0
+# If a task is not reported within _REPORT_TIMEOUT seconds of its node's return, its stored state is assumed. Workers
+# of 0.1.0 report only changes, so the shorter _CHANGES_TIMEOUT applies to them.
+_REPORT_TIMEOUT, _CHANGES_TIMEOUT = 30.0, 5.0
 # Seconds between checks while it is unknown whether a replacement task's node is READY or DOWN.
 _RECHECK_INTERVAL = 0.25
 # Seconds to wait for a starting replacement task after a flapping node has returned.
-_STARTED_WITHIN = 30.0
+_START_TIMEOUT = 30.0
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 
 
@@ -109,9 +109,8 @@ def _choose(
                 return []
             return [_release(task, world, f"{short(serving.id)} serves in its place and stays: {why}")]
     elif has_several_replicas(service) and is_flapping(node, world.now) and any(map(_is_starting, others)):
-        until = seconds(node.status.since) + _STARTED_WITHIN
-        if until > world.now:
-            decision.wake(until)
+        until = seconds(node.status.since) + _START_TIMEOUT
+        if not decision.has_passed(until, world):
             return []
     return _resume(task, others, world, "runs on: its node is back")
 
@@ -120,11 +119,8 @@ def _is_reported(task: Task, node: Node, world: World, decision: Decision) -> bo
     if node.status.state != NodeState.NODE_STATE_READY:
         return False
     is_old = not features.supports(node, features.TASK_CONFIRMATIONS)
-    at = seconds(node.status.since) + (_CHANGES_WITHIN if is_old else _REPORTED_WITHIN)
-    if _is_confirmed(task, node) or at <= world.now:
-        return True
-    decision.wake(at)
-    return False
+    at = seconds(node.status.since) + (_CHANGES_TIMEOUT if is_old else _REPORT_TIMEOUT)
+    return _is_confirmed(task, node) or decision.has_passed(at, world)
 
 
 def _is_confirmed(task: Task, node: Node) -> bool:

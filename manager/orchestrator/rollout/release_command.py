@@ -45,7 +45,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
         return gate_status.at_step(service, 0, "the release command was removed", world.now)
     if update_status.is_paused(service):
         return service
-    if not all(is_over_for_good(one, world.node(one.node_id)) for one in world.in_slot(service.id, RELEASE_SLOT)):
+    if not all(is_over_for_good(other, world.node(other.node_id)) for other in world.in_slot(service.id, RELEASE_SLOT)):
         service = gate_status.telling(service, "waits for the previous release command to end", world.now)
         limit = Plan.of(service).deadline + _timeout(service)
         if is_overdue(service, seconds(service.gate.since), limit, world, decision):
@@ -78,7 +78,9 @@ def tidy(service: Service, world: World, decision: Decision) -> None:
 def _task_of(service: Service, world: World) -> Task | None:
     """Return the current attempt's task. A task interrupted by `service stop` is ignored, so that it runs again."""
     own = (task for task in world.in_slot(service.id, RELEASE_SLOT) if task.gate_attempt == service.gate.attempt)
-    return next((one for one in own if one.status.state == _COMPLETE or not was_stopped_with_its_service(one)), None)
+    return next(
+        (other for other in own if other.status.state == _COMPLETE or not was_stopped_with_its_service(other)), None
+    )
 
 
 def _fault_of(service: Service, task: Task, world: World, decision: Decision) -> str:

@@ -25,7 +25,7 @@ _GATHER, _GATHER_PER_TASK = 0.1, 0.001
 # Minimum seconds between writes of one rollout, unless its phase, step or cause has changed.
 _WRITE_INTERVAL = 1.0
 # Tasks evaluated per iteration. More would delay Raft heartbeats on the event loop.
-_TASKS_AT_ONCE = 1000
+_TASK_BATCH_SIZE = 1000
 
 
 def awaits_volume(tables: ReadTables, task: Task) -> bool:
@@ -107,7 +107,7 @@ class RolloutRecorder(WatchLoop):
     async def _reconcile(self) -> float:
         changes: dict[str, Rollout | None] = {}
         tasks = 0
-        while self._is_due() and tasks < _TASKS_AT_ONCE and len(changes) < MAX_CHANGES_PER_TRANSACTION:
+        while self._is_due() and tasks < _TASK_BATCH_SIZE and len(changes) < MAX_CHANGES_PER_TRANSACTION:
             at, id = heapq.heappop(self._heap)
             if self._due.get(id) == at:
                 del self._due[id]

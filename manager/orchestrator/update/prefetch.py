@@ -36,17 +36,17 @@ def missing(service: Service, tables: ReadTables) -> set[str]:
     known = answers(service)
     answered = {*known.fetched, *known.failed}
     pinned, wanted = all(map(is_pinned, images_of(service.spec.task))), set(images_of(service.spec.task))
-    found: set[str] = set()
+    node_ids: set[str] = set()
     for task in tables.tasks.by("service", service.id):
-        if not serves(task) or task.node_id in answered or task.node_id in found:
+        if not serves(task) or task.node_id in answered or task.node_id in node_ids:
             continue
         node = tables.nodes.get(task.node_id)
         if node is None or not node.description.prefetches_images or must_leave(node) or is_restarting(node):
             continue
         has_them = pinned and wanted.issubset(images_of(task.spec))
         if not has_them and is_outdated(service, task, node) and may_run_on(service.spec.task, node):
-            found.add(node.id)
-    return found
+            node_ids.add(node.id)
+    return node_ids
 
 
 class Prefetch:
@@ -82,7 +82,7 @@ class Prefetch:
         plan = self._plan
         too_many = plan.is_too_many(len(lacking), concerned) and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE
         # A task that needs the old task's resources cannot attempt its own pull while the old task runs.
-        if node_id := next((one for one, new in lacking if too_many or (new and new.room_after)), ""):
+        if node_id := next((id for id, new in lacking if too_many or (new and new.room_after)), ""):
             return f"{self._name(node_id)} cannot get the image: {self._failed[node_id]}"
         began = seconds(self._service.update_status.started_at)
         if self._missing and is_overdue(self._service, began, plan.deadline, self._world, decision):

@@ -18,7 +18,7 @@ from flota.v1.types_pb2 import TaskState
 
 _READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 # Seconds that the scheduler may need to use freed resources.
-_SCHEDULED_WITHIN = 1.0
+_SCHEDULING_TIMEOUT = 1.0
 
 
 def settle(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:
@@ -50,7 +50,7 @@ def may_free_resources(service: Service, world: World, decision: Decision) -> bo
     ]
     if not all(is_gone(task, world.node(task.node_id)) for task in old):
         return True
-    return not decision.has_passed(max(map(stopped_at, old), default=0.0) + _SCHEDULED_WITHIN, world)
+    return not decision.has_passed(max(map(stopped_at, old), default=0.0) + _SCHEDULING_TIMEOUT, world)
 
 
 def fall_back_to_stop_first(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:

@@ -50,13 +50,13 @@ from flota.manager.orchestrator.update.verdicts import (
     proof_of,
     reported_by,
 )
-from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable
+from flota.specs.rollout.lifecycle import Phase, classify, is_down, is_unschedulable
 from flota.specs.rollout.monitoring import ran_since, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import failed_to_listen, is_terminal
-from flota.v1.types_pb2 import NodeAvailability, NodeState, RolloutCause, TaskState, UpdateConfig, UpdateStatus
+from flota.v1.types_pb2 import NodeAvailability, RolloutCause, TaskState, UpdateConfig, UpdateStatus
 
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 _CLOCK_ROUNDING = 0.001
@@ -165,7 +165,9 @@ class _Step:
         verdicts = self.verdicts
         if any(map(_serves, self.dirty)):
             # A task that exits with 0, as in an added slot, does not prove that the version can replace a running task.
-            verdicts = {key: one for key, one in verdicts.items() if not ended_as_expected(self.service, one.task)}
+            verdicts = {
+                key: verdict for key, verdict in verdicts.items() if not ended_as_expected(self.service, verdict.task)
+            }
         outcomes = [verdict.outcome for verdict in verdicts.values()]
         # An update that was reopened for a node that missed it has already proven its version.
         is_proven = self.service.update_status.HasField("completed_at")
@@ -247,7 +249,7 @@ class _Step:
         """Whether the other tasks of the slot may stop now."""
         others = [task for task in slot.live if task is not clean]
         if not any(
-            one.desired_state == _RUNNING and one.status.state >= TaskState.TASK_STATE_ASSIGNED for one in others
+            other.desired_state == _RUNNING and other.status.state >= TaskState.TASK_STATE_ASSIGNED for other in others
         ):
             # No old task is running, but one may start soon. Stop it only if the new task has a node.
             return not others or standby.has_place(clean)
@@ -276,7 +278,7 @@ class _Step:
                 gone = is_gone(task, world.node(task.node_id))
                 if not gone or not self._has_passed(stopped_at(task) + self.plan.delay):
                     reserved.add(task.node_id)
-        if any(one.outcome is Outcome.WATCHED for one in self.verdicts.values()):
+        if any(verdict.outcome is Outcome.WATCHED for verdict in self.verdicts.values()):
             return
         why = "its node does not fulfil the service's new constraints or platforms"
         for slot in slots:
@@ -307,16 +309,16 @@ class _Step:
         if self.dirty:
             return self._fail_by(self.verdicts[self.dirty[0].key])
         current = (task for slot in self.live for task in slot.live)
-        lost = [one for one in self.verdicts.values() if one.outcome in (Outcome.AWAY, Outcome.LOST)]
+        lost = [verdict for verdict in self.verdicts.values() if verdict.outcome in (Outcome.AWAY, Outcome.LOST)]
         ran = len(bad) + len(lost) < len(self.verdicts)
         if (bad or lost) and not ran:
-            proofs = {proof_of(service, one, self.plan, world, self.decision) for one in current}
+            proofs = {proof_of(service, other, self.plan, world, self.decision) for other in current}
             if Outcome.PROVEN not in proofs:
                 return None if Outcome.WATCHED in proofs else self._fail_by((bad or lost)[0])
         remarks = [
-            f"{len(some)} of {len(self.verdicts)} new tasks {fate}"
-            for some, fate in ((bad, "failed"), (lost, "were lost with their node and may not restart"))
-            if some
+            f"{len(verdicts)} of {len(self.verdicts)} new tasks {fate}"
+            for verdicts, fate in ((bad, "failed"), (lost, "were lost with their node and may not restart"))
+            if verdicts
         ]
         if self.skipped:
             remarks.append(f"{len(self.skipped)} of {len(self.live)} slots found no node")
@@ -352,8 +354,7 @@ def _is_dirty(service: Service, slot: Slot, world: World) -> bool:
 
 def _is_away(slot: Slot, world: World) -> bool:
     """Whether the slot is a global service's slot on a down node. It is updated when the node returns."""
-    node = world.node(slot.key) if isinstance(slot.key, str) else None
-    return node is not None and node.status.state == NodeState.NODE_STATE_DOWN
+    return isinstance(slot.key, str) and is_down(world.node(slot.key))
 
 
 def _serves(slot: Slot) -> bool:
@@ -371,10 +372,8 @@ def _turn(slot: Slot, plan: Plan, world: World) -> tuple[bool, ...]:
     node = world.node(task.node_id)
     is_paused = node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE
     running = list(filter(serves, slot.live))
-    recent = [one for one in running if is_unproven(one, max(plan.monitor, STABLE_AFTER), world.now)]
-    is_failing = any(classify(one) is Phase.UNHEALTHY for one in running) or any(
-        one.restarts.attempts for one in recent
-    )
+    recent = [other for other in running if is_unproven(other, max(plan.monitor, STABLE_AFTER), world.now)]
+    is_failing = Phase.UNHEALTHY in map(classify, running) or any(other.restarts.attempts for other in recent)
     return _serves(slot), not has_ended(task, world), not is_failing, is_paused, not recent
 
 

@@ -36,9 +36,9 @@ from flota.v1.volume_moves import is_moving
 # Seconds after an election during which no deadline expires, so that nodes can report what happened without a leader.
 NEW_LEADER_GRACE = 15.0
 # Seconds between checks of a task whose node is unreachable.
-_UNREACHABLE_NODE_GAP = 1.0
+_RECHECK_INTERVAL = 1.0
 # Seconds that a worker gets, in a new session or with a new leader, to report the tasks that ended meanwhile.
-_REPORTED_WITHIN = 2.0
+_REPORT_TIMEOUT = 2.0
 
 
 class Outcome(Enum):
@@ -150,7 +150,7 @@ def _judge_task(
     limit = plan.deadline
     if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):
         limit = deadline_while_unreachable(service, plan, world)
-        decision.wake(world.now + _UNREACHABLE_NODE_GAP)
+        decision.wake(world.now + _RECHECK_INTERVAL)
     elif task.desired_state == TaskState.TASK_STATE_READY and not task.standby:
         # The time that the old task takes to stop does not count against the deadline.
         old = world.tables.tasks.get(task.replaces)
@@ -180,7 +180,7 @@ def _has_lost_task(slot: Slot, task: Task, world: World) -> bool:
     """Whether the update stopped a predecessor of `task` that could otherwise have kept running on its node."""
     if not task.former_node_id or must_leave(world.node(task.former_node_id)):
         return False
-    former = [one for one in slot.tasks if one is not task and one.node_id == task.former_node_id]
+    former = [other for other in slot.tasks if other is not task and other.node_id == task.former_node_id]
     # If the predecessor is no longer stored, assume that the update stopped it.
     return not former or not (ended_by_itself(former[-1]) or former[-1].evicted or former[-1].status.lost)
 
@@ -234,7 +234,7 @@ def reported_by(task: Task, world: World) -> float:
     node = world.node(task.node_id)
     if node is None or not is_node_ready(node):
         return math.inf
-    return max(seconds(node.status.since), world.leads_since) + _REPORTED_WITHIN
+    return max(seconds(node.status.since), world.leads_since) + _REPORT_TIMEOUT
 
 
 def is_overdue(service: Service, since: float, limit: float, world: World, decision: Decision) -> bool:

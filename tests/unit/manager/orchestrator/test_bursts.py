@@ -175,10 +175,10 @@ async def test_a_deposed_leader_closes_its_sessions_in_batches(
 
 def test_a_large_service_is_filled_in_batches() -> None:
     tables = Tables()
-    tables.service(replicas=3 * replicated.AT_ONCE)
+    tables.service(replicas=3 * replicated.BATCH_SIZE)
     for times in (1, 2, 3):
         decision = tables.decide()
-        assert len(tables.wanted()) == times * replicated.AT_ONCE
+        assert len(tables.wanted()) == times * replicated.BATCH_SIZE
         assert (decision.wake_at is not None) == (times < 3)
 
 

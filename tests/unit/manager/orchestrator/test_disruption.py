@@ -151,6 +151,8 @@ def test_a_drain_waits_for_a_running_job_up_to_a_limit(mode):
         tables.now = now
         assert tables.decide().wake_at == limit
         assert "at most 10 minutes" in tables.get(job).blocked_by
+        # A new leader has not heard from the node yet.
+        tables.node("n1", NodeState.NODE_STATE_UNKNOWN, DRAIN)
     tables.now = limit
     tables.decide()
     assert tables.get(job).desired_state == SHUTDOWN

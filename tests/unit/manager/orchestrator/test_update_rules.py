@@ -381,3 +381,19 @@ def test_an_update_begins_with_the_running_task_that_is_least_reliable(trouble: 
     task.replaces = "" if trouble == "unready" else "earlier"
     update.image("app:2")
     assert [one.slot for one in update.tables.wanted() if one.spec.container.image == "app:2"] == [2]
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_crash_in_a_slot_that_has_passed_fails_an_unfinished_update(is_replaced) -> None:
+    update = Update(20)
+    update.image("app:2")
+    update.go(seconds=2)
+    assert update.tables.wanted()[0].proven
+    if is_replaced:
+        update.tables.turn(update.tables.wanted()[0], SHUTDOWN)
+        update.go(seconds=2)
+    assert update.state == UpdateStatus.STATE_UPDATING
+    crashed = update.tables.wanted()[0]
+    update.tables.turn(crashed, FAILED)
+    update.tables.decide()
+    assert (update.state, update.service.update_status.failed_task_id) == (UpdateStatus.STATE_PAUSED, crashed.id)
