@@ -85,6 +85,7 @@ nav:
       - Workloads:
           - reference/services.md
           - reference/lifecycle.md
+          - reference/placement.md
           - reference/memory.md
           - reference/shares.md
           - reference/host.md

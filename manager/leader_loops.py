@@ -32,7 +32,7 @@ from flota.manager.operations import Operations
 from flota.manager.operations.rollbacks import rollback_refusal
 from flota.manager.operations.slice_meaning import record_stored_meanings
 from flota.manager.orchestrator.enforcer import ConstraintEnforcer
-from flota.manager.orchestrator.inline_scheduling import Equipment
+from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.orchestrator.lost_nodes.orphans import Orphans
 from flota.manager.orchestrator.reaper import TaskReaper
@@ -105,8 +105,8 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
 
     def scheduling() -> list[LeaderLoop]:
         allocator, scheduler = Allocator(store, clock), Scheduler(store, clock, rng)
-        equipment = Equipment(allocator, scheduler)
-        orchestrator = Orchestrator(store, clock, rng, equipment, lambda one: rollback_refusal(store.trial(), one))
+        inline = InlineScheduler(allocator, scheduler)
+        orchestrator = Orchestrator(store, clock, rng, inline, lambda one: rollback_refusal(store.trial(), one))
         return [allocator, orchestrator, scheduler, *([parts.dispatcher] if parts else [])]
 
     def external(group: LoopGroup) -> LoopGroup:

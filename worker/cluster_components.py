@@ -94,7 +94,12 @@ class Enrolment:
         self._reporter = Reporter()
         self._log_archive = log_archive
         self._logs = LogPublisher(logs, log_archive, self._access_logs)
-        self._gauge = Gauge(state, lambda: tasks.running, containers_memory=runtime.memory.left_and_limit)
+        self._gauge = Gauge(
+            state,
+            lambda: tasks.running,
+            containers_memory=runtime.memory.left_and_limit,
+            task_memory=lambda: runtime.take_memory_sample(),
+        )
         self._gauge.poll()
         managers = Managers(config.managers, SystemRandom(), config.join_addresses)
         self._reverse_proxy = ReverseProxy(

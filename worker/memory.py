@@ -2,10 +2,11 @@
 
 Once a second, MemoryGuard sets the containers' total limit to the node's memory minus the system reserve. It also
 protects their reservations, and updates their OOM scores from their current usage (runtime/oom_order.py). Only the
-kernel kills processes.
+kernel kills processes. Every few seconds it also measures the containers, for the scheduler's ranking of nodes.
 """
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
@@ -21,6 +22,9 @@ from flota.worker.runtime.memory_groups import MemoryGroups
 
 _log = structlog.get_logger("memory")
 _INTERVAL = 1.0
+# Containers are measured at most every _SAMPLE_INTERVAL seconds, and _SAMPLES_PER_SECOND of them on average.
+_SAMPLE_INTERVAL = 3.0
+_SAMPLES_PER_SECOND = 2
 # A container is blamed for a memory shortage only if it exceeds its reservation by this fraction of the containers'
 # total limit.
 _NOTABLE_SHARE = 0.05
@@ -39,6 +43,8 @@ class MemoryGuard:
         self._is_limited = True
         # Container ID → the OOM score that all its processes were last found to have.
         self._scores: dict[str, int] = {}
+        self._sample: dict[str, int] | None = None
+        self._sample_at = 0.0
 
     async def run(self) -> None:
         """Runs until cancelled. Raises OSError."""
@@ -49,6 +55,9 @@ class MemoryGuard:
     def adjust(self, tasks: Sequence[Task], *, is_manager: bool) -> None:
         """Update the OOM scores, the total limit and the protection once. Blocks. Raises OSError."""
         self._rank(tasks)
+        if time.monotonic() >= self._sample_at:
+            self._sample_at = time.monotonic() + max(_SAMPLE_INTERVAL, len(tasks) / _SAMPLES_PER_SECOND)
+            self._sample = {task.id: self._groups.used(task.id) for task in tasks}
         total = total_memory()
         limit = total - system_reserve(total, is_manager=is_manager)
         swap = sum(limits.own_swap(task.spec.resources, most=limit) for task in tasks)
@@ -57,6 +66,11 @@ class MemoryGuard:
         if was_limited and not self._is_limited:
             _log.warning("containers use the system's reserve, and are limited once they use less", limit=limit)
         self._groups.protect_all(min(limit, sum(map(_reserved, tasks))))
+
+    def take_sample(self) -> dict[str, int] | None:
+        """Return the bytes that each container uses, or None if nothing was measured since the last call."""
+        sample, self._sample = self._sample, None
+        return sample
 
     def largest_user(self) -> str:
         """Describe the container that is furthest above its reservation, for users; empty if none is far above."""

@@ -269,6 +269,7 @@ class Worker:
         await self._settle()
         memory = MemoryGuard(self._runtime.memory, self._running, self._is_manager)
         self._runtime.largest_user = memory.largest_user
+        self._runtime.take_memory_sample = memory.take_sample
         stack.push_async_callback(
             cancel, asyncio.create_task(lasting(memory.run, "the limit of the containers' memory"))
         )

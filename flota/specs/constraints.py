@@ -145,6 +145,10 @@ class Affinity:
     service: str
     same: bool
 
+    @property
+    def in_words(self) -> str:
+        return f"{'beside' if self.same else 'apart from'} {self.service}"
+
 
 def affinities_of(expressions: Iterable[str]) -> tuple[Affinity, ...]:
     """Return the affinities to other services among the expressions; none if any expression is invalid."""

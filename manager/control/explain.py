@@ -1,7 +1,9 @@
 """Explains placement: why tasks are on their nodes, or on none; and what a rebalance would move (`service explain`)."""
 
 import copy
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any
 
 from flota.manager.access.permissions import check_stack, may_change, stack_of
@@ -10,8 +12,10 @@ from flota.manager.clock import timestamp
 from flota.manager.control.problems import ProblemCalls
 from flota.manager.control.tasks import shown_with_node
 from flota.manager.operations.lookup import find
-from flota.manager.orchestrator.rebalance.plan import Move, plan
+from flota.manager.orchestrator.rebalance.movable import is_tied, settled_tasks, would_go_down
+from flota.manager.orchestrator.rebalance.plan import Move, Request, plan
 from flota.manager.orchestrator.tasks import new_task
+from flota.manager.problems.model import each
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import refusals
 from flota.manager.scheduler.flapping import avoided_by, avoiding
@@ -35,6 +39,8 @@ from flota.v1.types_pb2 import TaskState
 
 # Keeps the response readable, and bounds its size in a large cluster.
 MAX_NODES = 200
+# The services that one transaction marks for a rebalance.
+_BATCH_SIZE = 20
 
 
 class Explaining(ProblemCalls):
@@ -48,7 +54,7 @@ class Explaining(ProblemCalls):
         snapshot = await snapshot_of(store)
         now = self._clock.now()
         one_more = new_task(store.cluster, service, 0, "", TaskState.TASK_STATE_RUNNING, now, self._rng)
-        nodes, left_out = _verdicts(snapshot, snapshot.demand_of(one_more))
+        nodes, left_out = _verdicts(snapshot, snapshot.demand_of(one_more), now)
         answer = ExplainServiceResponse(service=shown_service(service), nodes=nodes, nodes_left_out=left_out)
         answer.alerts.extend(alerts_about(service.id, store.notifiers))
         answer.problems.extend(_of_service(service, listed, store))
@@ -60,7 +66,7 @@ class Explaining(ProblemCalls):
                 # Other tasks with the same spec version and node are refused for the same reasons.
                 told.add(alike)
                 demand = avoiding(snapshot.demand_of(task), avoided_by(task, snapshot.nodes, store, now))
-                nodes, explanation.nodes_left_out = _verdicts(snapshot, demand, task.node_id)
+                nodes, explanation.nodes_left_out = _verdicts(snapshot, demand, now, task.node_id)
                 explanation.nodes.extend(nodes)
             answer.tasks.append(explanation)
         return answer
@@ -74,12 +80,25 @@ class Explaining(ProblemCalls):
             asked = [find(store.services, "service", id) for id in request.service_ids]
         for annotations in (service.spec.annotations for service in asked):
             check_stack(caller, stack_of(annotations), f"the service {annotations.name}")
+        now = self._clock.now()
         snapshot = await snapshot_of(store)
-        moves = await plan(asked, store, snapshot, self._clock.now())
-        concerned = {move.task.service_id for move in moves}
-        if concerned and not request.dry_run:
-            await self._commit(lambda tx: self._ask(tx, concerned))
-        return RebalanceServicesResponse(moves=map(_move, moves))
+        moves = await plan(map(Request, asked), store, snapshot, now)
+        settled = [(service, tasks[0]) async for service in each(asked) if (tasks := settled_tasks(service, store))]
+        tied = [Request(service, with_volumes=True) for service, task in settled if is_tied(task, store)]
+        by_hand = [move for move in await plan(tied, store, snapshot, now) if move.volume]
+        advice = [
+            f"{_move(move).name} has its own volume, and {move.why}. To move it: {move.command}" for move in by_hand
+        ]
+        free = [service for service, task in settled if not is_tied(task, store)]
+        if request.service_ids:
+            names = (service.spec.annotations.name for service in free if would_go_down(service))
+            advice += [f"{name} stays: its only replica moves only with --update-order start-first" for name in names]
+        if moves and not request.dry_run:
+            # Services without a move so far take part too, because the moves of others may open a gain for them.
+            ids = [service.id for service in free if not would_go_down(service)]
+            for start in range(0, len(ids), _BATCH_SIZE):
+                await self._commit(partial(self._ask, service_ids=ids[start : start + _BATCH_SIZE]))
+        return RebalanceServicesResponse(moves=map(_move, moves), advice=advice)
 
     def _ask(self, tx: Transaction, service_ids: Iterable[str]) -> None:
         for id in service_ids:
@@ -105,7 +124,7 @@ def _waits_for_a_node(task: Task) -> bool:
     )  # fmt: skip
 
 
-def _verdicts(snapshot: NodeSnapshot, demand: Demand, node_id: str = "") -> tuple[list[NodeVerdict], int]:
+def _verdicts(snapshot: NodeSnapshot, demand: Demand, now: float, node_id: str = "") -> tuple[list[NodeVerdict], int]:
     """Return the nodes' verdicts, fewest refusals first, and the number of nodes omitted beyond MAX_NODES."""
     counts = snapshot.nodes.by_service.get(demand.service_id, {})
     judged = [
@@ -114,6 +133,9 @@ def _verdicts(snapshot: NodeSnapshot, demand: Demand, node_id: str = "") -> tupl
         if not node_id or info.id == node_id
     ]
     judged.sort(key=lambda one: (len(one[0]), one[1].node.description.hostname, one[1].id))
+    scorer = snapshot.placement.scorer(demand, now)
+    scores = {info.id: scorer.score(info) for refused, info in judged if not refused}
+    ranked = sorted(scores.values())
     verdicts: list[NodeVerdict] = []
     for refused, info in judged[:MAX_NODES]:
         verdict = NodeVerdict(
@@ -124,6 +146,12 @@ def _verdicts(snapshot: NodeSnapshot, demand: Demand, node_id: str = "") -> tupl
         )
         for refusal in refused:
             verdict.refusals.add(filter=refusal.name, reason=refusal.reason(demand, info, snapshot.nodes))
+        if (score := scores.get(info.id)) is not None:
+            verdict.score.rank = bisect_left(ranked, score) + 1
+            verdict.score.drawbacks.extend(scorer.drawbacks(info))
+            verdict.score.tasks_in_zones.extend(score.zones)
+            verdict.score.failures = score.failures
+            verdict.score.load = scorer.load(info, 1)
         verdicts.append(verdict)
     return verdicts, max(0, len(judged) - MAX_NODES)
 

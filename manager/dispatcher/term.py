@@ -35,6 +35,7 @@ from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.dispatcher.session import Session
 from flota.manager.dispatcher.session_contents import SessionContents, affects_sessions
 from flota.manager.dispatcher.status import StatusWriter, Update
+from flota.manager.memory_usage import MemoryUsage
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.manager.time_slicing import go_through
 from flota.rpc.auth.callers import Caller
@@ -46,6 +47,7 @@ from flota.v1.images_pb2 import HeldImages
 from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Cluster, Node, NodeDescription, NodeUsage, Task
 from flota.v1.store_pb2 import StoreAction
+from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import EndpointSpec, NodeRole, NodeState, Peer
 
 _log = structlog.get_logger("dispatcher")
@@ -94,6 +96,7 @@ class Term:
         self._namesakes = Namesakes(store, clock)
         # Each node's resource usage, from its last heartbeat.
         self.usage: dict[str, NodeUsage] = {}
+        store.memory_usage = MemoryUsage()
         self.images = ImageAccess(store, rng)
         self._outboxes: dict[str, Outbox] = {}
         self._withdrawals = ConnectionDraining(self._release_task, self._extra_draining_time)
@@ -279,6 +282,7 @@ class Term:
         period = self._presence.heartbeat(node_id, session_id, self._time())
         if usage is not None:
             bound(usage)
+            self._record_task_memory(node_id, usage)
             self.usage[node_id] = usage
         if images is not None:
             bound(images)
@@ -286,6 +290,21 @@ class Term:
         if description is not None:
             self._nodes.want(node_id, StatusChange(NodeState.NODE_STATE_READY, "", description))
         return period
+
+    def _record_task_memory(self, node_id: str, usage: NodeUsage) -> None:
+        """Move the measurements of the node's own tasks from `usage` to the scheduler's figures."""
+        if not usage.HasField("task_memory"):
+            return
+        tasks = [
+            (task.service_id, used)
+            for task_id, used in usage.task_memory.used.items()
+            if (task := self._store.tasks.get(task_id)) is not None
+            and task.node_id == node_id
+            and is_replica(task)
+            and self._store.services.get(task.service_id) is not None
+        ]
+        self._store.memory_usage.report(node_id, usage.memory_total, usage.memory_available, tasks, self._clock.now())
+        usage.ClearField("task_memory")
 
     def own_task(self, node_id: str, session_id: str, task_id: str) -> Task:
         """A task of the node. Raises FailedPrecondition, NotFound."""

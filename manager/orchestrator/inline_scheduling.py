@@ -1,8 +1,8 @@
-"""Allocates addresses and a node for new tasks in the transaction that creates them ("equipping").
+"""Allocates addresses and a node for new tasks in the transaction that creates them.
 
 This is only an optimization: it needs one transaction instead of three, and every manager must apply each transaction.
-A task that cannot be equipped is created unchanged. The allocator and scheduler loops then handle it and report why it
-is pending.
+A task that cannot be scheduled inline is created unchanged. The allocator and scheduler loops then handle it and report
+why it is pending.
 """
 
 from collections.abc import Sequence
@@ -10,10 +10,11 @@ from collections.abc import Sequence
 from flota.manager.allocator.loop import Allocator
 from flota.manager.changes import Group
 from flota.manager.scheduler.loop import Scheduler
+from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.v1.objects_pb2 import Service, Task
 
 
-class Equipment:
+class InlineScheduler:
     """The orchestrator's interface to the allocator and the scheduler, used before it commits new tasks."""
 
     def __init__(self, allocator: Allocator, scheduler: Scheduler) -> None:
@@ -24,26 +25,30 @@ class Equipment:
         """Whether the allocator is about to allocate the service's endpoint, which inline scheduling needs."""
         return self._allocator.is_at_work_on(service)
 
-    def equip(self, groups: Sequence[Group]) -> "Equipped":
+    def view(self) -> NodeSnapshot | None:
+        """Return the scheduler's current view of the nodes, or None until it has read the store."""
+        return self._scheduler.view() if self._scheduler.catch_up() else None
+
+    def schedule(self, groups: Sequence[Group]) -> "InlineBatch":
         """Assign addresses and nodes to the tasks that these groups create, where currently possible."""
-        equipped = Equipped(self._allocator, self._scheduler)
+        batch = InlineBatch(self._allocator, self._scheduler)
         creating = [group for group in groups if group.create]
         if not creating or not self._scheduler.catch_up():
-            return equipped
+            return batch
         for group in creating:
             for at, task in enumerate(group.create):
                 if (allocated := self._allocator.allocate_new(task)) is not None:
                     group.create[at] = allocated
-                    equipped.new.append(allocated)
-        equipped.replaced += [changed for group in creating for changed in group.update if isinstance(changed, Task)]
-        nodes = self._scheduler.assign_new(equipped.new, equipped.replaced)
+                    batch.new.append(allocated)
+        batch.replaced += [changed for group in creating for changed in group.update if isinstance(changed, Task)]
+        nodes = self._scheduler.assign_new(batch.new, batch.replaced)
         for group in creating:
             needed = {node.id: node for task in group.create if (node := nodes.get(task.id)) is not None}
             group.require += needed.values()
-        return equipped
+        return batch
 
 
-class Equipped:
+class InlineBatch:
     """New tasks that have been allocated and scheduled inline, but are not committed yet."""
 
     def __init__(self, allocator: Allocator, scheduler: Scheduler) -> None:

@@ -16,7 +16,7 @@ from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, timestamp
 from flota.manager.orchestrator import dependencies, global_services, jobs, one_offs, replicated, runs
-from flota.manager.orchestrator.inline_scheduling import Equipment
+from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.lost_nodes import returned
 from flota.manager.orchestrator.rollout import gate
 from flota.manager.orchestrator.slots import Decision, World, drop
@@ -52,7 +52,7 @@ _SERVICE_BATCH_SIZE = 100
 # Tasks examined or created per iteration. More would block the event loop, which sends Raft heartbeats.
 _TASK_BATCH_SIZE = 1000
 # The maximum number of new tasks that are allocated and scheduled inline per commit.
-_EQUIPPED_AT_ONCE = 100
+_INLINE_BATCH_SIZE = 100
 # Seconds before rechecking whether a service has its endpoint. The store event usually arrives sooner.
 _ENDPOINT_INTERVAL = 0.1
 # The minimum interval between decisions for a service, in seconds per task. Without it, a service with 1,000 tasks on
@@ -157,7 +157,7 @@ def _parts(groups: list[Group]) -> Iterator[list[Group]]:
     part: list[Group] = []
     new = 0
     for group in groups:
-        if new + len(group.create) > _EQUIPPED_AT_ONCE and part:
+        if new + len(group.create) > _INLINE_BATCH_SIZE and part:
             yield part
             part, new = [], 0
         part.append(group)
@@ -177,13 +177,13 @@ class Orchestrator(WatchLoop):
         store: Store,
         clock: Clock,
         rng: Random,
-        equipment: Equipment | None = None,
+        inline: InlineScheduler | None = None,
         rollback_refusal: Callable[[Service], str] = lambda _: "",
     ) -> None:
         super().__init__(store, clock)
         self._rollback_refusal = rollback_refusal
         self._rng = rng
-        self._equipment = equipment
+        self._inline = inline
         # Services whose last commit was refused. Their next decision skips inline scheduling, which may have caused the
         # refusal.
         self._refused: set[str] = set()
@@ -232,6 +232,8 @@ class Orchestrator(WatchLoop):
         world = World(self._store, now, self._rng, now - (asyncio.get_running_loop().time() - self._began))
         world.found_by = world.leads_since + LEADER_FOUND_WITHIN
         world.rollback_refusal = self._rollback_refusal
+        if self._inline is not None:
+            world.scheduler_view = self._inline.view
         groups: list[Group] = []
         checked_at = 0
         for service_id in list(self._dirty)[:_SERVICE_BATCH_SIZE]:
@@ -280,19 +282,19 @@ class Orchestrator(WatchLoop):
 
     def _is_endpoint_coming(self, service_id: str) -> bool:
         service = self._store.services.get(service_id)
-        return service is not None and self._equipment is not None and self._equipment.is_coming(service)
+        return service is not None and self._inline is not None and self._inline.is_coming(service)
 
     async def _commit(self, groups: list[Group]) -> tuple[set[str], set[str]]:
-        if self._equipment is None:
+        if self._inline is None:
             return await commit(self._store, groups)
         refused: set[str] = set()
         failed: set[str] = set()
         for some in _parts(groups):
-            equipped = self._equipment.equip([group for group in some if group.owner not in self._refused])
+            batch = self._inline.schedule([group for group in some if group.owner not in self._refused])
             try:
                 stale, dropped = await commit(self._store, some)
             finally:
-                equipped.settle()
+                batch.settle()
             refused |= stale
             failed |= dropped
         self._refused = refused

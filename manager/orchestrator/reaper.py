@@ -12,7 +12,7 @@ from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, seconds
 from flota.manager.orchestrator.relocation import failed_to_move
 from flota.manager.orchestrator.update.verdicts import first_new_task
-from flota.manager.scheduler.nodes import FAILURES_COUNT_FOR
+from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.time_slicing import do_at_once
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop

@@ -5,7 +5,7 @@ Based on SwarmKit's manager/orchestrator/replicated.
 
 from flota.manager.orchestrator import relocation
 from flota.manager.orchestrator.disruption import Budget
-from flota.manager.orchestrator.scale_down import keep_order
+from flota.manager.orchestrator.scale_down import slots_to_remove
 from flota.manager.orchestrator.slots import Decision, Key, World, by_slot, drop, fill, reconcile
 from flota.manager.orchestrator.task_version import version_for_new_slots
 from flota.manager.orchestrator.update import updater
@@ -33,8 +33,9 @@ def decide(service: Service, world: World) -> Decision:
             why = f"{replicas_of(service)} replicas are wanted, and slot {key} had no task"
             decision.groups.append(fill(version, key, world, why=why))
     elif missing < 0:
-        ordered = keep_order(service, live, world)
-        live, cut = ordered[:missing], ordered[missing:]
+        cut = slots_to_remove(service, live, -missing, world)
+        removed = {slot.key for slot in cut}
+        live = [slot for slot in live if slot.key not in removed]
         remaining = Budget(service, live, world, decision)
         for slot in filter(remaining.may_remove, cut):
             why = f"scaled down to {replicas_of(service)}"

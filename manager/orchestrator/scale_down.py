@@ -1,12 +1,18 @@
-"""Chooses the slots to remove in a scale-down, least useful first. Pure."""
+"""Chooses the slots to remove in a scale-down: the least useful first, then from the worst node. Pure."""
 
+import heapq
 from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
 
 from flota.manager.orchestrator.slots import Slot, World, has_ended
 from flota.manager.orchestrator.tasks import is_node_ready, serves
+from flota.manager.scheduler.candidates import Zone
+from flota.manager.scheduler.node_snapshot import NodeSnapshot
+from flota.manager.time_slicing import do_at_once
 from flota.manager.volumes.bind_homes import paths_of, stored_home
 from flota.manager.volumes.homes import local_volumes, own_home
-from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable
+from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
@@ -16,27 +22,79 @@ from flota.v1.objects_pb2 import Service, Task
 _SERVES, _LEAVES, _CRASHES, _UNREACHABLE, _STARTS, _ENDED, _NO_NODE = range(7)
 
 
-def keep_order(service: Service, slots: list[Slot], world: World) -> list[Slot]:
-    """Sort slots from most to least worth keeping.
+def slots_to_remove(service: Service, slots: list[Slot], count: int, world: World) -> list[Slot]:
+    """Return `count` of the live slots."""
+    if count == len(slots):
+        return slots
+    by_number = {slot.key: slot for slot in slots}
+    tasks = [min(slot.live, key=lambda task: _use(task, world)) for slot in slots]
+    tasks.sort(key=lambda task: (_use(task, world), task.slot))
+    # Keep a slot on its volume's node, so that scaling up and back down preserves a single replica's data.
+    at_home = next((task for task in tasks if _is_at_home(task, world)), None)
+    by_use: dict[int, list[Task]] = {}
+    for task in tasks:
+        if task is not at_home:
+            by_use.setdefault(_use(task, world), []).append(task)
+    order = _RemovalOrder(service, tasks, world)
+    removed = (task for alike in reversed(by_use.values()) for task in order.worst_first(alike))
+    return [by_number[task.slot] for task in islice(removed, count)]
 
-    Among equally useful slots, tasks on nodes with more replicas are removed first, then outdated tasks, then higher
-    slot numbers.
-    """
-    ranked = []
-    for slot in slots:
-        task = min(slot.live, key=lambda one: _use(one, world))
-        ranked.append((_use(task, world), is_outdated(service, task, world.node(task.node_id)), slot, task.node_id))
-    ranked.sort(key=lambda entry: (entry[0], entry[1], entry[2].key))
-    copies: Counter[str] = Counter()
-    order = []
-    for use, _, slot, node_id in ranked:
-        copies[node_id] += 1
-        order.append((use, copies[node_id], slot))
-    order.sort(key=lambda entry: entry[:2])
-    kept = [slot for _, _, slot in order]
-    # Keep the slot that is on its volume's node, so that scaling up and back down preserves a single replica's data.
-    at_home = next((slot for slot in kept if any(_is_at_home(task, world) for task in slot.live)), None)
-    return sorted(kept, key=lambda slot: slot is not at_home)
+
+class _RemovalOrder:
+    """Orders equally useful tasks by the scores of their nodes (scheduler/score.py)."""
+
+    def __init__(self, service: Service, tasks: list[Task], world: World) -> None:
+        view = world.scheduler_view()
+        if view is None:
+            # A new leader's scheduler is still reading the store. Do without the load of other services.
+            view = NodeSnapshot.empty(world.tables, world.rng)
+            do_at_once(view.read(world.tables, world.tables.tasks.by("service", service.id)))
+        self._view = view
+        self._service_id = service.id
+        self._outdated = {task.id for task in tasks if is_outdated(service, task, world.node(task.node_id))}
+        model = next((task for task in tasks if task.id not in self._outdated), tasks[0])
+        self._scorer = view.placement.scorer(view.demand_of(model), world.now)
+        self._scorer.suppose_only(Counter(task.node_id for task in tasks))
+        container = service.spec.task.container
+        texts = (container.hostname, *container.env, *(mount.source for mount in container.mounts))
+        # Members that are known by their number leave from the end, as far as the spread allows.
+        self._is_numbered = any(".Task.Slot" in text for text in texts)
+
+    def worst_first(self, tasks: list[Task]) -> Iterator[Task]:
+        """Yield the tasks. Each counts as removed when the next one is chosen."""
+        on_node: dict[str, list[Task]] = {}
+        for task in sorted(tasks, key=lambda task: (task.id in self._outdated, task.slot)):
+            on_node.setdefault(task.node_id, []).append(task)
+        by_zones: dict[tuple[Zone, ...], list[tuple[tuple[float, ...], str]]] = {}
+        for node_id, there in on_node.items():
+            zones = tuple(self._scorer.candidates.zones.get(node_id, ()))
+            heapq.heappush(by_zones.setdefault(zones, []), (self._key(there[-1]), node_id))
+
+        def key_of_worst(zones: tuple[Zone, ...]) -> tuple[float, ...]:
+            is_followed, penalty, *rest = by_zones[zones][0][0]
+            return is_followed, penalty, *(-self._scorer.in_zone[zone] for zone in zones), *rest
+
+        while by_zones:
+            zones = min(by_zones, key=key_of_worst)
+            _, node_id = heapq.heappop(by_zones[zones])
+            yield on_node[node_id].pop()
+            self._scorer.suppose(node_id, -1)
+            if on_node[node_id]:
+                heapq.heappush(by_zones[zones], (self._key(on_node[node_id][-1]), node_id))
+            elif not by_zones[zones]:
+                del by_zones[zones]
+
+    def _key(self, task: Task) -> tuple[float, ...]:
+        """Return the terms of the task's score without its zones, negated so that the worst task sorts first."""
+        is_current = task.id not in self._outdated
+        info = self._view.nodes.nodes.get(task.node_id)
+        if info is None:
+            return False, 0, 0, is_current, -task.slot
+        score = self._scorer.score_in_place(info)
+        is_followed = not score.replicas and self._view.affinities.has_followers(self._service_id, info.id)
+        if self._is_numbered:
+            return is_followed, 0, -score.replicas, is_current, -task.slot
+        return is_followed, -score.penalty, -score.replicas, is_current, -score.failures, -score.load, -task.slot
 
 
 def _is_at_home(task: Task, world: World) -> bool:
@@ -50,11 +108,11 @@ def _is_at_home(task: Task, world: World) -> bool:
 
 def _use(task: Task, world: World) -> int:
     node = world.node(task.node_id)
-    if node is None or is_unschedulable(task):
+    if node is None or classify(task) is Phase.UNSCHEDULABLE:
         return _NO_NODE
     if not serves(task):
         return _ENDED if has_ended(task, world) or task.restarts.short_runs else _STARTS
-    if classify(task) is Phase.UNHEALTHY or not is_node_ready(node):
+    if classify(task, node) is Phase.UNHEALTHY or not is_node_ready(node):
         return _UNREACHABLE
     if task.restarts.short_runs and world.now - ran_since(task) < STABLE_AFTER:
         return _CRASHES

@@ -41,6 +41,7 @@ from flota.manager.orchestrator.tasks import (
     with_traffic,
 )
 from flota.manager.orchestrator.update.update_status import has_failed
+from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables
 from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_ready, is_unschedulable
 from flota.specs.rollout.monitoring import monitor, ready_since, started_at, stopped_at
@@ -80,6 +81,8 @@ class World:
     # Returns the reason why a service cannot be rolled back, or "" if it can.
     rollback_refusal: Callable[[Service], str] = lambda _: ""
     ports: PortChoices = field(default_factory=PortChoices)
+    # Returns the scheduler's view of the nodes, or None while it has none.
+    scheduler_view: Callable[[], NodeSnapshot | None] = lambda: None
 
     @property
     def cluster(self) -> Cluster | None:

@@ -1,16 +1,20 @@
 """Resolves the affinity constraints `service.NAME==same-node` and `service.NAME==other-node` to service ids.
 
-Anti-affinity is symmetric: a service also avoids the services that avoid it, whichever is placed first. Affinity
-applies only at placement, and never evicts a running task. Docker has no such feature (requested in swarmkit#1442).
+Anti-affinity is symmetric: a service also avoids the services that avoid it, whichever is placed first. The
+rebalancer moves running tasks that break an affinity. Docker has no such feature (requested in swarmkit#1442).
 """
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.nodes import NodeSet
-from flota.specs.constraints import affinities_of
+from flota.manager.store import ReadTables
+from flota.specs.constraints import Affinity, affinities_of
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_replica, is_wanted
+from flota.v1.types_pb2 import TaskState
 
 
 class Affinities:
@@ -65,6 +69,24 @@ class Affinities:
             self._ids[name] for names in self._near.values() for name in names if name in self._ids
         }
 
+    def has_followers(self, service_id: str, node_id: str) -> bool:
+        """Whether the node has tasks of another service that must be beside this one."""
+        return service_id in self._nodes.attracting and any(
+            follower != service_id and self._names[service_id] in names and self._nodes.replicas(follower, node_id)
+            for follower, names in self._near.items()
+        )
+
+    def is_circular(self, service_id: str) -> bool:
+        """Whether the service must be beside another that, directly or not, must be beside it."""
+        reached: set[str] = set()
+        unvisited = [service_id]
+        while unvisited:
+            follower = unvisited.pop()
+            followed = {self._ids[name] for name in self._near.get(follower, ()) if name in self._ids} - {follower}
+            unvisited += followed - reached
+            reached |= followed
+        return service_id in reached
+
     def of(self, task: Task, demand: Demand) -> Demand:
         """Return the demand with the task's affinities, and with other services' anti-affinities to it."""
         constraints = task.spec.placement.constraints
@@ -76,6 +98,40 @@ class Affinities:
         # An unknown service gets an id that matches nothing, so no node satisfies the affinity.
         near = {self._ids.get(each.service, f"no service {each.service}") for each in wanted if each.same}
         return replace(demand, near=_sorted(near), apart=_sorted(apart | set(avoiding)))
+
+
+def broken_affinities(service: Service, tables: ReadTables) -> list[tuple[Task, Affinity]]:
+    """Return the service's tasks that break one of its affinities, each with that affinity.
+
+    A service without any task cannot be followed, so an affinity to it does not count as broken.
+    """
+    broken = []
+    for affinity in affinities_of(service.spec.task.placement.constraints):
+        other = tables.services.by_name(affinity.service)
+        if other is None or not (counts := Counter(task.node_id for task in _staying(other, tables))):
+            continue
+        if other.id != service.id:
+            occupied = set(counts)
+        elif affinity.same:
+            occupied = {max(sorted(counts), key=counts.__getitem__)}
+        else:
+            occupied = {node_id for node_id, count in counts.items() if count > 1}
+        tasks = _staying(service, tables)
+        broken += [(task, affinity) for task in tasks if (task.node_id in occupied) != affinity.same]
+    return broken
+
+
+def _staying(service: Service, tables: ReadTables) -> list[Task]:
+    """Return the service's replicas that have a node, and are not being replaced."""
+    tasks = [
+        task
+        for task in tables.tasks.by("service", service.id)
+        if is_replica(task)
+        and is_wanted(task)
+        and TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING
+    ]
+    replaced = {task.replaces for task in tasks}
+    return [task for task in tasks if task.id not in replaced]
 
 
 def _sorted(ids: Iterable[str]) -> tuple[str, ...]:

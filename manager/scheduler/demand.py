@@ -4,6 +4,7 @@ This module makes no decisions. Generic resources follow SwarmKit's design/gener
 or a list of names of each kind. A task requests a number of them, and is told which it was assigned.
 """
 
+import zlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
@@ -58,9 +59,11 @@ class Demand:
     """
 
     service_id: str = ""
+    # See `version_of`.
     version: int = 0
     cpu: int = 0
     memory: int = 0
+    memory_limit: int = 0
     generic: tuple[tuple[str, int], ...] = ()
     ports: tuple[Port, ...] = ()
     constraints: tuple[str, ...] = ()
@@ -114,9 +117,10 @@ class Demand:
         placement = spec.placement
         return cls(
             service_id=counted_as(task),
-            version=task.spec_version.index,
+            version=version_of(task),
             cpu=reserved.nano_cpus,
             memory=reserved.memory_bytes,
+            memory_limit=spec.resources.limits.memory_bytes,
             generic=_asked(reserved.generic),
             ports=host_ports(task),
             constraints=tuple(placement.constraints),
@@ -139,6 +143,17 @@ class Demand:
 def counted_as(task: Task) -> str:
     """Return the service id under which the task is counted. One-off tasks are counted apart from replicas."""
     return f"{task.service_id}/one-off" if is_one_off(task) else task.service_id
+
+
+def version_of(task: Task) -> int:
+    """Identify what the task runs. Unlike its spec version, this does not change when the service is scaled."""
+    return zlib.crc32(task.spec.SerializeToString(deterministic=True))
+
+
+def reserves_resources(task: Task) -> bool:
+    """Whether the task holds anything that a task of another service may lack."""
+    reserved = task.spec.resources.reservations
+    return bool(reserved.nano_cpus or reserved.memory_bytes or reserved.generic or host_ports(task))
 
 
 def fills_nodes(spec: TaskSpec) -> bool:

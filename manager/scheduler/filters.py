@@ -1,7 +1,9 @@
-"""The scheduler's filters, which explain why a node cannot take a task.
+"""The scheduler's filters, which decide whether a node can take a task, and explain why not.
 
-`placement` finds nodes quickly. This module is used when it finds none, or for one given node, and counts the refusals
-per filter. The first filters have the order and messages of SwarmKit's manager/scheduler/filter.go. There is no plugin
+A filter extracts what it needs from the demand, and its test sees nothing else of it. The needs of the static filters
+are therefore a complete cache key for their results (candidates.py).
+
+The first filters have the order and messages of SwarmKit's manager/scheduler/filter.go. There is no plugin
 filter, because networks, volumes and logging are built into every worker. The volume filter is about local volumes with
 node affinity, not CSI volumes. The filters after it exist only in flota.
 """
@@ -9,13 +11,15 @@ node affinity, not CSI volumes. The filters after it exist only in flota.
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
+from typing import Any, Generic, TypeVar
 
 from flota.manager.availability import awaits_reboot
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.nodes import NodeInfo, NodeSet, affinity_fits, has_data, missing_devices
+from flota.manager.scheduler.demand import Binding, Demand
+from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.specs.constraints import RESERVED_FOR, is_admitted, node_fits
 from flota.specs.limits import ALL_OF_NODE, DEFAULT_REPLICAS_PER_NODE
 from flota.v1 import features
+from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Task
 from flota.v1.platforms import platform_fits
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeState
@@ -30,54 +34,81 @@ _SHORT = {
 }
 
 
-Test = Callable[[Demand, NodeInfo, NodeSet], bool]
+Need = TypeVar("Need")
 
 
-@dataclass(frozen=True, slots=True)
-class Filter:
-    """One filter.
+@dataclass(frozen=True, eq=False)
+class Filter(Generic[Need]):
+    """One filter. It applies to the demands for which `need` returns a true value.
 
     `one` and `many` are the messages for a count of refusing nodes, and `reason` explains a single node.
     """
 
     name: str
-    passes: Test
+    need: Callable[[Demand], Need | None]
+    test: Callable[[Need, NodeInfo, NodeSet], bool]
     one: str
     many: str
     reason: Callable[[Demand, NodeInfo, NodeSet], str]
+    # Whether the result depends on the node's tasks. The result of a static filter holds for a `NodeSet.epoch`.
+    is_dynamic: bool = False
+
+    def passes(self, demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
+        need = self.need(demand)
+        return not need or self.test(need, info, nodes)
+
+
+# The filters that apply to a demand, each with its need.
+Checks = tuple[tuple[Filter[Any], object], ...]
 
 
 def _has_resources(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
+    memory = info.memory_with_reserve if demand.despite_reserve else info.memory
     return (
         (not demand.cpu or info.cpu >= demand.cpu)
-        and (
-            not demand.memory or (info.memory_with_reserve if demand.despite_reserve else info.memory) >= demand.memory
-        )
+        and (not demand.memory or memory >= demand.memory)
         and (not demand.generic or info.generic.has(demand.generic))
     )
 
 
-def _below_max_replicas(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
-    if not demand.max_replicas:
-        return True
-    return nodes.by_service.get(demand.service_id, {}).get(info.id, 0) < demand.max_replicas
+def _is_below_maximum(need: tuple[str, int], info: NodeInfo, nodes: NodeSet) -> bool:
+    service_id, maximum = need
+    return nodes.replicas(service_id, info.id) < maximum
 
 
-def _below_default_maximum(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
+def _default_maximum(demand: Demand) -> tuple[str, int] | None:
     if demand.max_replicas or demand.is_global or demand.despite_default_maximum:
-        return True
-    return nodes.by_service.get(demand.service_id, {}).get(info.id, 0) < DEFAULT_REPLICAS_PER_NODE
+        return None
+    return demand.service_id, DEFAULT_REPLICAS_PER_NODE
+
+
+def _meets_affinities(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
+    if any(nodes.replicas(service_id, info.id) for service_id in demand.apart):
+        return False
+    # With an affinity to its own service, the first task may go anywhere.
+    is_first = demand.service_id not in nodes.by_service
+    return all(nodes.replicas(id, info.id) or (is_first and id == demand.service_id) for id in demand.near)
+
+
+def _has_data(need: tuple[tuple[Binding, ...], tuple[str, ...]], info: NodeInfo, nodes: NodeSet) -> bool:
+    homes, volumes = need
+    return all(info.id in home.node_ids and not home.held for home in homes) and nodes.has_volumes(info.id, volumes)
+
+
+def _missing_devices(devices: Iterable[str], info: NodeInfo) -> list[str]:
+    return [device for device in devices if not has_device(info.node.description.network_devices, device)]
 
 
 def _reserved_for_others(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
     return f"it is reserved for services with the constraint {RESERVED_FOR}=={info.node.spec.reserved_for}"
 
 
-def _takes_tasks(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
-    if demand.despite_drain:
+def _takes_tasks(need: tuple[bool, bool], info: NodeInfo, nodes: NodeSet) -> bool:
+    despite_drain, despite_pressure = need
+    if despite_drain:
         is_up = info.node.status.state == NodeState.NODE_STATE_READY and not info.node.description.shutting_down
         return is_up and info.id not in nodes.set_aside
-    return (info.available if demand.despite_pressure else info.ready) and info.id not in nodes.set_aside
+    return (info.available if despite_pressure else info.ready) and info.id not in nodes.set_aside
 
 
 def _why_not_ready(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
@@ -160,16 +191,17 @@ def _awaited_home(demand: Demand, nodes: NodeSet) -> str:
 
 
 def _no_devices(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
-    return f"it has no network device {', '.join(missing_devices(demand, info))}, which leads to the LAN"
+    return f"it has no network device {', '.join(_missing_devices(demand.devices, info))}, which leads to the LAN"
 
 
 def _feature_name(demand: Demand) -> str:
     return demand.feature.what if demand.feature is not None else ""
 
 
-FILTERS = (
+FILTERS: tuple[Filter[Any], ...] = (
     Filter(
         "ready",
+        lambda demand: (demand.despite_drain, demand.despite_pressure),
         _takes_tasks,
         "1 node not available for new tasks",
         "{n} nodes not available for new tasks",
@@ -177,118 +209,154 @@ FILTERS = (
     ),
     Filter(
         "resources",
+        lambda demand: demand if demand.cpu or demand.memory or demand.generic else None,
         _has_resources,
         "insufficient resources on 1 node",
         "insufficient resources on {n} nodes",
         _missing_resources,
+        is_dynamic=True,
     ),
     Filter(
         "constraints",
-        lambda demand, info, nodes: node_fits(demand.constraints, info.node),
+        lambda demand: demand.constraints,
+        lambda constraints, info, nodes: node_fits(constraints, info.node),
         "scheduling constraints not satisfied on 1 node",
         "scheduling constraints not satisfied on {n} nodes",
         _broken_constraints,
     ),
     Filter(
         "platform",
-        lambda demand, info, nodes: platform_fits(demand.platforms, info.node),
+        lambda demand: demand.platforms,
+        lambda platforms, info, nodes: platform_fits(platforms, info.node),
         "unsupported platform on 1 node",
         "unsupported platform on {n} nodes",
         _other_platform,
     ),
     Filter(
         "host ports",
-        lambda demand, info, nodes: not any(port in info.ports for port in demand.ports),
+        lambda demand: demand.ports,
+        lambda ports, info, nodes: not any(port in info.ports for port in ports),
         "host-mode port already in use on 1 node",
         "host-mode port already in use on {n} nodes",
         _ports_in_use,
+        is_dynamic=True,
     ),
     Filter(
         "max replicas",
-        _below_max_replicas,
+        lambda demand: (demand.service_id, demand.max_replicas) if demand.max_replicas else None,
+        _is_below_maximum,
         "max replicas per node limit exceed",
         "max replicas per node limit exceed",
         lambda demand, info, nodes: f"it has {demand.max_replicas} already, the most that are allowed",
+        is_dynamic=True,
     ),
     Filter(
         "affinity",
-        affinity_fits,
+        lambda demand: demand if demand.near or demand.apart else None,
+        _meets_affinities,
         "affinity to services not satisfied on 1 node",
         "affinity to services not satisfied on {n} nodes",
         _broken_affinity,
+        is_dynamic=True,
     ),
     Filter(
         "volumes",
-        has_data,
+        lambda demand: (demand.homes, demand.volumes) if demand.homes or demand.volumes else None,
+        _has_data,
         "its volumes are not on 1 node",
         "its volumes are not on {n} nodes",
         _other_holders,
     ),
     Filter(
         "release",
-        lambda demand, info, nodes: not demand.copies or info.node.description.copies_volumes,
+        lambda demand: demand.copies,
+        lambda _, info, nodes: info.node.description.copies_volumes,
         "flota on 1 node is too old for copies and leases",
         "flota on {n} nodes is too old for copies and leases",
         lambda demand, info, nodes: "its flota is too old for copies and leases: upgrade it",
     ),
     Filter(
         "features",
-        lambda demand, info, nodes: demand.feature is None or features.supports(info.node, demand.feature),
+        lambda demand: demand.feature,
+        lambda feature, info, nodes: features.supports(info.node, feature),
         "flota on 1 node is too old for {feature}",
         "flota on {n} nodes is too old for {feature}",
         lambda demand, info, nodes: f"its flota is too old for {_feature_name(demand)}: upgrade it",
     ),
     Filter(
         "network policy",
-        lambda demand, info, nodes: not demand.policy or info.node.description.enforces_policy,
+        lambda demand: demand.policy,
+        lambda _, info, nodes: info.node.description.enforces_policy,
         "flota or the kernel on 1 node cannot limit who may connect",
         "flota or the kernel on {n} nodes cannot limit who may connect",
         lambda demand, info, nodes: "its flota is too old for allow_from and allow, or its kernel lacks nft netdev",
     ),
     Filter(
         "network devices",
-        lambda demand, info, nodes: not missing_devices(demand, info),
+        lambda demand: demand.devices,
+        lambda devices, info, nodes: not _missing_devices(devices, info),
         "no device {devices} on 1 node",
         "no device {devices} on {n} nodes",
         _no_devices,
     ),
     Filter(
         "tunnels",
-        lambda demand, info, nodes: not (demand.plain_networks and nodes.is_cut_off(info)),
+        lambda demand: demand.plain_networks,
+        lambda _, info, nodes: not nodes.is_cut_off(info),
         "1 node lacks the required tunnels",
         "{n} nodes lack the required tunnels",
         lambda demand, info, nodes: "it has no tunnels to other nodes, and they are required: see flota doctor",
     ),
     Filter(
         "steady",
-        lambda demand, info, nodes: info.id not in demand.avoided,
+        lambda demand: demand.avoided,
+        lambda avoided, info, nodes: info.id not in avoided,
         "1 node is flapping",
         "{n} nodes are flapping",
         lambda demand, info, nodes: "it is flapping, so running tasks are not moved to it for a while",
     ),
     Filter(
         "reserved",
-        lambda demand, info, nodes: is_admitted(demand.constraints, info.node, is_global=demand.is_global),
+        lambda demand: (demand.constraints, demand.is_global),
+        lambda need, info, nodes: is_admitted(need[0], info.node, is_global=need[1]),
         "1 node is reserved for other services",
         "{n} nodes are reserved for other services",
         _reserved_for_others,
     ),
     Filter(
         "default max replicas",
-        _below_default_maximum,
+        _default_maximum,
+        _is_below_maximum,
         f"1 node has {_DEFAULT_MAXIMUM}",
         f"{{n}} nodes have {_DEFAULT_MAXIMUM}",
         lambda demand, info, nodes: f"it has {_DEFAULT_MAXIMUM}",
+        is_dynamic=True,
     ),
 )
 
 
-def first_refusal(demand: Demand, info: NodeInfo, nodes: NodeSet) -> Filter | None:
+def static_checks(demand: Demand) -> Checks:
+    return tuple((filter, need) for filter in FILTERS if not filter.is_dynamic and (need := filter.need(demand)))
+
+
+def dynamic_checks(demand: Demand) -> Checks:
+    return tuple((filter, need) for filter in FILTERS if filter.is_dynamic and (need := filter.need(demand)))
+
+
+def passing(checks: Checks, infos: list[NodeInfo], nodes: NodeSet) -> list[NodeInfo]:
+    """Return the nodes that pass the checks."""
+    for filter, need in checks:
+        test = filter.test
+        infos = [info for info in infos if test(need, info, nodes)]
+    return infos
+
+
+def first_refusal(demand: Demand, info: NodeInfo, nodes: NodeSet) -> Filter[Any] | None:
     """The first filter that keeps the task from this node, or None if it can go there."""
     return next((one for one in FILTERS if not one.passes(demand, info, nodes)), None)
 
 
-def refusals(demand: Demand, info: NodeInfo, nodes: NodeSet) -> list[Filter]:
+def refusals(demand: Demand, info: NodeInfo, nodes: NodeSet) -> list[Filter[Any]]:
     """Every filter that keeps the task from this node."""
     return [one for one in FILTERS if not one.passes(demand, info, nodes)]
 

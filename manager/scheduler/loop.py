@@ -10,7 +10,6 @@ import asyncio
 import copy
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from itertools import islice
 from random import Random
 
@@ -20,13 +19,14 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from flota.base.background import TaskGroup
 from flota.base.fairness import round_robin
 from flota.manager.clock import Clock, seconds, timestamp
-from flota.manager.scheduler.affinity import Affinities
-from flota.manager.scheduler.demand import SPREAD, Demand, bound_volumes
-from flota.manager.scheduler.flapping import avoided_by, avoiding, has_time
+from flota.manager.scheduler.assignment import Assigner
+from flota.manager.scheduler.demand import reserves_resources
+from flota.manager.scheduler.flapping import has_time
 from flota.manager.scheduler.metrics import DECISIONS, LATENCY, PASS
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
-from flota.manager.scheduler.nodes import NodeInfo, NodeSet
-from flota.manager.scheduler.placement import Group, Outcome, Placed, Placement, Why
+from flota.manager.scheduler.nodes import NodeInfo
+from flota.manager.scheduler.placement import Outcome, Placed, Why
+from flota.manager.scheduler.priority import Priorities
 from flota.manager.scheduler.replacement_fit import Successions, waits_for_addresses
 from flota.manager.scheduler.slot_reservations import SlotReservations
 from flota.manager.store import Event, Store, StoreError, Transaction
@@ -38,11 +38,8 @@ from flota.specs.node_names import node_name
 from flota.specs.ownership import queue_owner
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
-from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_one_off
-from flota.v1.types_pb2 import Mount, NodeAvailability, PlacementStrategy, TaskState
-from flota.v1.volume_moves import outlasts_drain
+from flota.v1.types_pb2 import TaskState
 
 _log = structlog.get_logger("scheduler")
 _TASKS_PER_TRANSACTION = 200
@@ -53,6 +50,8 @@ _TASKS_AT_ONCE = 5000
 _WANTED = TaskState.TASK_STATE_RUNNING
 # Seconds between purges of expired task failures from the node ranking.
 _FORGET_EVERY = 60.0
+# The least seconds between two passes over all services and nodes to apply their memory usage.
+_USAGE_INTERVAL = 1.0
 
 
 class Scheduler(WatchLoop):
@@ -72,11 +71,14 @@ class Scheduler(WatchLoop):
         self._forget_all()
 
     def _forget_all(self) -> None:
-        self._nodes = NodeSet()
-        self._placement = Placement(self._nodes, self._rng)
-        self._affinities = Affinities(self._nodes)
+        self._view = NodeSnapshot.empty(self._tables, self._rng)
+        self._nodes = self._view.nodes
+        self._affinities = self._view.affinities
         self._successions = Successions(self._nodes, self._tables)
         self._kept = SlotReservations(self._nodes, self._tables)
+        self._priorities = Priorities(self._nodes, self._tables)
+        self._assigner = Assigner(self._view, self._tables, self._kept, self._priorities, self._clock)
+        self._usage_read_at = 0.0
         # The tasks to place now, and the tasks for which no node was found. Both are by id, oldest first.
         self._waiting: dict[str, Task] = {}
         self._stuck: dict[str, Task] = {}
@@ -85,19 +87,14 @@ class Scheduler(WatchLoop):
 
     def _begin(self) -> Iterator[None]:
         self._forget_all()
-        self._nodes.put_cluster(self._tables.cluster)
-        for node in self._tables.nodes:
-            self._nodes.put_node(node)
-            yield
+        yield from self._view.read(self._tables, ())
         for service in self._tables.services:
-            self._affinities.note(service)
+            self._priorities.note(service)
             yield
         tasks = yield from sorted_in_steps(self._tables.tasks, lambda task: task.meta.version.index)
         for task in tasks:
-            self._note_task(task, None)
+            self._note_task(task)
             self._note_succession(task)
-            if task.status.state in (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED):
-                self._nodes.note_failure(task)
             yield
         # Reserve slot capacity last, once the free resources are known.
         for task in tasks:
@@ -108,9 +105,12 @@ class Scheduler(WatchLoop):
     async def read_tables(self) -> NodeSnapshot:
         """Load the state for `decide` without running the loop. The returned snapshot reflects later decisions."""
         await go_through(self._begin())
-        cluster = self._tables.cluster
-        strategy = cluster.spec.strategy if cluster is not None else SPREAD
-        return NodeSnapshot(self._nodes, self._affinities, strategy, self._tables.networks.get, self._tables)
+        return self.view()
+
+    def view(self) -> NodeSnapshot:
+        """Return the scheduler's own view of the nodes, for scoring them."""
+        self._read_usage(self._clock.now())
+        return self._view
 
     # Events.
 
@@ -123,20 +123,22 @@ class Scheduler(WatchLoop):
                 if removed:
                     self._forget_task(event.object.id)
                 else:
-                    self._note_task(event.object, event.old)
+                    self._note_task(event.object)
                 self._note_succession(event.object)
                 self._kept.note(event.object)
             elif isinstance(event.object, Node):
                 self._note_node(event.object, event.old, removed)
             elif isinstance(event.object, Cluster):
-                self._nodes.put_cluster(event.object)
+                self._view.put_cluster(event.object)
             elif isinstance(event.object, Service) and removed:
-                self._nodes.forget_service(event.object.id)
+                self._tables.memory_usage.forget(event.object.id)
+                self._priorities.forget(event.object.id)
                 self._affinities.forget(event.object.id)
             elif isinstance(event.object, Service):
                 self._affinities.note(event.object)
+                self._priorities.note(event.object)
 
-    def _note_task(self, task: Task, old: object) -> None:
+    def _note_task(self, task: Task) -> None:
         state = task.status.state
         asks = state == TaskState.TASK_STATE_PENDING or waits_for_addresses(task, self._tables)
         if asks and task.desired_state <= TaskState.TASK_STATE_COMPLETE:
@@ -150,14 +152,6 @@ class Scheduler(WatchLoop):
         self._waiting.pop(task.id, None)
         self._stuck.pop(task.id, None)
         self._nodes.put_task(task)
-        if (
-            state in (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
-            and isinstance(old, Task)
-            and old.status.state != state
-            # A task that was no longer wanted (it was lost with its node, say) does not count as a failure of the node.
-            and old.desired_state <= TaskState.TASK_STATE_COMPLETE
-        ):
-            self._nodes.note_failure(task)
 
     def _note_succession(self, task: Task, *, is_new: bool = False) -> None:
         """Update which tasks in this task's slot are being replaced.
@@ -179,6 +173,7 @@ class Scheduler(WatchLoop):
 
     def _note_node(self, node: Node, old: object, removed: bool) -> None:
         if removed:
+            self._tables.memory_usage.forget(node.id)
             self._nodes.drop_node(node.id)
             return
         info = self._nodes.nodes.get(node.id)
@@ -214,7 +209,7 @@ class Scheduler(WatchLoop):
         began = time.perf_counter()
         now = self._clock.now()
         if now >= self._forget_at:
-            self._nodes.forget_failures(now)
+            self._nodes.failures.purge(now)
             self._forget_at = now + _FORGET_EVERY
         waiting: Iterable[Task] = self._waiting.values()
         if len(self._waiting) > _TASKS_PER_TRANSACTION:
@@ -235,124 +230,13 @@ class Scheduler(WatchLoop):
 
     def decide(self, tasks: Iterable[Task], now: float) -> Outcome:
         """Choose nodes for the tasks, and account for the choices in memory. Commits nothing."""
-        outcome = Outcome()
-        replacements: dict[tuple[str, int], list[Task]] = {}
-        others = []
-        for task in tasks:
-            if task.former_node_id and self._kept.of(task) is not None:
-                replacements.setdefault((task.service_id, task.spec_version.index), []).append(task)
-            else:
-                others.append(task)
-        for alike in replacements.values():
-            with self._kept.opened_for(alike):
-                self._decide(alike, now, outcome)
-        self._decide(others, now, outcome)
-        return outcome
+        self._read_usage(now)
+        return self._assigner.decide(list(tasks), now)
 
-    def _decide(self, tasks: Iterable[Task], now: float, outcome: Outcome) -> None:
-        groups: dict[tuple[object, ...], Group] = {}
-        cluster = self._tables.cluster
-        strategy = cluster.spec.strategy if cluster is not None else SPREAD
-        by_id = {task.id: task for task in tasks}
-        served = set()
-        for task in by_id.values():
-            # A task was stopped to free capacity for this one, so place it before others take that capacity.
-            is_awaited = task.room_after and task.status.state == TaskState.TASK_STATE_PENDING
-            if is_awaited and self._place_on_former_node(task, outcome):
-                served.add(task.id)
-        for task in by_id.values():
-            if task.id in served:
-                continue
-            if task.status.state == TaskState.TASK_STATE_NEW:
-                outcome.unplaced.append((task.id, ""))
-                continue
-            if task.node_id:
-                demand = self._demand_of(task, strategy)
-                adds_nothing = task.former_node_id == task.node_id or task.HasField("job_iteration")
-                demand = replace(
-                    demand, despite_pressure=adds_nothing, despite_reserve=self._has_reservation_on(task, task.node_id)
-                )
-                self._placement.place_on(task.id, demand, task.node_id, outcome)
-                continue
-            key = (
-                task.id if is_one_off(task) else task.service_id or task.id,
-                task.spec_version.index,
-                bound_volumes(task),
-                self._avoided_by(task),
-                homes.bindings(task, self._tables),
-            )
-            group = groups.get(key)
-            if group is None:
-                groups[key] = group = Group(self._demand_of(task, strategy), [])
-            group.task_ids.append(task.id)
-        placed = self._placement.place(groups.values(), now)
-        outcome.placed += placed.placed
-        for task_id, why in placed.unplaced:
-            task = by_id[task_id]
-            if not self._place_on_former_node(task, outcome) and not self._place_on_drained_home(task, outcome):
-                outcome.unplaced.append((task_id, why))
-
-    def _has_reservation_on(self, task: Task, node_id: str) -> bool:
-        """Whether the slot's reservation on the node covers all the memory that the task reserves."""
-        kept = self._kept.of(task)
-        return (
-            kept is not None
-            and kept.node_id == node_id
-            and 0 < task.spec.resources.reservations.memory_bytes <= kept.memory
-        )
-
-    def _place_on_former_node(self, task: Task, outcome: Outcome) -> bool:
-        """Place a task on its predecessor's node if it fits there, ignoring node pressure. Return whether it was
-        placed.
-        """
-        # After a failover or a failed move, the task must run on its volume's new home node.
-        forced = (one for one in homes.homes_of(task, self._tables) if one.HasField("promoted") or one.move.returning)
-        info = self._nodes.nodes.get(next((home.node_id for home in forced), task.former_node_id))
-        if info is None or task.moves:
-            return False
-        has_reservation = self._has_reservation_on(task, info.id)
-        # A crashed task that fits on no other node need not wait for its node's reboot.
-        is_active = info.node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-        before_reboot = is_active and info.node.reboot.phase == NodeReboot.PHASE_MOVING
-        if not (has_reservation or task.room_after or info.node.description.pressures or before_reboot):
-            return False
-        old = self._tables.tasks.get(task.room_after)
-        demand = replace(
-            self._demand_of(task),
-            despite_drain=before_reboot,
-            despite_pressure=True,
-            despite_reserve=has_reservation,
-            despite_default_maximum=old is not None and old.desired_state > _WANTED,
-        )
-        attempt = Outcome()
-        self._placement.place_on(task.id, demand, info.id, attempt)
-        outcome.placed += attempt.placed
-        return bool(attempt.placed)
-
-    def _place_on_drained_home(self, task: Task, outcome: Outcome) -> bool:
-        """Place a task on its volume's drained home node, where it may run until the volume has moved."""
-        home = next(filter(outlasts_drain, homes.homes_of(task, self._tables)), None)
-        node = self._tables.nodes.get(home.node_id) if home is not None and not task.HasField("job_iteration") else None
-        if node is None or node.spec.availability != NodeAvailability.NODE_AVAILABILITY_DRAIN:
-            return False
-        attempt = Outcome()
-        demand = replace(
-            self._demand_of(task), despite_drain=True, despite_reserve=self._has_reservation_on(task, node.id)
-        )
-        self._placement.place_on(task.id, demand, node.id, attempt)
-        outcome.placed += attempt.placed
-        return bool(attempt.placed)
-
-    def _demand_of(self, task: Task, strategy: "PlacementStrategy.ValueType" = SPREAD) -> Demand:
-        demand = self._affinities.of(task, Demand.of(task, strategy, self._tables.networks.get))
-        demand = homes.bound(demand, task, self._tables)
-        if is_one_off(task) and any(mount.type == Mount.TYPE_VOLUME for mount in task.spec.container.mounts):
-            # Ignore pressure: the command may be meant to free disk space, and another node would have different data.
-            demand = replace(demand, despite_pressure=True)
-        return avoiding(demand, self._avoided_by(task))
-
-    def _avoided_by(self, task: Task) -> frozenset[str]:
-        return avoided_by(task, self._nodes, self._tables, self._clock.now())
+    def _read_usage(self, now: float) -> None:
+        if abs(now - self._usage_read_at) >= _USAGE_INTERVAL:
+            self._usage_read_at = now
+            self._nodes.put_usage(self._tables.memory_usage)
 
     # Called by other loops for tasks that they are about to create.
 
@@ -371,6 +255,9 @@ class Scheduler(WatchLoop):
         nodes: dict[str, Node] = {}
         # Skip tasks that are tied to their volumes. They must go through `_commit`, which records each volume's node.
         plain = [task for task in tasks.values() if not homes.follows_volumes(task, self._store)]
+        if self._waiting or (self._stuck and self._nodes.room != self._capacity_seen):
+            # Older tasks may have a better right to the capacity, so the loop decides for all of them together.
+            plain = [task for task in plain if not reserves_resources(task)]
         for placed in self.decide(plain, now).placed:
             task_id, info, *_ = placed
             node = self._store.nodes.get(info.id)
@@ -455,7 +342,7 @@ class Scheduler(WatchLoop):
         if stored is None:
             return
         # The commit may have been applied after all. The task is then accounted for, and not placed again.
-        self._note_task(stored, None)
+        self._note_task(stored)
         self._kept.note(stored)
 
     async def _explain(self, unplaced: list[tuple[str, str]], tasks: dict[str, Task], turn: asyncio.Semaphore) -> bool:
@@ -466,7 +353,7 @@ class Scheduler(WatchLoop):
         news = []
         for task_id, why in sorted(unplaced, key=lambda one: not tasks[one[0]].room_after):
             task = tasks[task_id]
-            after, why = self._successions.outlook(task, why, self._demand_of)
+            after, why = self._successions.outlook(task, why, self._assigner.demand_of)
             if after != task.room_after or task.status.error != why:
                 news.append((task_id, task.status.state, why, after))
 

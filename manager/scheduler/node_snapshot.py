@@ -4,19 +4,18 @@ The scheduler's own view belongs to its loop, so what-if questions use a separat
 of the store, in slices, so that the event loop is not blocked.
 """
 
-import asyncio
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from random import Random
 
 from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import SPREAD, Demand, FindNetwork
 from flota.manager.scheduler.nodes import NodeSet
+from flota.manager.scheduler.placement import Placement
 from flota.manager.store import ReadTables
+from flota.manager.time_slicing import go_through
 from flota.manager.volumes import homes
-from flota.v1.objects_pb2 import Task
-from flota.v1.types_pb2 import TaskState
-
-# Objects to process before yielding to the event loop: about 5 ms of work.
-_SLICE = 1000
+from flota.v1.objects_pb2 import Cluster, Task
 
 
 @dataclass
@@ -25,9 +24,36 @@ class NodeSnapshot:
 
     nodes: NodeSet
     affinities: Affinities
+    placement: Placement
     strategy: int = SPREAD
     find_network: FindNetwork = lambda network_id: None
     tables: ReadTables | None = None
+
+    @classmethod
+    def empty(cls, tables: ReadTables, rng: Random) -> "NodeSnapshot":
+        """Return a snapshot without nodes. `rng` breaks ties between nodes."""
+        nodes = NodeSet()
+        return cls(nodes, Affinities(nodes), Placement(nodes, rng), SPREAD, tables.networks.get, tables)
+
+    def read(self, tables: ReadTables, tasks: Iterable[Task]) -> Iterator[None]:
+        """Load the nodes, the services and these tasks, yielding after each."""
+        nodes, services = list(tables.nodes), list(tables.services)
+        self.put_cluster(next(iter(tables.clusters), None))
+        for node in nodes:
+            self.nodes.put_node(node)
+            yield
+        self.nodes.put_usage(tables.memory_usage)
+        for service in services:
+            self.affinities.note(service)
+            yield
+        for task in tasks:
+            self.nodes.put_task(task)
+            yield
+
+    def put_cluster(self, cluster: Cluster | None) -> None:
+        """Apply the cluster's settings."""
+        self.nodes.put_cluster(cluster)
+        self.strategy = cluster.spec.strategy if cluster is not None else SPREAD
 
     def demand_of(self, task: Task) -> Demand:
         """Return the task's requirements on a node."""
@@ -37,22 +63,6 @@ class NodeSnapshot:
 
 async def snapshot_of(tables: ReadTables) -> NodeSnapshot:
     """Build a snapshot from the current state of the tables."""
-    nodes, services, tasks = list(tables.nodes), list(tables.services), list(tables.tasks)
-    cluster = next(iter(tables.clusters), None)
-    node_set = NodeSet()
-    node_set.put_cluster(cluster)
-    strategy = cluster.spec.strategy if cluster is not None else SPREAD
-    snapshot = NodeSnapshot(node_set, Affinities(node_set), strategy, tables.networks.get, tables)
-    for at, node in enumerate(nodes):
-        node_set.put_node(node)
-        if at % _SLICE == _SLICE - 1:
-            await asyncio.sleep(0)
-    for service in services:
-        snapshot.affinities.note(service)
-    for at, task in enumerate(tasks):
-        node_set.put_task(task)
-        if task.status.state in (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED):
-            node_set.note_failure(task)
-        if at % _SLICE == _SLICE - 1:
-            await asyncio.sleep(0)
+    snapshot = NodeSnapshot.empty(tables, Random(0))
+    await go_through(snapshot.read(tables, list(tables.tasks)))
     return snapshot

@@ -9,28 +9,37 @@ filters but not for ranking, so that start-first updates spread a service as eve
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from flota.manager.availability import availability, stable_from
-from flota.manager.clock import seconds
+from flota.manager.memory_usage import MemoryUsage
 from flota.manager.scheduler.demand import Demand, GenericPool, Port, counted_as, host_ports
+from flota.manager.scheduler.failures import Failures
 from flota.manager.scheduler.network_partitions import Sides
-from flota.specs.constraints import is_admitted, node_fits
 from flota.specs.networks.required_tunnels import ALONE, standing_of
 from flota.specs.node_memory import allocatable
 from flota.specs.sort_keys import creation_order
-from flota.v1 import features
-from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Cluster, Node, Task
-from flota.v1.platforms import platform_fits
-from flota.v1.task_states import is_one_off, is_presumed_lost
+from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import GenericResource, NodeAvailability, NodeState, NodeTunnels, TaskState
 
-# A node becomes the last choice for a service version after TOO_MANY_FAILURES task failures within FAILURES_COUNT_FOR
-# seconds (SwarmKit's maxFailures and monitorFailures).
-FAILURES_COUNT_FOR = 300.0
-TOO_MANY_FAILURES = 5
+# The least that a task counts for. Small tasks thus count alike, and nodes of one size are ranked by their number.
+_MIN_TASK_MEMORY = 64 << 20
 
-ServiceVersion = tuple[str, int]
+
+class TaskSize(NamedTuple):
+    """The memory of one task of a service, in bytes."""
+
+    reserved: int
+    limit: int
+    # What the service is seen to use; 0 if that is unknown.
+    seen: int
+    # What the task adds to a node's load.
+    expected: int
+
+    @classmethod
+    def of(cls, reserved: int, limit: int, seen: int | None) -> "TaskSize":
+        return cls(reserved, limit, seen or 0, max(reserved, limit if seen is None else seen, _MIN_TASK_MEMORY))
 
 
 @dataclass(slots=True)
@@ -44,6 +53,7 @@ class Held:
     ports: tuple[Port, ...]
     generic: tuple[GenericResource, ...]
     active: bool
+    memory_limit: int
     leaving: bool = False
 
     @classmethod
@@ -51,7 +61,8 @@ class Held:
         """Return the resources that an assigned task holds or held."""
         reserved = task.spec.resources.reservations
         cpu, memory, given = reserved.nano_cpus, reserved.memory_bytes, tuple(task.assigned_generic)
-        return cls(task.node_id, counted_as(task), cpu, memory, host_ports(task), given, active)
+        limit = task.spec.resources.limits.memory_bytes
+        return cls(task.node_id, counted_as(task), cpu, memory, host_ports(task), given, active, limit)
 
 
 class NodeInfo:
@@ -59,16 +70,22 @@ class NodeInfo:
 
     __slots__ = (
         "active",
+        "allocatable",
         "available",
         "cpu",
-        "failures",
+        "expected",
         "generic",
         "id",
         "memory",
         "node",
         "offered",
+        "outside",
         "ports",
         "ready",
+        "reserved_cpu",
+        "seen",
+        "total_cpu",
+        "total_memory",
         "version",
     )
 
@@ -76,7 +93,12 @@ class NodeInfo:
         self.id = node.id
         self.active = 0
         self.ports: dict[Port, int] = {}
-        self.failures: dict[ServiceVersion, list[float]] = {}
+        # The sums over the active tasks: of their `TaskSize`, and of their CPU reservations.
+        self.expected = 0
+        self.seen = 0
+        self.reserved_cpu = 0
+        # The share of the memory that other programs use.
+        self.outside = 0.0
         self.describe(node, ())
 
     @property
@@ -96,7 +118,10 @@ class NodeInfo:
         self.ready = self.available and not node.description.pressures
         resources = node.description.resources
         self.cpu = resources.nano_cpus
-        self.memory = allocatable(node.description)
+        self.allocatable = allocatable(node.description)
+        self.memory = self.allocatable
+        self.total_cpu = max(resources.nano_cpus, 1)
+        self.total_memory = max(resources.memory_bytes, 1)
         self.generic = GenericPool(resources)
         self.offered = {(thing.kind, thing.name): True for thing in resources.generic if thing.name}
         for one in held:
@@ -109,16 +134,10 @@ class NodeInfo:
         """The free memory including the system's reserve."""
         return self.memory + self.node.description.system_reserve_bytes
 
-    def recent_failures(self, of: ServiceVersion, now: float) -> int:
-        """How many tasks of this service version failed here in the last five minutes."""
-        times = self.failures.get(of)
-        if not times:
-            return 0
-        while times and times[0] < now - FAILURES_COUNT_FOR:
-            times.pop(0)
-        if not times:
-            del self.failures[of]
-        return len(times)
+    @property
+    def unused_memory(self) -> float:
+        """The bytes that are left for tasks, going by measurements instead of reservations."""
+        return self.allocatable - self.seen - self.outside * self.total_memory
 
 
 class NodeSet:
@@ -130,8 +149,11 @@ class NodeSet:
         self.by_service: dict[str, dict[str, int]] = {}
         # The active tasks that are being replaced: service -> node -> count.
         self.leaving: dict[str, dict[str, int]] = {}
-        # Service versions that failed somewhere lately.
-        self.failed: set[ServiceVersion] = set()
+        self.failures = Failures()
+        self.down: set[str] = set()
+        self._usage = MemoryUsage()
+        # The size with which each service in `by_service` is counted.
+        self._sizes: dict[str, TaskSize] = {}
         # The ids of the nodes that have each named volume.
         self.holders: dict[str, set[str]] = {}
         # Incremented whenever the results of the task-independent filters may have changed.
@@ -159,6 +181,9 @@ class NodeSet:
         self._note_volumes(node.id, before, frozenset(volume.name for volume in node.description.volumes))
         held = [self._held[task_id] for task_id in self._on_node.get(node.id, ())]
         info.describe(node, held)
+        self.down.discard(node.id)
+        if node.status.state == NodeState.NODE_STATE_DOWN:
+            self.down.add(node.id)
         self._sides.put(node, self._tunnels)
         if at := stable_from(node):
             self._stable_from[node.id] = at
@@ -173,6 +198,36 @@ class NodeSet:
                 self._sides.put(info.node, self._tunnels)
             self.epoch += 1
             self.room += 1
+
+    def put_usage(self, usage: MemoryUsage) -> None:
+        """Apply the current measurements. They only rank nodes, so no pending task is retried."""
+        self._usage = usage
+        for service_id, size in self._sizes.items():
+            self._resize(service_id, size.reserved, size.limit)
+        outside = usage.outside_of_tasks(self.nodes.keys() - self.down)
+        for info in self.nodes.values():
+            info.outside = outside.get(info.id, 0.0)
+
+    def size_of(self, demand: Demand) -> TaskSize:
+        """Return the size of a task with this demand. From now on, all tasks of its service count with that size."""
+        if demand.service_id in self._sizes:
+            return self._resize(demand.service_id, demand.memory, demand.memory_limit)
+        return TaskSize.of(demand.memory, demand.memory_limit, self._usage.of_service(demand.service_id))
+
+    def _resize(self, service_id: str, reserved: int, limit: int) -> TaskSize:
+        size = TaskSize.of(reserved, limit, self._usage.of_service(service_id))
+        before = self._sizes.get(service_id, size)
+        self._sizes[service_id] = size
+        if size != before:
+            for node_id, count in self.by_service[service_id].items():
+                self.nodes[node_id].expected += count * (size.expected - before.expected)
+                self.nodes[node_id].seen += count * (size.seen - before.seen)
+        return size
+
+    def replicas(self, service_id: str, node_id: str) -> int:
+        """Return the number of the service's active tasks on the node."""
+        counts = self.by_service.get(service_id)
+        return counts.get(node_id, 0) if counts else 0
 
     def is_cut_off(self, info: NodeInfo) -> bool:
         """Whether the node lacks the required tunnels to all other nodes.
@@ -224,6 +279,7 @@ class NodeSet:
 
     def drop_node(self, node_id: str) -> None:
         """Drop a removed node, and release the resources of its tasks."""
+        self.down.discard(node_id)
         self._sides.remove(node_id)
         info = self.nodes.pop(node_id, None)
         if info is not None:
@@ -255,6 +311,7 @@ class NodeSet:
         holds = TaskState.TASK_STATE_ASSIGNED <= state <= TaskState.TASK_STATE_RUNNING and bool(task.node_id)
         held = self._held.get(task.id)
         if not holds:
+            self.failures.note(task)
             if held is not None:
                 self.release(task.id)
             return
@@ -292,7 +349,9 @@ class NodeSet:
         """Account for a task's assignment to a node before it is committed. Return its generic resources."""
         given = tuple(info.generic.claim(demand.generic)) if demand.generic else ()
         self._hold(
-            task_id, info, Held(info.id, demand.service_id, demand.cpu, demand.memory, demand.ports, given, True)
+            task_id,
+            info,
+            Held(info.id, demand.service_id, demand.cpu, demand.memory, demand.ports, given, True, demand.memory_limit),
         )
         return given
 
@@ -320,11 +379,19 @@ class NodeSet:
             self._count_leaving(held, 1 if leaving else -1)
 
     def _count(self, held: Held, by: int) -> None:
+        service_id = held.service_id
+        size = self._sizes.get(service_id) or self._resize(service_id, held.memory, held.memory_limit)
         info = self.nodes.get(held.node_id)
         if info is not None:
             info.active += by
-        _add(self.by_service.setdefault(held.service_id, {}), held.node_id, by)
-        self.forget_service(held.service_id)
+            info.expected += by * size.expected
+            info.seen += by * size.seen
+            info.reserved_cpu += by * held.cpu
+        counts = self.by_service.setdefault(service_id, {})
+        _add(counts, held.node_id, by)
+        if not counts:
+            del self.by_service[service_id]
+            del self._sizes[service_id]
         if held.leaving:
             self._count_leaving(held, by)
         if by > 0 and held.service_id in self.attracting:
@@ -372,27 +439,9 @@ class NodeSet:
             self._hold(task_id, info, held)
             self.room = room
 
-    def forget_service(self, service_id: str) -> None:
-        """Drop a service's counts if it has no active tasks left."""
-        if not self.by_service.get(service_id, True):
-            del self.by_service[service_id]
-
     def holds(self, task_id: str) -> bool:
         """Whether the task is accounted for."""
         return task_id in self._held
-
-    def note_failure(self, task: Task) -> None:
-        """Count a task's failure against its node. One stuck task suffices to prefer other nodes."""
-        info = self.nodes.get(task.node_id)
-        if info is not None and task.service_id and not is_one_off(task):
-            of = (task.service_id, task.spec_version.index)
-            when = seconds(task.status.applied_at if task.status.HasField("applied_at") else task.status.timestamp)
-            info.failures.setdefault(of, []).extend([when] * (TOO_MANY_FAILURES if task.status.stuck else 1))
-            self.failed.add(of)
-
-    def forget_failures(self, now: float) -> None:
-        """Drop failures that are too old to count."""
-        self.failed = {of for of in self.failed if any(info.recent_failures(of, now) for info in self.nodes.values())}
 
 
 def _add(counts: dict[str, int], key: str, by: int) -> None:
@@ -404,52 +453,10 @@ def _add(counts: dict[str, int], key: str, by: int) -> None:
         counts.pop(key, None)
 
 
-def affinity_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
-    """Whether the tasks on a node satisfy the demand's affinity and anti-affinity."""
-    for service_id in demand.apart:
-        if nodes.by_service.get(service_id, {}).get(info.id):
-            return False
-    for service_id in demand.near:
-        counts = nodes.by_service.get(service_id, {})
-        if not counts.get(info.id) and (counts or service_id != demand.service_id):
-            return False
-    return True
-
-
-def has_data(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
-    """Whether the node has the volumes that the task follows."""
-    is_home = all(info.id in home.node_ids and not home.held for home in demand.homes)
-    return is_home and nodes.has_volumes(info.id, demand.volumes)
-
-
-def missing_devices(demand: Demand, info: NodeInfo) -> list[str]:
-    """Return the parent devices of the task's LAN networks that the node lacks."""
-    there = info.node.description.network_devices
-    return [one for one in demand.devices if not has_device(there, one)]
-
-
 def fullness(info: NodeInfo) -> float:
     """Return the reserved fraction of the node's CPU or memory, whichever is higher.
 
     It exceeds 1 if the node shrank.
     """
-    cpu, memory = info.node.description.resources.nano_cpus, allocatable(info.node.description)
+    cpu, memory = info.node.description.resources.nano_cpus, info.allocatable
     return max(1 - info.cpu / cpu if cpu else 0.0, 1 - info.memory / memory if memory else 0.0)
-
-
-def statically_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
-    """Whether a node passes the filters that do not depend on its running tasks."""
-    return (
-        (info.available if demand.despite_pressure else info.ready)
-        and info.id not in nodes.set_aside
-        and info.id not in demand.avoided
-        and (not (demand.volumes or demand.homes) or has_data(demand, info, nodes))
-        and (not demand.constraints or node_fits(demand.constraints, info.node))
-        and is_admitted(demand.constraints, info.node, is_global=demand.is_global)
-        and platform_fits(demand.platforms, info.node)
-        and (not demand.copies or info.node.description.copies_volumes)
-        and (not demand.policy or info.node.description.enforces_policy)
-        and (demand.feature is None or features.supports(info.node, demand.feature))
-        and (not demand.devices or not missing_devices(demand, info))
-        and not (demand.plain_networks and nodes.is_cut_off(info))
-    )

@@ -28,6 +28,16 @@ def predecessor(task: Task, tables: ReadTables) -> Task | None:
     return next(wanted, next((other for other in placed if other.id == task.room_after), None))
 
 
+def stops_first(task: Task) -> bool:
+    """Whether the task may count on its predecessor's CPU and memory."""
+    return not task.on_trial or bool(task.node_id)
+
+
+def grows(demand: Demand, had: Demand) -> bool:
+    """Whether a task reserves anything beyond what its predecessor had."""
+    return demand.cpu > had.cpu or demand.memory > had.memory or demand.generic != had.generic
+
+
 def waits_for_addresses(task: Task, tables: ReadTables) -> bool:
     """Whether a standby task needs its predecessor's IP addresses, because they are stable or the network is full."""
     if not task.standby or task.status.state != TaskState.TASK_STATE_NEW:
@@ -61,12 +71,9 @@ class Successions:
             if any(first_refusal(demand, info, nodes) is None for info in infos):
                 return old.id, f"waits for the addresses of task {old.id}"
             why = explain(demand, infos, nodes)
-        stops_first = not task.on_trial or bool(task.node_id)
-        if task.moves or not fits_after(old, demand, nodes, stops_first):
+        if task.moves or not fits_after(old, demand, nodes, stops_first(task)):
             return "", why
-        had = demand_of(old)
-        grows = demand.cpu > had.cpu or demand.memory > had.memory or demand.generic != had.generic
-        return old.id if not grows or self._promise(old.node_id, task) else "", why
+        return old.id if not grows(demand, demand_of(old)) or self._promise(old.node_id, task) else "", why
 
     def _promise(self, node_id: str, task: Task) -> bool:
         holder = self._tables.tasks.get(self._promised.get(node_id, ""))

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from flota.manager.scheduler.demand import host_ports
+from flota.manager.scheduler.demand import host_ports, reserves_resources
 from flota.manager.scheduler.nodes import Held, NodeSet
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
@@ -33,7 +33,7 @@ class SlotReservations:
     def note(self, task: Task) -> None:
         """Update the slot's reservation after a task was changed or removed."""
         slot = _slot_of(task)
-        if slot in self._kept or (_reserves_resources(task) and (task.former_node_id or is_terminal(task))):
+        if slot in self._kept or (reserves_resources(task) and (task.former_node_id or is_terminal(task))):
             self._renew(slot, self._lift(slot))
 
     def of(self, task: Task) -> Held | None:
@@ -104,11 +104,6 @@ def _slot_of(task: Task) -> _SlotKey:
 
 def _holder(slot: _SlotKey) -> str:
     return f"{slot[0]}/{slot[1]}"
-
-
-def _reserves_resources(task: Task) -> bool:
-    reserved = task.spec.resources.reservations
-    return bool(reserved.nano_cpus or reserved.memory_bytes or reserved.generic or host_ports(task))
 
 
 def _held_by(task: Task) -> Held:

@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.manager.clock import Clock, SystemClock, WallClock, seconds
+from flota.manager.memory_usage import MemoryUsage
 from flota.manager.store.recent_events import RecentEvents
 from flota.manager.store.schema import KINDS, Kind, StoreObject, word_for, wrap
 from flota.manager.store.streaming_decoder import whole_fields
@@ -109,6 +110,8 @@ class Store:
         # After a clock jump, timeouts that must not expire early are measured from this Unix time at the earliest
         # (clock_steps.py).
         self.waits_restart_at = 0.0
+        # Measurements that the leader has received. They are not replicated.
+        self.memory_usage = MemoryUsage()
         self._use_tables(_new_tables())
 
     def _use_tables(self, tables: dict[str, Table[Any]], unknown: dict[str, Table[Any]] | None = None) -> None:
@@ -210,7 +213,7 @@ class Store:
 
     def trial(self) -> Transaction:
         """A transaction that is never committed: to find out what a change would do, or why it is refused."""
-        return Transaction(self._tables, self.waits_restart_at)
+        return Transaction(self._tables, self.waits_restart_at, self.memory_usage)
 
     async def batch(self, changes: Iterable[Callable[[Transaction], None]]) -> None:
         """Run many small changes, as many as fit in one transaction at a time. Not atomic as a whole."""

@@ -7,6 +7,7 @@ it before changing anything (`CopyFrom`). Reads give lists, so that a caller may
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from typing import Generic, Protocol, TypeVar
 
+from flota.manager.memory_usage import MemoryUsage
 from flota.manager.store.schema import Kind, StoreObject
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
@@ -146,6 +147,8 @@ class ReadTables(Protocol):
 
     @property
     def waits_restart_at(self) -> float: ...
+    @property
+    def memory_usage(self) -> MemoryUsage: ...
     @property
     def nodes(self) -> Reader[Node]: ...
     @property

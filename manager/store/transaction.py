@@ -8,6 +8,7 @@ from collections.abc import Hashable, Iterator
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from flota.manager.clock import timestamp
+from flota.manager.memory_usage import MemoryUsage
 from flota.manager.store.schema import KINDS, Kind, StoreObject, word_for, word_of, wrap
 from flota.manager.store.tables import Table
 from flota.rpc.errors import FailedPrecondition
@@ -94,8 +95,11 @@ class View(Generic[M]):
 class Transaction:
     """The argument of a change function, which reads from it and calls create, update, remove and require."""
 
-    def __init__(self, tables: dict[str, Table[Any]], waits_restart_at: float = 0.0) -> None:
+    def __init__(
+        self, tables: dict[str, Table[Any]], waits_restart_at: float = 0.0, memory_usage: MemoryUsage | None = None
+    ) -> None:
         self.waits_restart_at = waits_restart_at
+        self.memory_usage = memory_usage or MemoryUsage()
         self._views: dict[str, View[Any]] = {word: View(KINDS[word], table) for word, table in tables.items()}
         self.nodes: View[Node] = self._views["node"]
         self.services: View[Service] = self._views["service"]

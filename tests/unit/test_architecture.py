@@ -52,6 +52,7 @@ ALSO = {"flota/cli/commands/migrate.py": {"flota.docker_api"}, "flota/cli/comman
 # An entry covers everything below its name that has no entry of its own.
 LAYERS = {
     "flota.manager": """
+        memory_usage
         clock time_slicing store raft routing autolock availability task_status watch_loop loop_health keyed_controller
         confirmations
         ca access bootstrap

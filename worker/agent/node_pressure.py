@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from flota.base.wall_time import wall_time_ns
-from flota.v1.objects_pb2 import NodeUsage
+from flota.v1.objects_pb2 import NodeUsage, TaskMemory
 from flota.v1.types_pb2 import NodePressure
 
 DISK, MEMORY = NodePressure.NODE_PRESSURE_DISK, NodePressure.NODE_PRESSURE_MEMORY
@@ -34,9 +34,11 @@ class Gauge:
         containers: Callable[[], int] = lambda: 0,
         proc: Path = Path("/proc"),
         containers_memory: Callable[[], tuple[int, int]] = lambda: (0, 0),
+        task_memory: Callable[[], dict[str, int] | None] = lambda: None,
     ) -> None:
         """`directory` selects the file system. `containers_memory` returns (available, limit) for all containers."""
         self._containers_memory = containers_memory
+        self._task_memory = task_memory
         self._directory = directory
         self._containers = containers
         self._proc = proc
@@ -51,6 +53,8 @@ class Gauge:
         usage.load = self._number("loadavg", 0)
         memory = self._memory()
         usage.memory_total, usage.memory_available = memory.get("MemTotal", 0), memory.get("MemAvailable", 0)
+        if (sample := self._task_memory()) is not None:
+            usage.task_memory.CopyFrom(TaskMemory(used=sample))
         try:
             disk = os.statvfs(self._directory)
             usage.disk_total, usage.disk_available = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize

@@ -123,6 +123,7 @@ class Runtime:
         self._moves_are_free = False
         # Describes the container that uses the most memory, for the error of an OOM kill on a full node.
         self.largest_user: Callable[[], str] = str
+        self.take_memory_sample: Callable[[], dict[str, int] | None] = lambda: None
         self.described_devices = cdi.Reader()
         self.volumes = Volumes(state_directory.absolute() / "volumes")
 

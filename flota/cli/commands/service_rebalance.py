@@ -22,7 +22,8 @@ from flota.client import lookup
 async def rebalance(session: Session, services: tuple[str, ...], dry_run: bool, form: str | None) -> None:
     """Move as few tasks of services (default: all) as needed to balance them across nodes.
 
-    Each new task runs before the old one stops; the service's update parallelism limits how many move at a time.
+    Moves follow each service's update order and parallelism. A single replica moves only if it starts first. For
+    replicas with their own volumes, the commands that would separate them are printed.
     """
     from flota.cli.output.tables import Column, print_rows
     from flota.cli.output.tasks import hostnames
@@ -30,7 +31,10 @@ async def rebalance(session: Session, services: tuple[str, ...], dry_run: bool, 
 
     found = await lookup.every(session, lookup.service, services)
     request = RebalanceServicesRequest(service_ids=[service.id for service in found], dry_run=dry_run)
-    moves = (await session.control.RebalanceServices(request)).moves
+    response = await session.control.RebalanceServices(request)
+    moves = response.moves
+    for line in response.advice:
+        click.echo(line, err=True)
     if not moves and not form:
         click.echo("Nothing to move.")
         return

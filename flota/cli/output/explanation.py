@@ -20,6 +20,7 @@ from flota.v1.task_states import short_name, slot_name
 from flota.v1.types_pb2 import Decision, TaskState, UpdateStatus
 
 _MAX_NODES = 50
+_BEST_NODES = 5
 
 
 def explanation(
@@ -44,6 +45,7 @@ def explanation(
     left_out = len(answer.tasks) - len(shown)
     if left_out:
         lines += ["", f"{left_out} older tasks are not shown; --history shows them"]
+    lines += _scores(answer.nodes, _MAX_NODES if nodes else _BEST_NODES)
     if nodes:
         lines += ["", "one more task:", *_verdicts(answer.nodes, answer.nodes_left_out)]
     return "\n".join(lines) + "\n"
@@ -69,6 +71,7 @@ def explanation_data(
                 "Tasks": each.tasks,
                 "TasksOfService": each.tasks_of_service,
                 "Refusals": [{"Filter": one.filter, "Reason": one.reason} for one in each.refusals],
+                "Score": _score_data(each.score) if each.HasField("score") else None,
             }
             for each in found
         ]
@@ -175,3 +178,28 @@ def _verdicts(verdicts: Sequence[NodeVerdict], left_out: int) -> list[str]:
     if more > 0:
         lines.append(f"  … and {more} more nodes, which fit no better")
     return lines
+
+
+def _scores(verdicts: Iterable[NodeVerdict], limit: int) -> list[str]:
+    """Return the table of the best nodes, with the terms of their scores in the order in which they count."""
+    scored = sorted(
+        (verdict for verdict in verdicts if verdict.HasField("score")), key=lambda verdict: verdict.score.rank
+    )
+    rows = [["  RANK", "NODE", "PENALTY", "IN ZONE", "ON NODE", "FAILURES", "LOAD"]]
+    for verdict in scored[:limit]:
+        score = verdict.score
+        penalty = ", ".join(score.drawbacks) or "-"
+        zones = "/".join(map(str, score.tasks_in_zones)) or "-"
+        terms = [penalty, zones, str(verdict.tasks_of_service), f"{score.failures:g}", f"{score.load:.1%}"]
+        rows.append([f"  {score.rank}", verdict.hostname or verdict.node_id, *terms])
+    return ["", "best nodes for another task:", *align(rows).splitlines()] if scored else []
+
+
+def _score_data(score: NodeVerdict.Score) -> dict[str, object]:
+    return {
+        "Rank": score.rank,
+        "Penalties": list(score.drawbacks),
+        "TasksInZones": list(score.tasks_in_zones),
+        "Failures": score.failures,
+        "Load": score.load,
+    }

@@ -17,6 +17,7 @@ from flota.manager.controllers.reboots.plan import plan_reboot
 from flota.manager.controllers.reboots.steps import Action, Situation, Step
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.nodecalls import NodeCalls
+from flota.manager.orchestrator.rebalance.after_reboot import has_tasks_to_return
 from flota.manager.store import Event, Store, Transaction
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
 from flota.specs.node_names import node_name
@@ -136,12 +137,14 @@ class Reboots(KeyedController[str]):
         plan: MaintenancePlan | None = None
         if needs_plan:
             plan = await plan_reboot(self._store, self._clock, node, self._facts(), unattended=node.reboot.unattended)
+        is_back = node.reboot.HasField("back_since") or node.reboot.restores_spread
+        to_return = is_back and await has_tasks_to_return(node, self._store, self._clock.now())
 
         def change(tx: Transaction) -> Step | None:
             stored = tx.nodes.get(node.id)
             if stored is None or stored.reboot != node.reboot:
                 return None
-            at = Situation(tx, self._facts(), self._clock.now(), self._leads_since, self._store.index)
+            at = Situation(tx, self._facts(), self._clock.now(), self._leads_since, self._store.index, to_return)
             step = steps.decide(stored, at, plan)
             queue.write(tx, stored, step.entry)
             return step

@@ -156,7 +156,7 @@ class _Forecast:
     def _move_volumes(self, group: Group, snapshot: NodeSnapshot) -> PlannedTask:
         """Choose a target node as volumes/moves/loop.py does, but without asking the nodes for their free space."""
         reasons = []
-        for node in targets.in_order(group, snapshot, self._tables):
+        for node in targets.in_order(group, snapshot, self._tables, self._world.now):
             if why := targets.misfit(group, node, snapshot, self._tables):
                 reasons.append(f"{node_name(node)}: {why}")
                 continue

@@ -7,7 +7,7 @@
 
 A timeout in CHECKING, when nothing has been changed yet, skips the node. A timeout in a later phase, or in the CHECKING
 of a retry, fails the reboot. A failed node stays at the head of the queue. A node that has booted for any other reason
-goes on to RETURNING.
+goes on to RETURNING. That phase ends with tasks moving back to the node, which cannot fail the reboot.
 """
 
 import copy
@@ -56,6 +56,8 @@ class Situation:
     leads_since: float = 0.0
     # The index of the newest transaction.
     index: int = 0
+    # Whether the spread of a service that ran on the node has yet to be restored.
+    has_tasks_to_return: bool = False
 
 
 def needs_plan(node: Node, tables: ReadTables) -> bool:
@@ -158,6 +160,11 @@ def _after_boot(node: Node, at: Situation) -> NodeReboot:
             entry = queue.in_phase(entry, NodeReboot.PHASE_RETURNING, at.now)
         entry.booted_index, entry.flag_survived = at.index, node.description.reboot_required
         return entry
+    if entry.restores_spread:
+        if not is_node_ready(node) or entry.phase == NodeReboot.PHASE_FAILED:
+            entry.restores_spread = False
+        elif at.has_tasks_to_return:
+            return _wait(entry, at, "tasks are still moving back to it", NodeReboot.PHASE_DONE)
     if why := checks.not_back(node, at.tables, at.facts):
         entry.ClearField("back_since")
         if entry.phase != NodeReboot.PHASE_FAILED:
@@ -167,6 +174,9 @@ def _after_boot(node: Node, at: Situation) -> NodeReboot:
         entry.back_since.CopyFrom(timestamp(at.now))
         entry.message = entry.message if entry.phase == NodeReboot.PHASE_FAILED else ""
     elif at.now >= max(seconds(entry.back_since), at.tables.waits_restart_at, at.leads_since) + SETTLE:
+        if at.has_tasks_to_return:
+            entry.restores_spread = True
+            return queue.in_phase(entry, NodeReboot.PHASE_RETURNING, at.now)
         return queue.in_phase(entry, NodeReboot.PHASE_DONE, at.now)
     return entry
 

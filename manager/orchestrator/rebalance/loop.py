@@ -3,37 +3,45 @@
 A service is rebalanced when `Service.rebalance_asked` is set, either by a user or, with the policy on-join, by this
 loop when a node arrives (new_nodes.py). With the policy always, it is rebalanced after any change. Moves start only
 while all tasks of the service are running and healthy, at most `parallelism` at a time, and `delay` after the previous
-batch. relocation.py completes them in the service's update order. If no policy is set, this loop only records node
-arrivals.
+batch. relocation.py completes them in the service's update order. Without any policy, tasks still move back after a
+reboot (after_reboot.py), and when they break an affinity.
 """
 
 import copy
 import math
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from random import Random
 
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, timestamp
 from flota.manager.orchestrator import decision_log
 from flota.manager.orchestrator.first_move import unproven_moves
+from flota.manager.orchestrator.rebalance.after_reboot import requests_after_reboot, restores_spread
+from flota.manager.orchestrator.rebalance.movable import is_moving, settled_tasks
 from flota.manager.orchestrator.rebalance.new_nodes import Arrivals
-from flota.manager.orchestrator.rebalance.plan import MAX_MOVES, Move, plan, settled
+from flota.manager.orchestrator.rebalance.plan import MAX_MOVES, Goal, Move, Request, plan
 from flota.manager.orchestrator.relocation import begin
+from flota.manager.orchestrator.relocation_policy import starts_first
 from flota.manager.orchestrator.slots import World
 from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.scheduler.affinity import broken_affinities
+from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.specs.constraints import affinities_of
 from flota.specs.node_names import node_name
 from flota.specs.rollout.monitoring import ran_since
+from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_wanted
+from flota.v1.task_states import is_ready, is_wanted
 from flota.v1.types_pb2 import RebalancePolicy, TaskState
 
 # Seconds between two polls.
 GAP = 1.0
-# Seconds between checks of services with the policy always, which need no request.
+# Seconds between checks of services with the policy always or an affinity, which need no request.
 ALWAYS_GAP = 5.0
 
 _Policy = RebalancePolicy
@@ -72,9 +80,11 @@ class Rebalancer(WatchLoop):
         for event in events:
             thing, old = event.object, event.old
             if isinstance(thing, Task):
-                # Only creation and transitions to RUNNING or a terminal state affect the balance.
+                # Only creation, readiness and transitions to RUNNING or a terminal state affect the plan.
                 if not isinstance(old, Task) or old.status.state != thing.status.state >= TaskState.TASK_STATE_RUNNING:
                     self._dirty = True
+                else:
+                    self._dirty |= is_ready(old) != is_ready(thing)
                 continue
             self._dirty = True
             if isinstance(thing, Node) and event.kind == StoreAction.KIND_REMOVE:
@@ -116,53 +126,66 @@ class Rebalancer(WatchLoop):
             and not service.HasField("rebalance_asked")
         ]
 
-    def _due(self) -> list[Service]:
-        """Return the services with a rebalance request and, periodically, the services with the policy always."""
-        now = self._clock.now()
+    def _due(self) -> list[Request]:
+        """Return what to plan now. The policy always and affinities are checked only periodically."""
+        store, now = self._store, self._clock.now()
         check_all = now >= self._checked_at + ALWAYS_GAP
-        due = []
-        for service in self._store.services:
-            always = policy_of(service, self._store.cluster) == _Policy.REBALANCE_POLICY_ALWAYS
+        rebooted = filter(restores_spread, store.nodes)
+        due = {request.service.id: request for node in rebooted for request in requests_after_reboot(node, store)}
+        for service in store.services:
+            always = policy_of(service, store.cluster) == _Policy.REBALANCE_POLICY_ALWAYS
             if service.HasField("rebalance_asked") or (always and check_all):
-                due.append(service)
-            elif always:
+                due[service.id] = Request(service)
+            elif check_all and broken_affinities(service, store):
+                due.setdefault(service.id, Request(service, Goal.AFFINITY))
+            elif not check_all and (always or affinities_of(service.spec.task.placement.constraints)):
                 self._alarm = min(self._alarm, self._checked_at + ALWAYS_GAP)
         if check_all:
             self._checked_at = now
-        return due
+        return list(due.values())
 
-    async def _moves(self, due: list[Service]) -> list[Group]:
+    async def _moves(self, due: list[Request]) -> list[Group]:
         """Return the writes that start each service's next moves, or clear its request if nothing is left to move."""
-        now = self._clock.now()
-        ready = []
-        for service in due:
-            if not settled(service, self._store):
-                continue
-            moved = [ran_since(task) for task in self._store.tasks.by("service", service.id) if task.moves]
-            calm = max(moved, default=0.0) + Plan.of(service).delay
-            if calm > now:
-                self._alarm = min(self._alarm, calm)
-                continue
-            ready.append(service)
+        store, now = self._store, self._clock.now()
+        # A moving task counts on two nodes, so loads are compared only between moves.
+        is_busy = any(is_moving(request.service, store) for request in due)
+        goal = Goal.SPREAD if is_busy else Goal.LOAD
+        tasks = {request.service.id: settled_tasks(request.service, store) for request in due}
+        ready = [
+            replace(request, goal=min(request.goal, goal), max_moves=_batch_size(request.service))
+            for request in due
+            if tasks[request.service.id]
+        ]
         if not ready:
             return []
-        snapshot = await snapshot_of(self._store)
-        moves = await plan(ready, self._store, snapshot, now, at_once)
+        moves = await plan(ready, store, await snapshot_of(store), now)
         groups: list[Group] = []
-        for service in ready:
+        for request in ready:
+            service = request.service
             mine = [move for move in moves if move.task.service_id == service.id]
-            now_there = self._store.services.get(service.id)
-            if now_there is None or now_there.meta.version != service.meta.version or not settled(service, self._store):
+            if store.services.get(service.id) != service or settled_tasks(service, store) != tasks[service.id]:
                 # The service changed during planning, so plan again in the next iteration.
                 self._dirty = True
             elif mine:
-                unproven = unproven_moves(service, filter(is_wanted, self._store.tasks.by("service", service.id)), now)
-                self._alarm = min(self._alarm, unproven.until)
-                groups += [] if unproven.slots else [self._start(service, move) for move in mine]
-            elif not moves and service.HasField("rebalance_asked"):
-                # Keep the request while other services are moving, because overall balancing may still move this one.
+                groups += [self._start(service, move) for move in mine] if self._has_turn(service, now) else []
+            elif not moves and not is_busy and service.HasField("rebalance_asked"):
+                # The request stays while other services move, because that may open a gain for this one.
                 groups.append(_done(service, now))
+            else:
+                # Failures expire, and memory usage changes, without an event.
+                self._alarm = min(self._alarm, now + FAILURES_COUNT_FOR)
         return groups
+
+    def _has_turn(self, service: Service, now: float) -> bool:
+        """Whether the service's earlier moves have passed their delay and their monitor time."""
+        tasks = self._store.tasks.by("service", service.id)
+        calm = max((ran_since(task) for task in tasks if task.moves), default=0.0) + Plan.of(service).delay
+        if calm > now:
+            self._alarm = min(self._alarm, calm)
+            return False
+        unproven = unproven_moves(service, filter(is_wanted, tasks), now)
+        self._alarm = min(self._alarm, unproven.until)
+        return not unproven.slots
 
     def _start(self, service: Service, move: Move) -> Group:
         world = World(self._store, self._clock.now(), self._rng)
@@ -172,9 +195,10 @@ class Rebalancer(WatchLoop):
         return begin(service, old, world, move.target.id, why)
 
 
-def at_once(service: Service) -> int:
-    """How many tasks of the service may be moved at the same time."""
-    return Plan.of(service).parallelism or MAX_MOVES
+def _batch_size(service: Service) -> int:
+    """How many tasks of the service may be moved at the same time. Whatever the parallelism, not all of them stop."""
+    parallelism = Plan.of(service).parallelism or MAX_MOVES
+    return parallelism if starts_first(service) else min(parallelism, max(replicas_of(service) - 1, 1))
 
 
 def _asked(service: Service, now: float) -> Group:

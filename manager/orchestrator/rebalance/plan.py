@@ -1,49 +1,56 @@
-"""Plans the fewest task moves that spread services evenly.
+"""Plans the moves of a rebalance: a task moves only to a node with a strictly better score (scheduler/score.py).
 
-Pure: it works on a snapshot of the nodes, which `plan` restores before it returns. There are two goals, in this order:
+Pure, except that the planned moves stay in the snapshot. Both nodes are scored without the moving task. A move thus
+mends an affinity, or makes its service's spread more even, or keeps that spread and lowers the higher load of the two
+nodes. No move undoes a gain that comes earlier in this list, so every rebalance ends.
 
-Goal 1 balances each service. Nodes are grouped by each spread preference in turn, and finally compared individually. If
-one group has at least two more of the service's tasks than a sibling group, a task moves there if it fits. Every move
-reduces that difference, so no move is wasted.
-
-Goal 2 balances the total number of tasks per node, using only moves that preserve goal 1. This lets single-task
-services use a new node too.
-
-A target node must pass every scheduler filter and have no recently failed move of the service. Services that binpack,
-follow their volumes or keep their addresses are not moved. Docker never moves a running task (moby#24103, open since
-2016).
+A penalty keeps tasks from moving to a node, but is no reason to stop one that works there. Docker never moves a running
+task (moby#24103).
 """
 
 import asyncio
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import islice
+import heapq
+import math
+from collections.abc import Generator, Iterable, Iterator
+from dataclasses import dataclass, replace
+from enum import IntEnum, auto
 
-from flota.manager.orchestrator.lost_nodes.replacing import is_away
-from flota.manager.orchestrator.relocation import failed_to_move
-from flota.manager.orchestrator.restart import stopping
-from flota.manager.orchestrator.slots import by_slot
+from flota.manager.orchestrator.rebalance.movable import is_tied, own_volume, settled_tasks, would_go_down
+from flota.manager.scheduler.affinity import broken_affinities
+from flota.manager.scheduler.candidates import Zone
 from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.filters import first_refusal
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
-from flota.manager.scheduler.nodes import FAILURES_COUNT_FOR, NodeInfo, statically_fits
-from flota.manager.scheduler.placement import is_label, label_of
+from flota.manager.scheduler.nodes import NodeInfo
+from flota.manager.scheduler.placement import Group
 from flota.manager.store import ReadTables
-from flota.manager.volumes.homes import follows_volumes
-from flota.specs.defaults import mode_of
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import Phase, classify
-from flota.specs.services.service_tasks import is_idle
-from flota.v1.network_options import keeps_address
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 # The maximum number of moves in one plan. The next plan covers the rest.
 MAX_MOVES = 1000
+# A move for load must still be a gain if the task is this much larger on its new node, as sizes are estimates.
+_SIZE_MARGIN = 1.25
 
-_RUNNING = TaskState.TASK_STATE_RUNNING
-_BUSY = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+
+class Goal(IntEnum):
+    """What tasks are moved for. Each goal includes the earlier ones."""
+
+    AFFINITY = auto()
+    SPREAD = auto()
+    LOAD = auto()
+
+
+@dataclass(frozen=True)
+class Request:
+    """What to plan for one service."""
+
+    service: Service
+    goal: Goal = Goal.LOAD
+    max_moves: int = MAX_MOVES
+    # If set, tasks move only to this node.
+    target_id: str = ""
+    # Whether to plan for replicas with their own volumes too. They move only for the spread, and only by hand.
+    with_volumes: bool = False
 
 
 @dataclass(frozen=True)
@@ -54,230 +61,174 @@ class Move:
     source: NodeInfo
     target: NodeInfo
     why: str
-
-
-def settled(service: Service, tables: ReadTables) -> bool:
-    """Whether the service can be rebalanced: each slot has one running, healthy task, and none is tied to a volume.
-
-    False during an update, and while a replaced task is still running.
-    """
-    if mode_of(service.spec) != "replicated" or is_idle(service):
-        return False
-    if any(map(keeps_address, service.spec.task.networks)):
-        return False
-    if any(mount.volume_node_affinity for mount in service.spec.task.container.mounts):
-        return False
-    if service.update_status.state in _BUSY or service.update_status.paused_by_user or service.gate.stage:
-        return False
-    tasks = tables.tasks.by("service", service.id)
-    if any(follows_volumes(task, tables) for task in tasks):
-        return False
-    if stopping("", tasks, tables.nodes.get):
-        return False
-    if any(task.desired_state == _RUNNING and is_away(tables.nodes.get(task.node_id)) for task in tasks):
-        return False
-    slots = by_slot(service, tasks, per_node=False)
-    return all(len(slot.live) == 1 and classify(slot.live[0]) is Phase.READY for slot in slots.values())
-
-
-async def plan(
-    services: Iterable[Service],
-    tables: ReadTables,
-    snapshot: NodeSnapshot,
-    now: float,
-    most: Callable[[Service], int] = lambda service: MAX_MOVES,
-) -> list[Move]:
-    """Return the next moves for these services, in execution order.
-
-    `most` limits the moves per service, to avoid planning more than will be started. The function yields to the event
-    loop between moves. The plan reflects the state at the time of the call.
-    """
-    parts = [part for service in services if (part := _Part.of(service, tables, snapshot, now)) is not None]
-    moves: list[Move] = []
-    try:
-        for part in parts:
-            for move in islice(part.spread(), max(0, min(most(part.service), MAX_MOVES - len(moves)))):
-                moves.append(move)
-                await asyncio.sleep(0)
-        # Goal 2 is considered only after goal 1 is reached.
-        if not any(part.moves >= most(part.service) for part in parts):
-            for move in islice(_spread_all(parts, most), max(0, MAX_MOVES - len(moves))):
-                moves.append(move)
-                await asyncio.sleep(0)
-        return moves
-    finally:
-        for part in parts:
-            part.undo()
-
-
-class _Part:
-    """The planning state of one service: its movable tasks and its planned moves."""
-
-    def __init__(
-        self, service: Service, tasks: list[Task], demand: Demand, snapshot: NodeSnapshot, avoided: set[str]
-    ) -> None:
-        """`avoided` are the nodes on which a move of this service failed recently."""
-        self.service = service
-        self.demand = demand
-        self._nodes = snapshot.nodes
-        self._counts = snapshot.nodes.by_service.setdefault(service.id, {})
-        self._on: dict[str, list[Task]] = {}
-        for task in sorted(tasks, key=lambda task: task.slot):
-            self._on.setdefault(task.node_id, []).append(task)
-        self.usable = [
-            info
-            for info in snapshot.nodes.nodes.values()
-            if statically_fits(demand, info, snapshot.nodes) and info.id not in avoided
-        ]
-        self._usable_ids = {info.id for info in self.usable}
-        self._levels = [one for one in demand.preferences if is_label(one)]
-        self._moved: list[Task] = []
-        # The number of tasks on usable nodes in each branch of the spread tree. The key is the branch's label values.
-        self._in_branch: Counter[tuple[str, ...]] = Counter()
-        for info in self.usable:
-            self._count(info, self.count(info))
-
-    @classmethod
-    def of(cls, service: Service, tables: ReadTables, snapshot: NodeSnapshot, now: float) -> "_Part | None":
-        """Build the service's planning state, or return None if its tasks cannot be moved."""
-        if not settled(service, tables):
-            return None
-        all_tasks = tables.tasks.by("service", service.id)
-        tasks = [task for task in all_tasks if task.desired_state == _RUNNING]
-        if not tasks:
-            return None
-        demand = snapshot.demand_of(tasks[0])
-        if demand.binpack:
-            return None
-        avoided = {task.node_id for task in all_tasks if failed_to_move(task, now - FAILURES_COUNT_FOR)}
-        avoided |= snapshot.nodes.last_choice(demand, now)
-        return cls(service, tasks, demand, snapshot, avoided)
+    # Set if the task can move only with this volume.
+    volume: str = ""
 
     @property
-    def moves(self) -> int:
-        """The number of planned moves."""
-        return len(self._moved)
+    def command(self) -> str:
+        """The command that makes a move with a volume."""
+        return f"flota volume move {self.volume} {node_name(self.target.node)}"
 
-    def can_use(self, info: NodeInfo) -> bool:
-        """Whether the node is eligible for the service, ignoring its current load."""
-        return info.id in self._usable_ids
 
-    def _branches(self, info: NodeInfo) -> list[tuple[str, ...]]:
-        """Return the node's branch at each level of the spread preferences, as label values, outermost first."""
-        values = [label_of(level, info) for level in self._levels]
-        return [tuple(values[: depth + 1]) for depth in range(len(values))]
+async def plan(requests: Iterable[Request], tables: ReadTables, snapshot: NodeSnapshot, now: float) -> list[Move]:
+    """Return the next moves in execution order, at most one for each task. Yields to the event loop between steps."""
+    moves = []
+    for move in _steps(requests, tables, snapshot, now):
+        if move is not None:
+            moves.append(move)
+        if len(moves) == MAX_MOVES:
+            break
+        await asyncio.sleep(0)
+    return moves
 
-    def _count(self, info: NodeInfo, by: int) -> None:
-        if self.can_use(info):
-            for branch in self._branches(info):
-                self._in_branch[branch] += by
 
-    def count(self, info: NodeInfo) -> int:
-        """Tasks of the service on a node."""
-        return self._counts.get(info.id, 0)
+def _steps(
+    requests: Iterable[Request], tables: ReadTables, snapshot: NodeSnapshot, now: float
+) -> Iterator[Move | None]:
+    planners = []
+    for request in requests:
+        tasks = settled_tasks(request.service, tables)
+        if tasks and all(snapshot.nodes.holds(task.id) for task in tasks):
+            planners.append(_Planner(request, tasks, tables, snapshot, now))
+        yield None
+    for planner in planners:
+        # Which other tasks break an affinity depends on this move, so a plan has only one of its kind.
+        if (move := planner.mend_affinity()) is not None:
+            yield move
+            break
+        yield None
+    for planner in planners:
+        while (yield from planner.improve(Goal.SPREAD)):
+            pass
+    # Loads are not final while a service may have more moves for its spread.
+    if all(planner.moves_left for planner in planners):
+        yield from _even_out_load(planners)
 
-    def spread(self) -> Iterator[Move]:
-        """Yield the moves that balance this service (goal 1)."""
-        while (pair := self._improvement(self.usable, self._levels)) is not None:
-            source, target = pair
-            gap = f"{self.count(source)} of its tasks are on {_name(source)}, {self.count(target)} on {_name(target)}"
-            yield self.move(source, target, gap)
 
-    def _improvement(self, infos: Sequence[NodeInfo], levels: Sequence[str]) -> tuple[NodeInfo, NodeInfo] | None:
-        groups: dict[str, list[NodeInfo]] = {}
-        for info in infos:
-            groups.setdefault(label_of(levels[0], info) if levels else info.id, []).append(info)
-        ordered = sorted(groups.values(), key=self._sum)
-        for high in reversed(ordered):
-            source = self._source(high)
-            if source is None:
+def _even_out_load(planners: list["_Planner"]) -> Iterator[Move | None]:
+    """Relieve the fullest node first, and by its largest task, which needs the fewest moves."""
+    queue = [((-math.inf, 0), position) for position in range(len(planners))]
+    while queue:
+        queued, position = heapq.heappop(queue)
+        planner = planners[position]
+        urgency = planner.urgency()
+        yield None
+        if urgency != queued or (yield from planner.improve(Goal.LOAD)):
+            heapq.heappush(queue, (urgency, position))
+
+
+class _Planner:
+    """Finds the moves of one service."""
+
+    def __init__(
+        self, request: Request, tasks: list[Task], tables: ReadTables, snapshot: NodeSnapshot, now: float
+    ) -> None:
+        self._service = request.service
+        self._tables = tables
+        self._snapshot = snapshot
+        self._nodes = snapshot.nodes
+        self._now = now
+        self.moves_left = request.max_moves
+        self._volumes = {task.id: own_volume(task, tables) for task in tasks if is_tied(task, tables)}
+        demand = replace(snapshot.demand_of(tasks[0]), homes=())
+        unreliable = self._nodes.last_choice(demand, now)
+        # The tasks that may still move, by node. A paused node keeps its tasks.
+        self._movable: dict[str, list[Task]] = {}
+        for task in tasks:
+            is_free = task.id not in self._volumes or (request.with_volumes and self._volumes[task.id])
+            if is_free and self._nodes.nodes[task.node_id].available and task.node_id not in unreliable:
+                self._movable.setdefault(task.node_id, []).append(task)
+        failed = {id for id, count in self._nodes.failures.by_node(demand, now).items() if count >= 1}
+        others = self._nodes.nodes.keys() - {request.target_id} if request.target_id else set()
+        self._demand = replace(demand, avoided=frozenset(failed | others))
+        self._goal = request.goal
+        if demand.binpack or would_go_down(request.service) or demand.service_id in demand.near:
+            self._goal = Goal.AFFINITY
+        elif self._volumes:
+            self._goal = min(self._goal, Goal.SPREAD)
+
+    def mend_affinity(self) -> Move | None:
+        """Return the move of one task that breaks an affinity, if a node can take it."""
+        broken = [] if self._volumes else broken_affinities(self._service, self._tables)
+        demand = replace(self._demand, avoided=self._demand.avoided | {task.node_id for task, _ in broken})
+        for task, affinity in broken:
+            if task not in self._movable.get(task.node_id, ()) or not self._is_at_rest(affinity.service):
                 continue
-            for low in ordered:
-                if self._sum(high) - self._sum(low) < 2:
-                    break
-                target = self._target(low)
-                if target is not None:
-                    return source, target
-        if levels:
-            for group in ordered:
-                found = self._improvement(group, levels[1:])
-                if found is not None:
-                    return found
+            # Services that follow each other in a circle would chase each other for ever.
+            if self._is_followed(task.node_id) and self._snapshot.affinities.is_circular(self._service.id):
+                continue
+            target = self._best(task, demand)
+            return None if target is None else self._move(task, target, f"it must run {affinity.in_words}")
         return None
 
-    def _sum(self, infos: Iterable[NodeInfo]) -> int:
-        return sum(self.count(info) for info in infos)
+    def _is_at_rest(self, name: str) -> bool:
+        service = self._tables.services.by_name(name)
+        return service is not None and (service.spec.HasField("global") or bool(settled_tasks(service, self._tables)))
 
-    def _source(self, infos: Iterable[NodeInfo]) -> NodeInfo | None:
-        there = [info for info in infos if self._on.get(info.id)]
-        return max(there, key=lambda info: (self.count(info), info.active, info.id), default=None)
+    def urgency(self) -> tuple[float, int]:
+        """Return a sort key: the load of the fullest node that has a movable task, then the size of a task."""
+        scorer = self._snapshot.placement.scorer(self._demand, self._now)
+        loads = (scorer.load(self._nodes.nodes[node_id], 0) for node_id in self._movable)
+        return -max(loads, default=0.0), -scorer.size.expected
 
-    def _target(self, infos: Iterable[NodeInfo]) -> NodeInfo | None:
-        fit = [info for info in infos if self.fits(info)]
-        return min(fit, key=lambda info: (self.count(info), info.active, info.id), default=None)
+    def improve(self, goal: Goal) -> Generator[Move | None, None, bool]:
+        """Yield at most one move that is a gain for the goal, and return whether there was one."""
+        if goal > self._goal or not self.moves_left:
+            return False
+        for source in self._sources():
+            task = self._movable[source.id][-1]
+            target = self._best(task, self._demand)
+            if target is not None and (why := self._gain(source, target, goal)):
+                yield self._move(task, target, why)
+                return True
+            yield None
+        return False
 
-    def fits(self, info: NodeInfo) -> bool:
-        """Whether one more task of the service fits on the node."""
-        return first_refusal(self.demand, info, self._nodes) is None
+    def _sources(self) -> list[NodeInfo]:
+        """Return the worst node of each innermost zone, the worst first. No other node has more to gain."""
+        scorer = self._snapshot.placement.scorer(self._demand, self._now)
 
-    def has(self, info: NodeInfo) -> bool:
-        """Whether the node has a movable task of the service."""
-        return bool(self._on.get(info.id))
+        def badness(info: NodeInfo) -> tuple[tuple[int, ...], float]:
+            score = scorer.score_in_place(info)
+            return score.spread, score.load
 
-    def keeps_balance(self, source: NodeInfo, target: NodeInfo) -> bool:
-        """Whether moving a task from `source` to `target` keeps the service at least as balanced."""
-        for here, there in zip(self._branches(source), self._branches(target), strict=True):
-            if here != there:
-                return self._in_branch[here] > self._in_branch[there]
-        return self.count(source) > self.count(target)
+        infos = (self._nodes.nodes[node_id] for node_id in self._movable if not self._is_followed(node_id))
+        worst: dict[tuple[Zone, ...], NodeInfo] = {}
+        for info in sorted(infos, key=badness, reverse=True):
+            worst.setdefault(tuple(scorer.candidates.zones.get(info.id, ())), info)
+        return list(worst.values())
 
-    def move(self, source: NodeInfo, target: NodeInfo, why: str) -> Move:
-        """Move one task in the snapshot, and return the move."""
-        task = self._on[source.id].pop()
+    def _is_followed(self, node_id: str) -> bool:
+        is_last = self._nodes.replicas(self._service.id, node_id) == 1
+        return is_last and self._snapshot.affinities.has_followers(self._service.id, node_id)
+
+    def _best(self, task: Task, demand: Demand) -> NodeInfo | None:
+        with self._nodes.without(task.id):
+            return self._snapshot.placement.best(Group(demand, [task.id]), self._now)
+
+    def _gain(self, source: NodeInfo, target: NodeInfo, goal: Goal) -> str:
+        """Describe what moving a task gains, or return "" if it is no strict gain."""
+        scorer = self._snapshot.placement.scorer(self._demand, self._now)
+        scorer.suppose(source.id, -1)
+        here, there = scorer.score(source), scorer.score(target)
+        if there.penalty or there.spread > here.spread:
+            return ""
+        old, new = node_name(source.node), node_name(target.node)
+        for before, after in zip(here.zones, there.zones, strict=True):
+            if after < before:
+                return f"{before + 1} of its tasks are in the zone of {old}, {after} in that of {new}"
+        if there.replicas < here.replicas:
+            return f"{here.replicas + 1} of its tasks are on {old}, {there.replicas} on {new}"
+        afterwards = max(scorer.load(source, -1), scorer.load(target, _SIZE_MARGIN))
+        if goal is Goal.LOAD and not there.failures and afterwards < here.load:
+            return f"the load of {old} is {here.load:.1%}, that of {new} {scorer.load(target, 0):.1%}"
+        return ""
+
+    def _move(self, task: Task, target: NodeInfo, why: str) -> Move:
+        self._movable[task.node_id].remove(task)
+        if not self._movable[task.node_id]:
+            del self._movable[task.node_id]
+        self.moves_left -= 1
         self._nodes.release(task.id)
-        self._nodes.assume(_mark(task), target, self.demand)
-        self._count(source, -1)
-        self._count(target, 1)
-        self._moved.append(task)
-        return Move(task, source, target, why)
-
-    def undo(self) -> None:
-        """Revert all planned moves in the snapshot."""
-        for task in self._moved:
-            self._nodes.release(_mark(task))
-        for task in self._moved:
-            self._nodes.put_task(task)
-
-
-def _spread_all(parts: Sequence[_Part], most: Callable[[Service], int]) -> Iterator[Move]:
-    """Yield the moves that balance the total number of tasks per node (goal 2)."""
-    usable = {info.id: info for part in parts for info in part.usable}
-    infos: list[NodeInfo] = list(usable.values())
-    while True:
-        infos.sort(key=lambda info: (info.active, info.id))
-        found = _next_move([part for part in parts if part.moves < most(part.service)], infos)
-        if found is None:
-            return
-        part, source, target = found
-        why = f"{source.active} tasks are on {_name(source)}, {target.active} on {_name(target)}"
-        yield part.move(source, target, why)
-
-
-def _next_move(parts: Sequence[_Part], infos: Sequence[NodeInfo]) -> tuple[_Part, NodeInfo, NodeInfo] | None:
-    for source in reversed(infos):
-        having = [part for part in parts if part.has(source)]
-        for target in infos:
-            if source.active - target.active < 2:
-                break
-            for part in having:
-                if part.can_use(target) and part.keeps_balance(source, target) and part.fits(target):
-                    return part, source, target
-    return None
-
-
-def _mark(task: Task) -> str:
-    return f"moved {task.id}"
-
-
-def _name(info: NodeInfo) -> str:
-    return node_name(info.node)
+        self._nodes.assume(task.id, target, self._demand)
+        return Move(task, self._nodes.nodes[task.node_id], target, why, self._volumes.get(task.id, ""))

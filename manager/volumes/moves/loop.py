@@ -82,7 +82,8 @@ class Moves(KeyedController[_Key]):
         """A move to the best node that can take the group, or to `only`; not stored yet. Raises Refused."""
         snapshot, reasons = await snapshot_of(self._store), []
         fitting: list[str] = []
-        for node in [only] if only is not None else targets.in_order(group, snapshot, self._store):
+        nodes = [only] if only is not None else targets.in_order(group, snapshot, self._store, self._clock.now())
+        for node in nodes:
             if why := targets.misfit(group, node, snapshot, self._store) or await self._unmet_need(group, node):
                 reasons.append(f"{targets.name_of(node.id, self._store)}: {why}")
             elif len(fitting := [*fitting, node.id]) == _MAX_ASKED:

@@ -1,11 +1,13 @@
 """Which nodes can take a group of volumes with their tasks, and why others cannot. Pure."""
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import first_refusal
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
+from flota.manager.scheduler.nodes import NodeInfo
 from flota.manager.store import ReadTables
 from flota.manager.volumes import lineages
 from flota.manager.volumes.free_space import transfer_shortage
@@ -99,8 +101,8 @@ def needs_host_paths(task: Task) -> bool:
     return bool(container.devices) or any(paths)
 
 
-def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables) -> list[Node]:
-    """Return all other nodes, best first: few tasks of the same services, then an existing copy, then few tasks.
+def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables, now: float) -> list[Node]:
+    """Return all other nodes, by their scores for the group's tasks. An existing copy outweighs the load.
 
     The node with the only complete copy ranks last. So does the previous target, after two failed moves or a failed
     start.
@@ -109,15 +111,26 @@ def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables) -> list[N
     avoided = {home.copies[0].node_id for home in group.homes if len(home.copies) == 1}
     avoided.update([last.target_id] if last.failures >= 2 or last.start_failure else [])
     copies = {f"{name}.copy" for name in group.names}
-    services = {task.service_id for task in group.future}
+    demands = [replace(snapshot.demand_of(task), homes=(), volumes=()) for task in group.future] or [Demand()]
+    scorers = [snapshot.placement.scorer(demand, now) for demand in demands]
+    own = {home.id for home in group.homes}
+    others = {home.move.id: home for home in tables.volume_homes if is_moving(home) and home.id not in own}
+    coming = [(task, home.move.target_id) for home in others.values() for task in group_of(home, tables).future]
+    for scorer in scorers:
+        scorer.suppose(group.node_id, -1)
+        for task, target_id in coming:
+            if task.service_id == scorer.demand.service_id:
+                scorer.suppose(target_id, 1)
+    arrivals = Counter(home.move.target_id for home in others.values())
 
-    def rank(node: Node) -> tuple[bool, int, int, int, str]:
-        siblings = sum(snapshot.nodes.by_service.get(id, {}).get(node.id, 0) for id in services)
-        load = snapshot.nodes.nodes[node.id].active + len(tables.volume_homes.by("target", node.id))
-        has = len(copies.intersection(volume.name for volume in node.description.volumes))
-        return node.id in avoided, siblings, -has, load, node.id
+    def rank(info: NodeInfo) -> tuple[object, ...]:
+        scores = [scorer.score(info) for scorer in scorers]
+        penalty = sum(score.penalty for score in scores)
+        load = max(scorer.load(info, 1 + arrivals[info.id]) for scorer in scorers)
+        spread = [score.spread for score in scores]
+        return info.id in avoided, penalty, spread, -len(copies & info.volumes), load, info.id
 
-    return sorted((info.node for info in snapshot.nodes.nodes.values() if info.id != group.node_id), key=rank)
+    return [info.node for info in sorted(snapshot.nodes.nodes.values(), key=rank) if info.id != group.node_id]
 
 
 def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> str:

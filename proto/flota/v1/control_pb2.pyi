@@ -1289,11 +1289,52 @@ class NodeVerdict(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Score(_message.Message):
+        """The other terms of the node's score. Lower is better."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        RANK_FIELD_NUMBER: _builtins.int
+        DRAWBACKS_FIELD_NUMBER: _builtins.int
+        TASKS_IN_ZONES_FIELD_NUMBER: _builtins.int
+        FAILURES_FIELD_NUMBER: _builtins.int
+        LOAD_FIELD_NUMBER: _builtins.int
+        rank: _builtins.int
+        """The node's place among the eligible nodes, from 1."""
+        failures: _builtins.float
+        """The service's recent failures on the node. That of a task that had been running stably counts half."""
+        load: _builtins.float
+        """The share of the node that would be in use with the task."""
+        @_builtins.property
+        def drawbacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """Why the node is a last choice."""
+
+        @_builtins.property
+        def tasks_in_zones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+            """The service's tasks in the node's zone, for each spread preference."""
+
+        def __init__(
+            self,
+            *,
+            rank: _builtins.int = ...,
+            drawbacks: _abc.Iterable[_builtins.str] | None = ...,
+            tasks_in_zones: _abc.Iterable[_builtins.int] | None = ...,
+            failures: _builtins.float = ...,
+            load: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["drawbacks", b"drawbacks", "failures", b"failures", "load", b"load", "rank", b"rank", "tasks_in_zones", b"tasks_in_zones"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NODE_ID_FIELD_NUMBER: _builtins.int
     HOSTNAME_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
     TASKS_OF_SERVICE_FIELD_NUMBER: _builtins.int
     TASKS_FIELD_NUMBER: _builtins.int
+    SCORE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     hostname: _builtins.str
     tasks_of_service: _builtins.int
@@ -1301,6 +1342,10 @@ class NodeVerdict(_message.Message):
     tasks: _builtins.int
     @_builtins.property
     def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeVerdict.Refusal]: ...
+    @_builtins.property
+    def score(self) -> Global___NodeVerdict.Score:
+        """Set for an eligible node, since 0.5.0."""
+
     def __init__(
         self,
         *,
@@ -1309,10 +1354,11 @@ class NodeVerdict(_message.Message):
         refusals: _abc.Iterable[Global___NodeVerdict.Refusal] | None = ...,
         tasks_of_service: _builtins.int = ...,
         tasks: _builtins.int = ...,
+        score: Global___NodeVerdict.Score | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["score", b"score"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "node_id", b"node_id", "refusals", b"refusals", "tasks", b"tasks", "tasks_of_service", b"tasks_of_service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "node_id", b"node_id", "refusals", b"refusals", "score", b"score", "tasks", b"tasks", "tasks_of_service", b"tasks_of_service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1495,16 +1541,22 @@ class RebalanceServicesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     MOVES_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskMove]: ...
+    @_builtins.property
+    def advice(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the rebalance leaves to the user, such as the commands that move replicas with their volumes."""
+
     def __init__(
         self,
         *,
         moves: _abc.Iterable[Global___TaskMove] | None = ...,
+        advice: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["moves", b"moves"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "moves", b"moves"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

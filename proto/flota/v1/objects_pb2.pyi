@@ -448,6 +448,7 @@ class NodeUsage(_message.Message):
     PIDS_FIELD_NUMBER: _builtins.int
     PIDS_LIMIT_FIELD_NUMBER: _builtins.int
     CONTAINERS_FIELD_NUMBER: _builtins.int
+    TASK_MEMORY_FIELD_NUMBER: _builtins.int
     cpu: _builtins.float
     """The utilization of all CPUs since the last heartbeat, from 0 to 1."""
     load: _builtins.float
@@ -467,6 +468,10 @@ class NodeUsage(_message.Message):
     """The number of running containers."""
     @_builtins.property
     def measured_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def task_memory(self) -> Global___TaskMemory:
+        """Set in a heartbeat every few seconds, and never in a response."""
+
     def __init__(
         self,
         *,
@@ -482,14 +487,59 @@ class NodeUsage(_message.Message):
         pids: _builtins.int = ...,
         pids_limit: _builtins.int = ...,
         containers: _builtins.int = ...,
+        task_memory: Global___TaskMemory | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["measured_at", b"measured_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["measured_at", b"measured_at", "task_memory", b"task_memory"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["containers", b"containers", "cpu", b"cpu", "disk_available", b"disk_available", "disk_total", b"disk_total", "inodes_available", b"inodes_available", "inodes_total", b"inodes_total", "load", b"load", "measured_at", b"measured_at", "memory_available", b"memory_available", "memory_total", b"memory_total", "pids", b"pids", "pids_limit", b"pids_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["containers", b"containers", "cpu", b"cpu", "disk_available", b"disk_available", "disk_total", b"disk_total", "inodes_available", b"inodes_available", "inodes_total", b"inodes_total", "load", b"load", "measured_at", b"measured_at", "memory_available", b"memory_available", "memory_total", b"memory_total", "pids", b"pids", "pids_limit", b"pids_limit", "task_memory", b"task_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeUsage: _TypeAlias = NodeUsage  # noqa: Y015
+
+@_typing.final
+class TaskMemory(_message.Message):
+    """TaskMemory is the memory that a node's running tasks use."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class UsedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    USED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def used(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Task id → bytes, without the page cache that the kernel can drop."""
+
+    def __init__(
+        self,
+        *,
+        used: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["used", b"used"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskMemory: _TypeAlias = TaskMemory  # noqa: Y015
 
 @_typing.final
 class NodeStatus(_message.Message):
@@ -1150,7 +1200,7 @@ class Service(_message.Message):
 
     @_builtins.property
     def rebalance_asked(self) -> _timestamp_pb2.Timestamp:
-        """When a rebalance was requested. Tasks are moved until the nodes have equally many, and then this is unset."""
+        """When a rebalance was requested. Tasks are moved until no move is a gain, and then this is unset."""
 
     @_builtins.property
     def decisions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Decision]:

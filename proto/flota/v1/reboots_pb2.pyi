@@ -105,6 +105,7 @@ class NodeReboot(_message.Message):
     BACK_SINCE_FIELD_NUMBER: _builtins.int
     FLAG_SURVIVED_FIELD_NUMBER: _builtins.int
     IS_RETRY_FIELD_NUMBER: _builtins.int
+    RESTORES_SPREAD_FIELD_NUMBER: _builtins.int
     phase: Global___NodeReboot.Phase.ValueType
     message: _builtins.str
     """A description of what the phase waits for, or why the reboot has failed or was skipped."""
@@ -126,6 +127,8 @@ class NodeReboot(_message.Message):
     """The node's last reboot failed. If the node does not pass the check, the reboot fails again instead of being
     skipped.
     """
+    restores_spread: _builtins.bool
+    """The node is back, and the services of `ready_before` move tasks to it where that improves their spread."""
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
         """The timeout of each phase."""
@@ -164,10 +167,11 @@ class NodeReboot(_message.Message):
         back_since: _timestamp_pb2.Timestamp | None = ...,
         flag_survived: _builtins.bool = ...,
         is_retry: _builtins.bool = ...,
+        restores_spread: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["back_since", b"back_since", "since", b"since", "timeout", b"timeout", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["back_since", b"back_since", "boot_id", b"boot_id", "booted_index", b"booted_index", "flag_survived", b"flag_survived", "is_retry", b"is_retry", "message", b"message", "phase", b"phase", "position", b"position", "ready_before", b"ready_before", "request", b"request", "since", b"since", "tasks_left", b"tasks_left", "timeout", b"timeout", "unattended", b"unattended", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["back_since", b"back_since", "boot_id", b"boot_id", "booted_index", b"booted_index", "flag_survived", b"flag_survived", "is_retry", b"is_retry", "message", b"message", "phase", b"phase", "position", b"position", "ready_before", b"ready_before", "request", b"request", "restores_spread", b"restores_spread", "since", b"since", "tasks_left", b"tasks_left", "timeout", b"timeout", "unattended", b"unattended", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,7 +14,7 @@ from flota.manager.orchestrator import enforcer, loop, reaper, relocation, slots
 from flota.manager.orchestrator.lost_nodes import replacing
 from flota.manager.orchestrator.update import replacement, updater
 from flota.manager.scheduler import demand as demands
-from flota.manager.scheduler import filters, nodes
+from flota.manager.scheduler import filters
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_ready
 from flota.v1.types_pb2 import NodeAvailability, TaskState
@@ -65,7 +65,6 @@ STORMS: dict[str, Callable[[], list[Replacement]]] = {
     "ForgetsHostPorts": lambda: _asks_for_less(ports=()),
     "ForgetsMaxReplicas": lambda: _asks_for_less(max_replicas=0),
     "ForgetsConstraints": lambda: [
-        (nodes, "node_fits", lambda *_: True),
         (filters, "node_fits", lambda *_: True),
     ],
     "NeverEvicts": lambda: [(enforcer, "evicted", lambda *_: [])],

@@ -120,4 +120,4 @@ async def test_a_rebalance_whose_replacement_task_crashes_moves_no_other():
         await asyncio.sleep(600)
         assert len({task.slot for task in world.tasks(id) if task.replaces}) == 1
         world.is_broken = False
-        await world.until(lambda: spread(world, id) == [5, 5])
+        await world.until(lambda: spread(world, id) == [5, 5], within=900)

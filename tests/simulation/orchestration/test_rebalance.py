@@ -168,7 +168,7 @@ def test_the_cluster_policy_is_the_default_and_rebalances_single_task_services()
                 tx.update(cluster)  # type: ignore[attr-defined]
 
             await world.store.update(with_policy)
-            ids = [await world.create(web(1, f"web{number}")) for number in range(4)]
+            ids = [await world.create(web(1, f"web{number}", start_first=True)) for number in range(4)]
             await world.until(lambda: all(len(world.up(id)) == 1 for id in ids))
             await world.add_node()
             await world.until(

@@ -3,6 +3,7 @@
 from random import Random
 
 from flota.manager.clock import timestamp
+from flota.manager.memory_usage import MemoryUsage
 from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.store.schema import KINDS
@@ -25,6 +26,7 @@ class Tables:
     """A snapshot of a cluster, to which decisions can be applied."""
 
     waits_restart_at = 0.0
+    memory_usage = MemoryUsage()
 
     def __init__(self) -> None:
         self.nodes: Table[Node] = Table(KINDS["node"])

@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 
 from flota.manager.scheduler.demand import BINPACK, SPREAD, Demand
 from flota.manager.scheduler.filters import FILTERS, explain, refusals
-from flota.manager.scheduler.nodes import FAILURES_COUNT_FOR, NodeSet
+from flota.manager.scheduler.nodes import NodeSet
 from flota.manager.scheduler.placement import Group, Outcome, Placement
 from flota.specs.constraints import ConstraintError, node_fits, parse
 from flota.specs.limits import ALL_OF_NODE
 from flota.v1.network_devices import MAX_DEVICES, has_device, reported
 from flota.v1.objects_pb2 import Cluster as StoredCluster
 from flota.v1.objects_pb2 import Network, Node, Task
-from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, NodeTunnels, TaskState
+from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, NodeTunnels
 
 GIB = 1 << 30
 
@@ -239,34 +239,6 @@ def test_nodes_are_ranked_by_tasks_of_the_service_then_by_total_tasks() -> None:
     assert cluster.on() == {"a": 1, "c": 1}
     cluster.place(1)
     assert cluster.on() == {"a": 1, "b": 1, "c": 1}
-
-
-def test_a_node_where_the_service_failed_five_times_in_five_minutes_ranks_last() -> None:
-    cluster = Cluster(node("bad"), node("good"))
-    cluster.put("good", 10)
-    for number in range(5):
-        failed = Task(service_id="web", node_id="bad")
-        failed.spec_version.index = 1
-        failed.status.state = TaskState.TASK_STATE_FAILED
-        failed.status.applied_at.seconds = 100 + number
-        cluster.set.note_failure(failed)
-    cluster.place(1, now=110)
-    assert cluster.on() == {"good": 11}
-    # The penalty applies only to the failed version, and it expires.
-    cluster.place(1, now=110, version=2)
-    cluster.place(1, now=105 + FAILURES_COUNT_FOR)
-    assert cluster.on() == {"good": 11, "bad": 2}
-
-
-def test_a_node_with_one_stuck_task_of_the_service_ranks_last() -> None:
-    cluster = Cluster(node("bad"), node("good"))
-    cluster.put("good", 10)
-    failed = Task(service_id="web", node_id="bad")
-    failed.spec_version.index = 1
-    failed.status.state, failed.status.stuck, failed.status.applied_at.seconds = TaskState.TASK_STATE_FAILED, True, 100
-    cluster.set.note_failure(failed)
-    cluster.place(1, now=110)
-    assert cluster.on() == {"good": 11}
 
 
 # Spread preferences.
@@ -498,12 +470,3 @@ def test_no_node_is_overcommitted_and_unplaced_tasks_fit_nowhere(
         counts = cluster.on(f"s{number}")
         if not spread and not binpack and not cpu and not most:
             assert max(counts.values()) - min(counts[each.id] for each in nodes) <= 1
-
-
-def test_the_node_of_a_task_that_is_being_replaced_wins_a_tie() -> None:
-    for name in "abcd":
-        cluster = Cluster(*map(node, "abcd"))
-        cluster.put(name)
-        cluster.set.note_leaving("t1", True)
-        cluster.place(version=2)
-        assert cluster.on() == {name: 2}

@@ -1,0 +1,68 @@
+"""The nodes that pass a demand's static filters, arranged by its spread preferences. Cached until a node changes."""
+
+from dataclasses import dataclass, field
+from random import Random
+
+from flota.manager.scheduler.demand import Demand
+from flota.manager.scheduler.filters import Checks, passing, static_checks
+from flota.manager.scheduler.nodes import NodeInfo, NodeSet
+
+_NODE_LABEL = "node.labels."
+_ENGINE_LABEL = "engine.labels."
+
+
+@dataclass(eq=False, slots=True)
+class Zone:
+    """The nodes that agree in the labels of the first spread preferences. Only the innermost zones list nodes."""
+
+    children: dict[str, "Zone"] = field(default_factory=dict)
+    nodes: list[NodeInfo] = field(default_factory=list)
+
+
+@dataclass
+class Candidates:
+    """The eligible nodes, in random order within each zone."""
+
+    root: Zone
+    node_ids: set[str]
+    # The zones of every node, eligible or not, from the outermost. Empty without spread preferences.
+    zones: dict[str, list[Zone]]
+
+
+class CandidateCache:
+    """Finds the candidates of a demand."""
+
+    def __init__(self, nodes: NodeSet, rng: Random) -> None:
+        self._nodes = nodes
+        self._rng = rng
+        self._epoch = -1
+        self._cache: dict[tuple[Checks, tuple[str, ...]], Candidates] = {}
+
+    def of(self, demand: Demand) -> Candidates:
+        if self._epoch != self._nodes.epoch:
+            self._cache.clear()
+            self._epoch = self._nodes.epoch
+        key = static_checks(demand), demand.preferences
+        if key not in self._cache:
+            self._cache[key] = self._find(*key)
+        return self._cache[key]
+
+    def _find(self, checks: Checks, preferences: tuple[str, ...]) -> Candidates:
+        infos = list(self._nodes.nodes.values())
+        self._rng.shuffle(infos)
+        candidates = Candidates(Zone(), {info.id for info in passing(checks, infos, self._nodes)}, {})
+        labels = [label for label in preferences if label.startswith((_NODE_LABEL, _ENGINE_LABEL))]
+        for info in infos:
+            zone = candidates.root
+            for label in labels:
+                zone = zone.children.setdefault(_value_of(label, info), Zone())
+                candidates.zones.setdefault(info.id, []).append(zone)
+            if info.id in candidates.node_ids:
+                zone.nodes.append(info)
+        return candidates
+
+
+def _value_of(label: str, info: NodeInfo) -> str:
+    if label.startswith(_NODE_LABEL):
+        return info.node.spec.annotations.labels.get(label.removeprefix(_NODE_LABEL), "")
+    return info.node.description.engine.labels.get(label.removeprefix(_ENGINE_LABEL), "")

@@ -1,0 +1,95 @@
+"""Decides who gets scarce capacity: global tasks, then services with nothing running, then spare replicas.
+
+The order also holds for tasks that the scheduler does not have yet: a global service's task for a node that has just
+arrived, and the replacement of a task that waits for its `lost-after`. Their *claims* are placed in their turn and
+released after the decision. They derive from the store, and never evict a running task.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from flota.manager.scheduler.demand import counted_as, reserves_resources
+from flota.manager.scheduler.nodes import NodeSet
+from flota.manager.store import ReadTables
+from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.services.service_tasks import is_idle
+from flota.specs.sort_keys import slot_order
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_replica, is_wanted
+from flota.v1.types_pb2 import RestartPolicy
+
+
+class Priorities:
+    """Orders tasks, and finds the claims that precede them."""
+
+    def __init__(self, nodes: NodeSet, tables: ReadTables) -> None:
+        self._nodes = nodes
+        self._tables = tables
+        # By service id: a model task of each active global service that reserves resources.
+        self._global: dict[str, Task] = {}
+
+    def note(self, service: Service) -> None:
+        """Record a new or updated service."""
+        self.forget(service.id)
+        if not service.spec.HasField("global") or is_idle(service) or service.waits_for or service.gate.stage:
+            return
+        task = Task(service_id=service.id, spec=service.spec.task, service_annotations=service.spec.annotations)
+        task.endpoint.spec.CopyFrom(service.spec.endpoint)
+        if reserves_resources(task):
+            self._global[service.id] = task
+
+    def forget(self, service_id: str) -> None:
+        """Drop a service's claims."""
+        if self._global.pop(service_id, None) is not None:
+            self._nodes.room += 1
+
+    def split(self, tasks: Iterable[Task]) -> tuple[list[Task], list[Task], list[Task]]:
+        """Return the global tasks, one task of each service that has nothing running, and the other tasks."""
+        global_tasks, first, spare = [], [], []
+        seen = set()
+        for task in tasks:
+            if not task.slot:
+                global_tasks.append(task)
+            elif task.service_id not in seen and self._has_nothing_running(task):
+                first.append(task)
+            else:
+                spare.append(task)
+            seen.add(task.service_id)
+        return global_tasks, first, spare
+
+    def global_claims(self) -> Iterator[tuple[Task, list[str]]]:
+        """Yield a model task of each global service, with the nodes on which its task is still to come."""
+        for service_id, task in self._global.items():
+            without = self._nodes.nodes.keys() - self._nodes.by_service.get(service_id, {}).keys()
+            yield task, [node_id for node_id in sorted(without) if self._is_coming(service_id, node_id)]
+
+    def lost_claims(self) -> list[Task]:
+        """Return one task of each service that runs only on unreachable nodes, and will be replaced."""
+        tasks = (task for node_id in sorted(self._nodes.down) for task in self._tables.tasks.by("node", node_id))
+        by_service = {task.service_id: task for task in tasks if is_wanted(task) and task.slot and is_replica(task)}
+        return [
+            task
+            for task in by_service.values()
+            if reserves_resources(task) and self._has_nothing_running(task) and self._will_be_replaced(task)
+        ]
+
+    def _has_nothing_running(self, task: Task) -> bool:
+        return self._nodes.down.issuperset(self._nodes.by_service.get(counted_as(task), ()))
+
+    def _is_coming(self, service_id: str, node_id: str) -> bool:
+        newest = max(self._tables.tasks.by("slot", (service_id, node_id)), key=slot_order, default=None)
+        if newest is None:
+            return True
+        phase = classify(newest)
+        return phase is Phase.PENDING or (phase in (Phase.STOPPED, Phase.LOST) and _restarts(newest))
+
+    def _will_be_replaced(self, task: Task) -> bool:
+        service = self._tables.services.get(task.service_id)
+        if service is None or not _restarts(task) or not self._nodes.holds(task.id):
+            return False
+        if service.spec.lost_after.ByteSize():
+            return not service.spec.lost_after.never
+        return not any(cluster.spec.lost_after.never for cluster in self._tables.clusters)
+
+
+def _restarts(task: Task) -> bool:
+    return task.spec.restart.condition != RestartPolicy.CONDITION_NONE

@@ -1,0 +1,146 @@
+"""The score of a node for one more task of a service. Pure.
+
+Placement takes the node with the lowest score, a scale-down the one with the highest, and a rebalance moves a task only
+to a lower one. The terms are those of kube-scheduler (topology spread, least allocated) and Nomad (rescheduling
+penalty, job anti-affinity). Both add weighted terms. Here they are compared in order, so that no amount of free memory
+outweighs redundancy.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from flota.manager.scheduler.candidates import Candidates, Zone
+from flota.manager.scheduler.demand import Demand
+from flota.manager.scheduler.nodes import NodeInfo, NodeSet, fullness
+
+# The terms of a `Score` without `zones`, as a plain tuple for the scheduler's inner loop.
+NodeTerms = tuple[float, int, float, float, int]
+
+
+class Score(NamedTuple):
+    """Lower is better. A tie in one term is decided by the next."""
+
+    # Above zero if the task is unlikely to work there: see `Scorer.drawbacks`.
+    penalty: float
+    # The service's tasks in the node's zone, for each spread preference.
+    zones: tuple[int, ...]
+    # The service's tasks on the node.
+    replicas: int
+    # The service's recent failures on the node, also those that are too few for a penalty.
+    failures: float
+    # The share of the node's memory or reserved CPU that would be in use with the task, whichever is higher.
+    load: float
+    # The tasks of all services on the node.
+    tasks: int
+
+    @property
+    def spread(self) -> tuple[int, ...]:
+        return *self.zones, self.replicas
+
+
+class Scorer:
+    """Scores nodes for one demand. The service's tasks that are being replaced count as gone."""
+
+    def __init__(self, nodes: NodeSet, candidates: Candidates, demand: Demand, now: float) -> None:
+        self.candidates = candidates
+        self.demand = demand
+        self.size = nodes.size_of(demand)
+        self.in_zone = Counter[Zone]()
+        self._failures = nodes.failures.by_node(demand, now)
+        self._failing = _conspicuous(self._failures, candidates)
+        self._unreliable = nodes.last_choice(demand, now)
+        self._penalties = self._failing | {id: self._failing.get(id, 0) + 1 for id in self._unreliable}
+        # It has an entry for every node whose score depends on more than its load.
+        self._replicas = dict.fromkeys((*self._penalties, *self._failures), 0)
+        # By node: how many more tasks of the service this scorer supposes than the `NodeSet` has.
+        self._supposed: dict[str, int] = {}
+        for node_id, count in nodes.by_service.get(demand.service_id, {}).items():
+            self.count(node_id, count)
+        for node_id, count in nodes.leaving.get(demand.service_id, {}).items():
+            self.suppose(node_id, -count)
+
+    def count(self, node_id: str, tasks: int) -> None:
+        """Follow a change of the service's tasks in the `NodeSet`."""
+        self._replicas[node_id] = self._replicas.get(node_id, 0) + tasks
+        for zone in self.candidates.zones.get(node_id, ()):
+            self.in_zone[zone] += tasks
+
+    def suppose(self, node_id: str, tasks: int) -> None:
+        """Score as if the node had this many more tasks of the service, or fewer."""
+        self._supposed[node_id] = self._supposed.get(node_id, 0) + tasks
+        self.count(node_id, tasks)
+
+    def suppose_only(self, replicas: Mapping[str, int]) -> None:
+        """Score as if the service had exactly these numbers of tasks, by node."""
+        for node_id in self._replicas.keys() | replicas.keys():
+            self.suppose(node_id, replicas.get(node_id, 0) - self._replicas.get(node_id, 0))
+
+    def score(self, info: NodeInfo) -> Score:
+        """Return the node's score for one more task."""
+        penalty, replicas, failures, load, tasks = self.terms(info)
+        zones = tuple(self.in_zone[zone] for zone in self.candidates.zones.get(info.id, ()))
+        return Score(penalty, zones, replicas, failures, load, tasks)
+
+    def score_in_place(self, info: NodeInfo) -> Score:
+        """Return the node's score for a task that is on it already."""
+        self.suppose(info.id, -1)
+        score = self.score(info)
+        self.suppose(info.id, 1)
+        return score
+
+    def terms(self, info: NodeInfo) -> NodeTerms:
+        """Return the terms that depend on the node alone. Binpacking ignores replicas, and prefers a high load."""
+        node_id = info.id
+        supposed = self._supposed.get(node_id, 0)
+        penalty = self._penalties.get(node_id, 0)
+        if self.size.seen and self._lacks_memory(info):
+            penalty += 1
+        failures = self._failures.get(node_id, 0)
+        if self.demand.binpack:
+            return penalty, 0, failures, -fullness(info), -info.active - supposed
+        return penalty, self._replicas.get(node_id, 0), failures, self.load(info, supposed + 1), info.active + supposed
+
+    def all_terms(self, infos: list[NodeInfo]) -> list[tuple[float, int, float, float, int, int, NodeInfo]]:
+        """Return each node's `terms`, followed by its position and itself.
+
+        This is the scheduler's inner loop, so nodes that have nothing to do with the service take a shortcut.
+        """
+        binpack, seen, load = self.demand.binpack, self.size.seen, self.load
+        return [
+            (*self.terms(info), position, info)
+            if binpack or info.id in self._replicas or (seen and seen > info.unused_memory)
+            else (0, 0, 0, load(info, 1), info.active, position, info)
+            for position, info in enumerate(infos)
+        ]
+
+    def load(self, info: NodeInfo, added: float) -> float:
+        """Return the node's load with this many more tasks of the service."""
+        memory = (info.expected + added * self.size.expected) / info.total_memory + info.outside
+        cpu = (info.reserved_cpu + added * self.demand.cpu) / info.total_cpu
+        return memory if memory > cpu else cpu
+
+    def drawbacks(self, info: NodeInfo) -> list[str]:
+        """Return the reasons for the node's penalty, for users."""
+        reasons = {
+            "the service fails there": info.id in self._failing,
+            "its connection is unreliable": info.id in self._unreliable,
+            "too little free memory": self.size.seen and self._lacks_memory(info),
+        }
+        return [reason for reason, applies in reasons.items() if applies]
+
+    def _lacks_memory(self, info: NodeInfo) -> bool:
+        """Only measurements count here: limits often add up to more than a node has, and must not cost redundancy."""
+        added = self._supposed.get(info.id, 0) + 1
+        return added > 0 and added * self.size.seen > info.unused_memory
+
+
+def _conspicuous(failures: dict[str, float], candidates: Candidates) -> dict[str, float]:
+    """Return the failures of the nodes that have clearly more than the best candidate.
+
+    A service that fails everywhere, as while its database is down, says nothing about nodes, and must stay spread.
+    """
+    if not failures:
+        return {}
+    fewest = min((failures.get(node_id, 0) for node_id in candidates.node_ids), default=0)
+    return {node_id: count for node_id, count in failures.items() if count >= 2 * fewest + 1}

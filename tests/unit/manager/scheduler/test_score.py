@@ -1,0 +1,179 @@
+"""The score of a node (docs/reference/placement.md)."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from flota.manager.memory_usage import MemoryUsage
+from flota.manager.scheduler.demand import Demand, version_of
+from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
+from flota.manager.scheduler.filters import refusals
+from flota.manager.scheduler.placement import Group
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import TaskState
+from tests.unit.manager.scheduler.test_placement_rules import GIB, Cluster, node
+
+MIB = 1 << 20
+ZONE = ("node.labels.zone",)
+VERSION = version_of(Task())
+
+
+def fail(cluster, on, count=1, *, ran=1, lost=False, **fields):
+    for number in range(count):
+        task = Task(id=f"{on}{number}", service_id="web", slot=1, node_id=on, **fields)
+        task.status.state, task.status.lost = TaskState.TASK_STATE_FAILED, lost
+        task.status.applied_at.seconds, task.running_since.seconds = 100, 100 - ran
+        cluster.set.put_task(task)
+
+
+def measure(cluster, **services):
+    usage = MemoryUsage()
+    usage.report("", 0, 0, services.items(), 0)
+    cluster.set.put_usage(usage)
+
+
+def best(cluster, now=100, **demand):
+    return cluster.placement.best(Group(Demand(**{"service_id": "web", "version": VERSION} | demand), ["new"]), now).id
+
+
+def test_one_early_failure_outranks_the_spread_for_five_minutes_and_one_version():
+    cluster = Cluster(node("bad", zone="east"), node("good", zone="west"))
+    cluster.put("good", 10)
+    fail(cluster, "bad")
+    cluster.set.failures.purge(100 + FAILURES_COUNT_FOR)
+    assert best(cluster, 100 + FAILURES_COUNT_FOR) == best(cluster, preferences=ZONE) == "good"
+    assert best(cluster, version=2) == best(cluster, 101 + FAILURES_COUNT_FOR) == "bad"
+    cluster.set.failures.purge(101 + FAILURES_COUNT_FOR)
+    assert best(cluster) == "bad"
+
+
+@pytest.mark.parametrize("fields", [{"interrupted": True}, {"lost": True}, {"kind": Task.KIND_RUN, "one_off": {}}])
+def test_unwanted_lost_and_one_off_tasks_are_no_failures_of_their_node(fields):
+    cluster = Cluster(node("a"), node("b"))
+    cluster.put("b", service="other")
+    fail(cluster, "a", 5, **fields)
+    assert best(cluster) == "a"
+
+
+def test_one_crash_of_a_stable_task_outranks_the_load_and_a_second_the_spread():
+    cluster = Cluster(node("a"), node("b"))
+    cluster.put("b", 5, service="other")
+    fail(cluster, "a", ran=60)
+    assert best(cluster) == "b"
+    cluster.put("b")
+    assert best(cluster) == "a"
+    fail(cluster, "a", 2, ran=60)
+    assert best(cluster) == "b"
+
+
+@pytest.mark.parametrize(("failures", "expected"), [(4, "a"), (5, "b")])
+def test_a_service_that_fails_everywhere_stays_spread_unless_one_node_stands_out(failures, expected):
+    cluster = Cluster(node("a"), node("b"))
+    cluster.put("b")
+    fail(cluster, "b", 2)
+    fail(cluster, "a", failures)
+    assert best(cluster) == expected
+
+
+@pytest.mark.parametrize("preferences", [(), ZONE])
+def test_single_replicas_fill_nodes_in_proportion_to_their_size(preferences):
+    cluster = Cluster(node("a", memory=2, zone="a"), node("b", memory=4, zone="b"), node("c", memory=6, zone="c"))
+    for number in range(12):
+        cluster.place(service_id=f"s{number}", preferences=preferences)
+    assert [info.active for info in cluster.set.nodes.values()] == [2, 4, 6]
+
+
+@pytest.mark.parametrize(
+    ("demand", "seen", "expected"),
+    [
+        ({}, {}, "a"),
+        ({}, {"db": GIB}, "b"),
+        ({"memory_limit": GIB}, {}, "b"),
+        ({"memory_limit": GIB}, {"db": MIB}, "a"),
+        ({"memory": GIB}, {"db": MIB}, "b"),
+        ({"cpu": 10**9}, {}, "b"),
+    ],
+)
+def test_a_task_counts_by_its_usage_else_by_its_limit_and_at_least_by_its_reservation(demand, seen, expected):
+    cluster = Cluster(node("a"), node("b"))
+    cluster.put("a", service="db", **demand)
+    cluster.put("b", 3, service="small")
+    measure(cluster, **seen)
+    assert best(cluster) == expected
+    cluster.set.release("t1")
+    info = cluster.set.nodes["a"]
+    assert (info.expected, info.seen, info.reserved_cpu) == (0, 0, 0)
+
+
+def test_a_node_without_the_measured_memory_comes_last_but_leaves_no_task_pending():
+    cluster = Cluster(node("small", memory=1), node("large"))
+    cluster.put("large")
+    assert best(cluster, memory_limit=2 * GIB) == "small"
+    measure(cluster, web=GIB)
+    assert best(cluster) == "small"
+    measure(cluster, web=2 * GIB)
+    assert best(cluster) == "large"
+    scorer = cluster.placement.scorer(Demand("web"), 0)
+    assert [scorer.drawbacks(info) for info in cluster.set.nodes.values()] == [["too little free memory"], []]
+    assert not cluster.place(20).unplaced
+
+
+@pytest.mark.parametrize(("available", "expected"), [(8 * GIB - 900 * MIB, "a"), (2 * GIB, "b")])
+def test_memory_that_other_programs_use_counts_but_its_noise_does_not(available, expected):
+    cluster, usage = Cluster(node("a"), node("b")), MemoryUsage()
+    cluster.put("b", service="other")
+    usage.report("a", 16 * GIB, available, [], 0)
+    usage.report("b", 16 * GIB, 8 * GIB + MIB, [], 0)
+    cluster.set.put_usage(usage)
+    assert best(cluster) == expected
+
+
+def test_a_services_peak_counts_for_five_to_ten_minutes():
+    usage, seen = MemoryUsage(), []
+    for now, used in ((0, 2 * GIB), (1, GIB), (300, GIB), (600, GIB + MIB)):
+        usage.report("a", 0, 0, [("web", used)], now)
+        seen.append(usage.of_service("web"))
+    assert seen == [2 * GIB, 2 * GIB, 2 * GIB, GIB]
+
+
+@pytest.mark.parametrize("name", "abcd")
+def test_in_a_forced_update_the_former_node_wins_a_tie(name):
+    cluster = Cluster(*map(node, "abcd"))
+    cluster.put(name)
+    cluster.set.note_leaving("t1", True)
+    assert cluster.placement.best(Group(Demand("web"), ["new"], {"new": name}, afresh=True), 0).id == name
+
+
+def test_of_tasks_that_are_updated_together_only_those_move_that_improve_the_spread():
+    cluster = Cluster(*map(node, "abc"))
+    former = {"1": "a", "2": "a", "3": "b"}
+    outcome = cluster.placement.place([Group(Demand("web"), list(former), former)], 0)
+    assert {task_id: info.id for task_id, info, *_ in outcome.placed} == {"1": "a", "2": "c", "3": "b"}
+
+
+@given(st.randoms(use_true_random=True))
+def test_each_task_of_a_group_gets_the_fitting_node_with_the_best_score(rng):
+    names = "abcdefg"[: rng.randint(1, 7)]
+    nodes = [
+        node(name, rng.randint(1, 4), rng.randint(1, 4), zone=rng.choice("xy"), rack=rng.choice("xy")) for name in names
+    ]
+    fast, slow = Cluster(*nodes), Cluster(*nodes)
+    failing, seen = rng.choices(names, k=rng.randint(0, 2)), rng.choice([0, GIB, 2 * GIB])
+    for cluster in (fast, slow):
+        measure(cluster, web=seen)
+        for name in failing:
+            fail(cluster, name)
+    for number in range(4):
+        preferences = (*ZONE, "node.labels.rack")[: rng.randint(0, 2)]
+        cpu = rng.choice([0, 10**9])
+        demand = Demand(
+            rng.choice(["web", "db"]), VERSION, cpu, preferences=preferences, binpack=bool(cpu) and number == 2
+        )
+        task_ids = [f"{number}.{slot}" for slot in range(rng.randint(1, 6))]
+        for task_id, chosen, *_ in fast.placement.place([Group(demand, task_ids)], 100).placed:
+            scorer = slow.placement.scorer(demand, 100)
+            scores = {
+                id: scorer.score(info) for id, info in slow.set.nodes.items() if not refusals(demand, info, slow.set)
+            }
+            assert scores[chosen.id] == min(scores.values())
+            slow.set.assume(task_id, slow.set.nodes[chosen.id], demand)
