@@ -5,7 +5,7 @@ has flota's figure, that of SwarmKit's rule, and a lower bound. The first three 
 
     stopped      services that the worst loss of a node, or of a zone if there are zones, would stop
     replicated   the same, counting only services with several replicas
-    fullest_%    the memory in use on the fullest node; the bound is the share in use of the whole cluster
+    fullest_%    the memory in use on the fullest node; the bound is that of divisible, evenly spread tasks
     exposed      how often a planned change left all replicas of a service on one node or in one zone
     moved        tasks that were replaced on another node
 """
@@ -17,6 +17,7 @@ import json
 import logging
 import math
 from collections import Counter
+from itertools import accumulate
 from random import Random
 from statistics import mean
 
@@ -97,13 +98,14 @@ class Flota(SimulatedCluster):
                 await self.fail([self._node_ids[machine]])
                 await self.settle()
                 await self.revive([self._node_ids[machine]])
+                await asyncio.sleep(FAILURES_COUNT_FOR)
             case RollingReboot():
                 await self._control.RebootNodes(RebootNodesRequest(node_ids=self._node_ids), None)
                 with self.store.watch("node") as changes:
                     while any(map(is_pending, self.store.nodes)):
                         await changes.next()
                 assert all(node.reboot.phase == NodeReboot.PHASE_DONE for node in self.store.nodes)
-        _, is_calm = await self.settle(calm=FAILURES_COUNT_FOR)
+        _, is_calm = await self.settle()
         assert is_calm
         self._report_usage()
 
@@ -175,9 +177,18 @@ class Figures:
 
     def bound(self, apps: dict[str, App]) -> None:
         singles = sum(app.replicas == 1 for app in apps.values())
-        used = sum(app.replicas * app.memory for app in apps.values())
-        total = sum(machine.memory for machine in self._machines)
-        self.samples.append((math.ceil(singles / len(set(self._domains))), 0, 100 * used / total))
+        sizes = Counter[str]()
+        for machine, domain in zip(self._machines, self._domains, strict=True):
+            sizes[domain] += machine.memory
+        fullest = 0.0
+        # However a service is spread evenly, the `count` smallest domains get at least these tasks.
+        for count, memory in enumerate(accumulate(sorted(sizes.values())), 1):
+            used = 0
+            for app in apps.values():
+                each, rest = divmod(app.replicas, len(sizes))
+                used += app.memory * (count * each + max(0, rest - (len(sizes) - count)))
+            fullest = max(fullest, used / memory)
+        self.samples.append((math.ceil(singles / len(sizes)), 0, 100 * fullest))
 
 
 async def measure(nodes: int, zones: int, seed: int) -> dict[str, list[float]]:

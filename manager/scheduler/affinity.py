@@ -116,7 +116,10 @@ def broken_affinities(service: Service, tables: ReadTables) -> list[tuple[Task, 
             occupied = {max(sorted(counts), key=counts.__getitem__)}
         else:
             occupied = {node_id for node_id, count in counts.items() if count > 1}
-        tasks = _staying(service, tables)
+        # A task that an update has not reached is bound only by its own constraints.
+        tasks = [
+            task for task in _staying(service, tables) if affinity in affinities_of(task.spec.placement.constraints)
+        ]
         broken += [(task, affinity) for task in tasks if (task.node_id in occupied) != affinity.same]
     return broken
 

@@ -79,9 +79,14 @@ class Assigner:
             for node_id in filter(eligible.__contains__, node_ids):
                 self._placement.place_on(f"claim {task.service_id} {node_id}", demand, node_id, claims)
         self._place(first, now, outcome)
-        lost = [Group(self._claim_of(task), [f"claim {task.id}"]) for task in self._priorities.lost_claims()]
-        claims.placed += self._placement.place(lost, now).placed
+        lost = {f"claim {task.id}": task for task in self._priorities.lost_claims()}
+        kept = self._placement.place((Group(self._claim_of(task), [id]) for id, task in lost.items()), now).placed
+        claims.placed += kept
+        explained = len(outcome.unplaced)
         self._place(spare, now, outcome)
+        if kept:
+            note = f"capacity is kept for {lost[kept[0][0]].service_annotations.name}, whose node is unreachable"
+            outcome.unplaced[explained:] = [(id, why and f"{why}; {note}") for id, why in outcome.unplaced[explained:]]
         for claim_id, *_ in claims.placed:
             self._nodes.release(claim_id, is_news=False)
 

@@ -30,7 +30,10 @@ def settled_tasks(service: Service, tables: ReadTables) -> list[Task]:
     slots = by_slot(service, tasks, per_node=False).values()
     if not all(len(slot.live) == 1 and _is_ready(slot.live[0], tables) for slot in slots):
         return []
-    return sorted((slot.live[0] for slot in slots), key=lambda task: task.slot)
+    replicas = sorted((slot.live[0] for slot in slots), key=lambda task: task.slot)
+    # A failed update may leave tasks that need different nodes.
+    needs = [(task.spec.placement.constraints, task.spec.resources.reservations) for task in replicas]
+    return replicas if all(need == needs[0] for need in needs) else []
 
 
 def _is_ready(task: Task, tables: ReadTables) -> bool:

@@ -163,6 +163,8 @@ async def test_capacity_is_kept_for_a_service_that_waits_for_its_lost_after(worl
         world.ids["w1"], lambda node: node.status.MergeFrom(NodeStatus(silent_since=now, since=now))
     )
     await world.kill(world.ids["w1"])
+    await asyncio.sleep(10)
+    assert any("capacity is kept for api" in task.status.error for task in world.tasks(web_id)) != never
     await asyncio.sleep(LONG)
     assert (world.places(api)["w2"], world.places(web_id)["w2"]) == ((0, 2) if never else (1, 1))
 
@@ -250,6 +252,28 @@ async def test_an_affinity_that_cannot_be_kept_is_listed_and_stops_nothing(world
     assert world.places(app) == {"w1": 1}
     await world.add_node()
     await world.until(lambda: world.places(app) == {"node2": 1})
+
+
+@in_swarm(3)
+async def test_an_affinity_of_a_failed_update_moves_no_task_of_the_old_version(world):
+    await world.deploy(service("db"), on="w1")
+    app = await world.deploy(service("app"), on="w2")
+    before = world.up(app)
+
+    def impossible(spec):
+        spec.task.placement.constraints.extend(["service.db==same-node", "node.hostname==w3"])
+        spec.update.deadline.seconds = 10
+
+    await update(world, app, impossible)
+    assert world.up(app) == before
+    assert not await problems(world)
+
+
+@in_swarm(3)
+async def test_an_added_affinity_to_itself_gathers_a_service(world):
+    app = await world.deploy(service("app", 6))
+    await update(world, app, constrain("service.app==same-node"))
+    assert (len(world.places(app)), len(world.tasks(app))) == (1, 10)
 
 
 @in_swarm(3)
