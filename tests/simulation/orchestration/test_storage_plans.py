@@ -94,10 +94,16 @@ async def database(world, mount=CREATED):
     ],
 )
 @on_virtual_time
-async def test_only_a_bind_mount_with_data_keeps_its_task_through_an_update(mount, level, stays):
+async def test_only_a_bind_mount_with_data_keeps_its_task_through_a_forced_update(mount, level, stays):
     async with swarm(level) as world:
         home, world.with_path = await database(world, mount), set(world.agents)
-        await deploy(world, db=f"volumes: [{mount}], environment: [V=2]")
+
+        def force(service):
+            service.spec.task.force_update += 1
+            service.spec_version.index = world.store.index + 1
+
+        await world.change(world.service("shop_db").id, force)
+        await asyncio.sleep(150)
         (now,) = nodes(world, "db")
         assert (now == home) == stays
 
