@@ -57,8 +57,7 @@ def keys_of(word: str) -> Callable[[Any], set[Hashable]]:
     def keys(thing: Any) -> set[Hashable]:
         found = [(target, value) for path, target in fields for value in _values(thing, path) if value]
         found += _derived(word, thing)
-        if hosts := [value for target, value in found if target == HOST]:
-            found += ((HOST, f"*.{host.partition('.')[2]}") for host in hosts)
+        found += [(HOST, f"*.{value.partition('.')[2]}") for target, value in found if target == HOST]
         return {(target, image_key(value) if target == IMAGE else value) for target, value in found}
 
     return keys

@@ -1,0 +1,58 @@
+"""Every kind of read, in a transaction and after its commit, agrees with a dictionary that got the same writes."""
+
+import copy
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from flota.manager.store import LocalProposer, Store
+from flota.specs.ownership import STACK
+from flota.v1.objects_pb2 import Config
+from tests.simulation.virtual_time import run
+
+IDS, STACKS = ("a1", "a2", "b1"), ("shop", "blog")
+# An id, and the stack to which the config is written. A config's name changes with its stack.
+WRITES = st.tuples(st.sampled_from(IDS), st.sampled_from([*STACKS, "remove", "require"]))
+
+
+def ids(configs):
+    return sorted(config.id for config in configs)
+
+
+def check(table, model):
+    assert ids(table) == sorted(model)
+    assert ids(table.by_prefix("a")) == sorted(id for id in model if id.startswith("a"))
+    for stack in STACKS:
+        assert ids(table.by("stack", stack)) == sorted(id for id in model if model[id] == stack)
+        for id in IDS:
+            assert table.by_name(f"{stack}_{id}") == (table.get(id) if model.get(id) == stack else None)
+
+
+def apply(tx, writes, model):
+    removed = set()
+    for id, action in writes:
+        stored = tx.configs.get(id)
+        if action in STACKS and id not in removed:
+            config = copy.deepcopy(stored) if stored else Config(id=id)
+            config.spec.annotations.name = f"{action}_{id}"
+            config.spec.annotations.labels[STACK] = model[id] = action
+            (tx.update if stored else tx.create)(config)
+        elif stored and action == "require":
+            tx.require(stored)
+        elif stored:
+            tx.remove(stored)
+            removed.add(id)
+            del model[id]
+        check(tx.configs, model)
+
+
+@given(st.lists(st.lists(WRITES, min_size=2, max_size=6), min_size=2, max_size=4))
+def test_reads_see_all_earlier_writes(transactions):
+    async def commit_all():
+        store, model = Store(), {}
+        LocalProposer(store)
+        for writes in transactions:
+            await store.update(lambda tx, writes=writes: apply(tx, writes, model))
+            check(store.configs, model)
+
+    run(commit_all())
