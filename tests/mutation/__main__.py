@@ -23,7 +23,7 @@ def _parse() -> argparse.Namespace:
     )
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--count", type=int, default=100, help="mutants in each sample")
-    parser.add_argument("--budget", type=float, default=60, help="seconds of tests for one mutant")
+    parser.add_argument("--budget", type=float, default=60, help="CPU seconds of tests for one mutant")
     parser.add_argument("--tests", nargs="+", default=["tests/unit", "tests/simulation"], metavar="PATH")
     return parser.parse_args()
 

@@ -8,6 +8,7 @@ import os
 import resource
 import signal
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,7 +19,7 @@ from typing import IO, NamedTuple
 import pytest
 from _pytest.runner import runtestprotocol
 
-from tests.mutation.mutants import Switch
+from tests.mutation.mutants import Mutant, Switch
 
 # A mutant can cause an endless loop that allocates.
 _MAX_MEMORY = 4 << 30
@@ -38,7 +39,7 @@ def _succeeds_in_fork(work: Callable[[], bool]) -> bool:
     if not pid:
         status = 1
         try:
-            os.setsid()
+            os.setpgrp()
             status = 0 if work() else 1
         finally:
             os._exit(status)
@@ -53,8 +54,19 @@ def _passes(item: pytest.Item, following: pytest.Item | None) -> bool:
     return not any(report.failed for report in runtestprotocol(item, log=False, nextitem=following))
 
 
+def _likeliest_first(tests: Sequence[Baseline], mutant: Mutant) -> list[Baseline]:
+    """Order the tests so that all files get equal time, and those of the mutant's package ten times as much."""
+    spent = defaultdict(float)
+    rank = {}
+    for test in sorted(tests, key=lambda test: test.cpu_seconds):
+        file = test.item.path
+        spent[file] += test.cpu_seconds if mutant.file.parent.name in file.parts else 10 * test.cpu_seconds
+        rank[test.item] = spent[file]
+    return sorted(tests, key=lambda test: rank[test.item])
+
+
 class Trials:
-    """`budget` is the seconds of tests after which a mutant counts as a survivor."""
+    """`budget` is the CPU seconds of tests after which a mutant counts as a survivor."""
 
     def __init__(self, switch: Switch, budget: float) -> None:
         self._switch = switch
@@ -69,9 +81,7 @@ class Trials:
             rows = map(json.loads, record)
             tests = [Baseline(session.items[number], wall, cpu, set(reached)) for number, wall, cpu, reached in rows]
         for index, mutant in enumerate(self._switch.mutants):
-            own_folder = f"tests/unit/{mutant.file.parent}".replace("/flota/", "/")
-            candidates = [test for test in tests if index in test.reached]
-            candidates.sort(key=lambda test: (not test.item.nodeid.startswith(own_folder), test.seconds))
+            candidates = _likeliest_first([test for test in tests if index in test.reached], mutant)
             if _succeeds_in_fork(partial(self._survives, index, candidates)):
                 print(f"survives: {mutant} (reached by {len(candidates)} tests)", flush=True)
             else:
@@ -92,9 +102,9 @@ class Trials:
     def _survives(self, index: int, tests: Sequence[Baseline]) -> bool:
         self._switch.active = index
         resource.setrlimit(resource.RLIMIT_DATA, (_MAX_MEMORY, _MAX_MEMORY))
-        deadline = time.monotonic() + self._budget
+        deadline = time.process_time() + self._budget
         for test, following in zip_longest(tests, tests[1:]):
-            if time.monotonic() > deadline:
+            if time.process_time() > deadline:
                 break
             # A test that hangs would fail by its timeout. These signals end the process sooner.
             signal.setitimer(signal.ITIMER_REAL, 20 + 10 * test.seconds)
