@@ -8,6 +8,7 @@ import http.client
 import re
 import ssl
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -296,25 +297,18 @@ def test_resource_pages_list_the_services_that_use_each_resource(page: Page) -> 
         expect(page.locator("tr", has_text=name).first).to_contain_text(user)
 
 
-# Contrast depends on the theme and overflow on the width, so two combinations cover both.
-@pytest.mark.parametrize(
-    ("theme", "width"),
-    [
-        ("light", 1440),
-        ("dark", 375),
-        pytest.param("dark", 1440, marks=pytest.mark.slow),
-        pytest.param("light", 375, marks=pytest.mark.slow),
-    ],
-)
-def test_all_pages_are_legible(lab: Lab, browser: Browser, theme: str, width: int) -> None:
+def test_all_pages_are_legible(lab: Lab, browser: Browser) -> None:
     with dashboard(lab.nodes["m2"].host) as link:
-        page = visit(browser, link, theme=theme, width=width)
+        page = visit(browser, link)
         for path in ("/", "/services", "/services/shop_web", "/services/shop_web/logs", "/services/shop_web/placement",
                      "/services/shop_mail/revisions", "/stacks", "/stacks/shop", "/stacks/shop/edit", "/nodes",
                      "/services/shop_web/change",
                      "/nodes/w1", "/resources/networks", "/resources/secrets", "/users", "/audit"):  # fmt: skip
             page.goto(path)
-            check_legible(page)
+            for width, theme in product((375, 1440), ("light", "dark")):
+                page.set_viewport_size({"width": width, "height": 900})
+                page.emulate_media(color_scheme=theme)
+                check_legible(page)
         assert page.errors == []  # type: ignore[attr-defined]
         page.context.close()
 

@@ -16,10 +16,12 @@ class LoopFaults:
         """The names of the loops that have run on the node since their last fault."""
         return sorted(file.stem for file in (self._folder / node).glob("*.runs"))
 
-    def begin(self, node, loop):
-        """Make the loop raise after every start. Returns when it has raised once."""
-        (self._folder / node / f"{loop}.fail").touch()
-        wait_until((self._folder / node / f"{loop}.raised").exists, f"the loop {loop} raises")
+    def begin(self, node, *loops):
+        """Make the loops raise after every start. Returns when each has raised once."""
+        for loop in loops:
+            (self._folder / node / f"{loop}.fail").touch()
+        for loop in loops:
+            wait_until((self._folder / node / f"{loop}.raised").exists, f"the loop {loop} raises")
 
     def end(self, node, loop):
         for state in ("runs", "fail", "raised"):

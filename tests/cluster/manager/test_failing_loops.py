@@ -37,7 +37,6 @@ def runs_version(swarm, version):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_sessions_leadership_and_deploys_survive_a_failure_of_each_controller(tmp_path):
     faults = LoopFaults(tmp_path)
     with lab_with_faults(2, 1, tmp_path) as lab, Swarm(lab) as swarm:
@@ -57,12 +56,16 @@ def test_sessions_leadership_and_deploys_survive_a_failure_of_each_controller(tm
         controllers = [name for name in faults.loops("m1") if name != "scheduling"]
         assert {"notifications", "backups", "stacks", "copies"} < set(controllers)
 
-        for name in controllers:
-            faults.begin("m1", name)
-            deploy(f"while {name} fails", as_stack=name != "stacks")
-            faults.end("m1", name)
-            wait_until(lambda name=name: name in faults.loops("m1"), f"the loop {name} runs again")
-            assert (leader(swarm), sessions_opened(m1)) == ("m1", sessions), name
+        # A deploy uses these loops, so they fail one at a time. All others fail together.
+        used = ["stacks", "image prefetch", "node calls"]
+        for failing in [*([name] for name in used), sorted(set(controllers) - set(used))]:
+            faults.begin("m1", *failing)
+            deploy(f"while {failing[0]} fails", as_stack="stacks" not in failing)
+            for name in failing:
+                faults.end("m1", name)
+            wait_until(lambda: set(controllers) <= set(faults.loops("m1")), "all loops run again")
+            assert (leader(swarm), sessions_opened(m1)) == ("m1", sessions)
+        deploy("after the restarts")
 
         faults.begin("m1", "scheduling")
         wait_until(lambda: faults.loops("m2"), "m2 takes over from a leader that cannot schedule")
