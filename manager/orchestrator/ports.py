@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from flota.manager.clock import seconds
 from flota.manager.store import ReadTables, tasks_of
+from flota.specs.rollout.lifecycle import is_down
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Task
 from flota.v1.target_ports import tcp_target_ports
@@ -46,7 +47,10 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
     started = [other for other in tasks if _has_known_ports(other, now)]
     own = [other for other in started if other.id in same_version]
     candidates = own or started
-    samples = [other for other in candidates if not is_terminal(other)] or candidates[-1:]
+    running = [other for other in candidates if not is_terminal(other)]
+    # The last report of an unreachable task may date from before it had opened all its ports.
+    reachable = [other for other in running if not is_down(tables.nodes.get(other.node_id))]
+    samples = reachable or running or candidates[-1:]
     if samples:
         common = set.intersection(*(set(other.status.container.listening_ports) for other in samples))
         choice.predecessor_ports[:] = sorted(common)
