@@ -1,0 +1,61 @@
+"""Checks random histories, or shows the timeline of one.
+
+python -m tests.simulation.lifecycle 0 20000
+python -m tests.simulation.lifecycle 'create slow --publish; scale 3'
+"""
+
+import gc
+import logging
+import os
+import sys
+from collections import defaultdict
+
+import structlog
+
+from tests.simulation.lifecycle.commands import play
+from tests.simulation.lifecycle.guarantees import violations
+from tests.simulation.lifecycle.histories import History, generate, parse, shrink
+
+# The number of failing seeds that are shrunk for each check.
+_EXAMPLES = 1
+
+
+def check_seeds(seeds: range) -> bool:
+    failures = defaultdict(list)
+    for seed in seeds:
+        try:
+            for check in violations(play(generate(seed))):
+                failures[check].append(seed)
+        except Exception as error:
+            error.add_note(f"seed {seed}: {'; '.join(generate(seed))}")
+            raise
+    for check, failing in failures.items():
+        print(f"{check} fails for {len(failing)} seeds, such as {failing[:8]}")
+        for seed in failing[:_EXAMPLES]:
+            history = shrink(generate(seed), lambda history, check=check: check in violations(play(history)))
+            print(f"  '{'; '.join(history)}'\n    {violations(play(history))[check]}", flush=True)
+    print(f"{len(set().union(*failures.values()))} of {len(seeds)} histories violate a guarantee")
+    return not failures
+
+
+def show(history: History) -> bool:
+    record = play(history)
+    print(record.timeline())
+    for check, violation in violations(record).items():
+        print(f"{check}: {violation}")
+    return not violations(record)
+
+
+if __name__ == "__main__":
+    if sys.flags.hash_randomization:
+        # The order of a set of ids may decide a tie, and a seed must give the same result in every process.
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
+    gc.freeze()
+    gc.set_threshold(100_000)
+    match sys.argv[1:]:
+        case [first, end]:
+            sys.exit(not check_seeds(range(int(first), int(end))))
+        case [script]:
+            sys.exit(not show(parse(script)))
+    sys.exit(__doc__)

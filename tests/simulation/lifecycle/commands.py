@@ -1,0 +1,264 @@
+"""Plays a history: each public method of Operator is a command. Commands use the real client's waits."""
+
+import asyncio
+import copy
+from contextlib import nullcontext
+from functools import cache
+from math import inf
+from types import SimpleNamespace
+from unittest.mock import patch
+
+from flota.client import waiting
+from flota.client.errors import NotConverged
+from flota.manager.dispatcher import term
+from flota.manager.operations.load import set_scale
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.reboots import is_pending
+from flota.specs.services import task_templates
+from flota.v1 import control_pb2 as api
+from flota.v1.reboots_pb2 import RebootNodesRequest
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount, NodeAvailability, UpdateConfig
+from tests.simulation import virtual_time
+from tests.simulation.lifecycle.guarantees import REST
+from tests.simulation.lifecycle.histories import NODES, History
+from tests.simulation.lifecycle.programs import behaviour_of
+from tests.simulation.lifecycle.record import Command, Record
+from tests.simulation.lifecycle.swarm import SERVICE, Swarm, now
+
+# Seconds after which the operator goes on to the next line, and for which the swarm may work after the last line.
+_COMMAND_TIMEOUT, _SETTLE_TIMEOUT = 90, 1500
+# A history also ends after this many failures of programs since its last line.
+_MAX_FAILURES = 20
+
+
+def play(history: History) -> Record:
+    async def main():
+        async with Swarm(seed=0).alive(len(NODES)) as swarm:
+            await Operator(swarm).play(history)
+            return swarm.record
+
+    async def no_logs(*_):
+        return []
+
+    # Idle polls by the failure detector, and parsing the same template again, would take much of the processor time.
+    with (
+        patch.multiple(waiting, last_lines=no_logs, time=SimpleNamespace(monotonic=now)),
+        patch.object(term, "_POLL_INTERVAL", inf),
+        patch.object(task_templates, "Template", cache(task_templates.Template)),
+    ):
+        return virtual_time.run(main())
+
+
+class _Session:
+    """A client session that calls the control API in process, and adds its warnings to a command's output."""
+
+    typed_errors = nullcontext
+
+    def __init__(self, control, command: Command) -> None:
+        self._control, self._command = control, command
+        self.control = SimpleNamespace(
+            Watch=self._watch, ConfirmTasks=lambda request: control.ConfirmTasks(request, None)
+        )
+
+    def _watch(self, request):
+        return SimpleNamespace(read=self._control.Watch(request, None).__anext__, cancel=lambda: None)
+
+    def warn(self, text: str) -> None:
+        self._command.output += text + "\n"
+
+
+class Operator:
+    """A command that returns a Service then waits for it, as `flota service` does."""
+
+    def __init__(self, swarm: Swarm) -> None:
+        self._swarm, self._control, self._record = swarm, swarm.control, swarm.record
+        self._version = 0
+
+    async def play(self, history: History) -> None:
+        for line in history:
+            await asyncio.sleep(0.01)
+            running = self._swarm.spawn(self._run(line.removesuffix("&").split()))
+            await asyncio.wait([running], timeout=0 if line.endswith("&") else _COMMAND_TIMEOUT)
+        await self._swarm.wait(self._is_settled, _SETTLE_TIMEOUT)
+        self._record.end = now()
+
+    def _is_settled(self) -> bool:
+        record = self._record
+        claim = record.claims[-1]
+        if sum(record.commands[-1].start < run.failed < inf for run in record.runs) > _MAX_FAILURES:
+            return True
+        if claim.update_state in ("updating", "rollback_started"):
+            return False
+        if record.during(now() - REST, now(), "disconnect", "power-off", "delay", "reboot", "shutdown"):
+            return False
+        if claim.image and not behaviour_of(claim.image).is_good:
+            # A crash loop never comes to rest.
+            return now() > max(record.commands[-1].start + REST, claim.start + 1)
+        return now() > max(record.last_write, record.commands[-1].start) + REST
+
+    async def _run(self, words: list[str]) -> None:
+        command = Command(words, now())
+        self._record.commands.append(command)
+        verb, *arguments = (word.replace("power-off", "power_off") for word in words if not word.startswith("--"))
+        flags = dict(word[2:].replace("-", "_").partition("=")[::2] for word in words if word.startswith("--"))
+        earlier_tasks = list(self._swarm.store.tasks)
+        try:
+            if service := await getattr(self, verb)(*arguments, **flags):
+                waiter = waiting.Waiter(_Session(self._control, command), [service], rollback_wanted=verb == "rollback")
+                waiter.history(earlier_tasks)
+                await waiter.run()
+                command.status = 0
+        except NotConverged as error:
+            command.status = 1
+            command.output += str(error)
+        except FailedPrecondition as refusal:
+            command.output += str(refusal)
+        command.end = now()
+
+    # Changes of the service.
+
+    async def create(self, behaviour, **flags):
+        self._record.flags = flags
+        spec = _spec_of(flags)
+        self._set_version(spec, behaviour, "80")
+        service = (await self._control.CreateService(api.CreateServiceRequest(spec=spec), None)).service
+        self._swarm.service_id = service.id
+        return service
+
+    async def update(self, behaviour, port=""):
+        return await self._edit(lambda spec: self._set_version(spec, behaviour, port))
+
+    async def restart(self):
+        return await self._edit(lambda spec: setattr(spec.task, "force_update", spec.task.force_update + 1))
+
+    async def rollback(self):
+        return await self._send(rollback=api.UpdateServiceRequest.ROLLBACK_PREVIOUS)
+
+    async def stop(self):
+        return await self._edit(lambda spec: setattr(spec, "stopped", True))
+
+    async def start(self):
+        return await self._edit(lambda spec: setattr(spec, "stopped", False))
+
+    async def scale(self, replicas):
+        """With `--autoscale`, this is a decision of the autoscaler."""
+        if "autoscale" not in self._record.flags:
+            return await self._edit(lambda spec: setattr(spec.replicated, "replicas", int(replicas)))
+        time = self._swarm.clock.now()
+        return await self._swarm.store.update(lambda tx: set_scale(tx, self._service, int(replicas), "load", time))
+
+    async def remove(self):
+        await self._control.RemoveService(api.RemoveServiceRequest(service_id=SERVICE), None)
+
+    @property
+    def _service(self):
+        return self._swarm.store.services.by_name(SERVICE)
+
+    async def _edit(self, change):
+        spec = copy.deepcopy(self._service.spec)
+        change(spec)
+        return await self._send(spec=spec)
+
+    async def _send(self, **fields):
+        request = api.UpdateServiceRequest(service_id=SERVICE, version=self._service.meta.version, **fields)
+        return (await self._control.UpdateService(request, None)).service
+
+    def _set_version(self, spec: ServiceSpec, behaviour: str, port: str) -> None:
+        self._version += 1
+        spec.task.container.image = f"{behaviour}:{self._version}"
+        if port:
+            spec.task.container.env[:] = [f"PORT={port}"]
+            for published in spec.endpoint.ports:
+                published.target_port = int(port)
+            for route in spec.routes:
+                route.port = int(port)
+
+    # Other planned changes.
+
+    async def sleep(self, seconds):
+        await asyncio.sleep(float(seconds))
+
+    async def job(self):
+        spec = ServiceSpec(replicated_job={"total_completions": len(NODES), "max_concurrent": len(NODES)})
+        spec.task.container.image = "job:1"
+        await self._control.CreateService(api.CreateServiceRequest(spec=spec), None)
+        await asyncio.sleep(2)
+
+    async def drain(self, node):
+        machine = self._swarm.machine(node)
+        await self._swarm.set_availability(machine.id, NodeAvailability.NODE_AVAILABILITY_DRAIN)
+        await self._swarm.wait(lambda: not machine.kernel.programs, _COMMAND_TIMEOUT)
+
+    async def activate(self, node):
+        await self._swarm.set_availability(self._swarm.machine(node).id, NodeAvailability.NODE_AVAILABILITY_ACTIVE)
+
+    async def rebalance(self):
+        await self._control.RebalanceServices(api.RebalanceServicesRequest(), None)
+
+    async def reboot(self, *nodes):
+        await self._control.RebootNodes(RebootNodesRequest(node_ids=nodes, timeout={"seconds": 120}), None)
+        await self._swarm.wait(lambda: not any(map(is_pending, self._swarm.store.nodes)), 400)
+
+    # Faults.
+
+    async def crash(self, slot):
+        for run in self._record.runs:
+            if run.slot in (slot, f"n{slot}"):
+                self._swarm.machine(run.node).kernel.exit(run, 137)
+
+    async def delay(self, node):
+        """For 20 seconds, the node's reports arrive two seconds late."""
+        self._swarm.machine(node).report_delay = 2
+        await asyncio.sleep(20)
+        self._swarm.machine(node).report_delay = 0
+
+    async def disconnect(self, node, seconds):
+        self._swarm.machine(node).cut()
+        await asyncio.sleep(float(seconds))
+        self._swarm.machine(node).set()
+
+    async def power_off(self, node, seconds):
+        await self._swarm.machine(node).lose_power()
+        await asyncio.sleep(float(seconds))
+        self._swarm.machine(node).boot()
+
+    async def failover(self):
+        if self._swarm.term is not None:
+            self._swarm.stop_leader()
+            await asyncio.sleep(1)
+            self._swarm.start_leader()
+
+
+def _spec_of(flags: dict[str, str]) -> ServiceSpec:
+    spec = ServiceSpec(annotations={"name": SERVICE}, replicated={"replicas": int(flags.get("replicas", 1))})
+    container = spec.task.container
+    if "global" in flags:
+        getattr(spec, "global").SetInParent()
+    if "autoscale" in flags:
+        spec.MergeFrom(ServiceSpec(autoscale={"min_replicas": 1, "max_replicas": 10, "target_cpu": 50}))
+        spec.task.resources.reservations.nano_cpus = 10**8
+    if "publish" in flags:
+        spec.endpoint.ports.add(published_port=8080)
+    elif "route" in flags:
+        spec.routes.add()
+    else:
+        spec.task.networks.add(target="flota")
+    if "dnsrr" in flags:
+        spec.endpoint.mode = spec.endpoint.MODE_DNSRR
+    if "health" in flags:
+        container.healthcheck.test[:] = ["CMD", "check"]
+        container.healthcheck.retries = 1
+        container.healthcheck.interval.seconds = 3
+        container.healthcheck.start_period.seconds = 20
+    if "volume" in flags:
+        container.mounts.add(type=Mount.TYPE_VOLUME, source="data", target="/data")
+    if "volume_per_slot" in flags:
+        container.mounts.add(type=Mount.TYPE_VOLUME, source="data-{{.Task.Slot}}", target="/data")
+    if "on_failure" in flags:
+        spec.update.failure_action = UpdateConfig.FailureAction.Value(f"FAILURE_ACTION_{flags['on_failure'].upper()}")
+    for config in (spec.update, spec.rollback):
+        config.parallelism = int(flags.get("parallelism", 1))
+        if "start_first" in flags:
+            config.order = UpdateConfig.ORDER_START_FIRST
+    return spec

@@ -1,0 +1,380 @@
+"""Judges a Record by the guarantees of the task life cycle. This module and the record import nothing from flota.
+
+Each check yields the time and a description of every violation. No scheduler can act on news that has not reached it,
+so the checks allow for the delays below, and for nodes that are out of reach.
+"""
+
+from collections.abc import Iterator
+from itertools import combinations, pairwise
+from math import inf
+
+from tests.simulation.lifecycle.histories import NODES
+from tests.simulation.lifecycle.programs import behaviour_of
+from tests.simulation.lifecycle.record import Claim, Record, Run
+
+Violations = Iterator[tuple[float, str]]
+
+# Seconds without a write after which a swarm is at rest.
+REST = 25.0
+# Seconds in which a report reaches the leader, and its decision reaches the nodes.
+_LATENCY = 1.0
+# Seconds in which a worker notices that a running program has opened a port, or is sick.
+_POLL_TIME = 5.0
+# Seconds after a fault in which all nodes have reconnected.
+_RECOVERY_TIME = 8.0
+# A replica that answers within these seconds is coming back soon.
+_SOON = 25.0
+_DNS_TTL = 2.0
+_OUTAGES = ("disconnect", "power-off")
+_FAULTS = (*_OUTAGES, "delay", "failover")
+_SPEC_CHANGES = ("update", "restart", "rollback", "stop", "start", "scale", "remove")
+
+
+# 1. A task gets traffic when it can answer.
+
+
+def no_traffic_before_listening(record: Record) -> Violations:
+    for run in record.runs:
+        routings = record.routings_to(run)
+        if routings and routings[0].start < run.answers_from and _can_know_readiness(record, run):
+            yield routings[0].start, f"{run} gets traffic before it listens"
+
+
+def traffic_goes_to_the_port_of_its_version(record: Record) -> Violations:
+    for run in record.runs:
+        for routing in record.routings_to(run):
+            if routing.targets[run.task_id] != run.port and run.answers(routing.start):
+                yield routing.start, f"{run} has port {run.port}, but gets traffic on {routing.targets[run.task_id]}"
+
+
+def no_traffic_after_failure(record: Record) -> Violations:
+    for run in record.runs:
+        time = run.failed + _LATENCY
+        is_routed = any(routing.start <= time < routing.end for routing in record.routings_to(run))
+        if time < record.end and is_routed and not _is_disturbed(record, time):
+            yield time, f"{run} has failed, and still gets traffic"
+
+
+# 2. A ready task stops only when the service can spare it.
+
+
+def stops_respect_parallelism(record: Record) -> Violations:
+    parallelism = int(record.flags.get("parallelism", 1))
+    for run, time in _planned_stops(record):
+        serving = {other.slot for other in record.runs if other is not run and _seems_to_serve(record, other, time)}
+        if run.slot in serving or len(serving) >= _wanted(record, time) - parallelism:
+            continue
+        awaited = {other.slot for other in record.runs if _is_awaited(record, other, time)} - serving - {run.slot}
+        if len(awaited) >= parallelism:
+            yield time, f"{run} is stopped while slot {min(awaited)} is not ready; {len(serving)} replicas are left"
+
+
+def traffic_ends_before_the_signal(record: Record) -> Violations:
+    for run, _ in _planned_stops(record):
+        withdrawn = max(routing.end for routing in record.routings_to(run))
+        if record.during(run.signalled - _RECOVERY_TIME, run.signalled, *_OUTAGES, "stop", "remove"):
+            continue
+        if run.signalled < withdrawn:
+            yield run.signalled, f"{run} gets SIGTERM while it gets traffic"
+        elif "dnsrr" in record.flags and run.signalled < withdrawn + _DNS_TTL - 0.01:
+            yield run.signalled, f"{run} gets SIGTERM while DNS answers with its address are valid"
+
+
+def jobs_finish(record: Record) -> Violations:
+    for run in record.jobs:
+        if run.signalled < inf and not record.during(run.created - _RECOVERY_TIME, run.signalled, *_OUTAGES):
+            yield run.signalled, f"{run} is interrupted"
+
+
+# 3. While a service has no ready task because of a planned change, new connections wait.
+
+
+def connections_wait(record: Record) -> Violations:
+    if "dnsrr" in record.flags:
+        # Clients connect to the tasks themselves.
+        return
+    for run, time in _planned_stops(record):
+        successor = next((other for other in record.runs if other.slot == run.slot and other.started > time), None)
+        if successor is None or successor.started > time + _SOON or not successor.behaviour.is_good:
+            continue
+        # After the failure of a task that got traffic, the lack of tasks is no longer planned.
+        failures = (other.failed for other in record.runs if other.failed > time and record.routings_to(other))
+        end = min(successor.answers_from, successor.answers_until, *failures)
+        if record.during(time, end + _LATENCY, *_OUTAGES, "crash", "stop", "remove"):
+            continue
+        for routing in record.routings:
+            if time <= routing.start < min(end, routing.end) and not routing.targets and not routing.holds:
+                yield routing.start, f"{routing.node} refuses connections while {run} is replaced"
+
+
+def stop_first_never_runs_twice(record: Record) -> Violations:
+    if "start_first" in record.flags:
+        return
+    for first, second in combinations(record.runs, 2):
+        if first.slot != second.slot or not first.is_alive(second.started):
+            continue
+        # A slot that is removed and added again is a new replica.
+        if not record.during(first.created, second.started, "disconnect") and not _shrinks(record, first, second):
+            yield second.started, f"{second} starts while {first} runs"
+
+
+# 4. A bad version fails its update, and the failure action runs.
+
+
+def failed_tasks_fail_the_update(record: Record) -> Violations:
+    if record.flags.get("on_failure") == "continue":
+        return
+    for claim in _transitions(record, "completed"):
+        began = max(command.start for command in record.during(0, claim.start, "create", *_SPEC_CHANGES[:5]))
+        for run in record.runs:
+            is_new = run.image == claim.image and run.created >= began
+            if is_new and run.failed < claim.start - _LATENCY and not _is_disturbed(record, run.failed):
+                yield claim.start, f"the update is completed although {run} has failed"
+
+
+def failure_action_runs(record: Record) -> Violations:
+    """A version that fails at once costs a healthy service one batch of replicas at most."""
+    action = record.flags.get("on_failure", "pause")
+    for command, before in _undisturbed_updates(record):
+        behaviour = behaviour_of(command.words[1])
+        is_deaf = behaviour.listens_after == inf and (record.is_exposed or "health" in record.flags)
+        fails_at_once = min(behaviour.exits_after, behaviour.sick_after) < 3 and not behaviour.only_on
+        if action == "continue" or not (is_deaf or fails_at_once):
+            continue
+        end = min(command.end, record.end)
+        state = record.claim_at(end).update_state
+        if command.status != 1 or not state.startswith(action):
+            yield end, f"`{command}` exits with {command.status}, and the update is {state}"
+        stopped = [run for run in before if not run.answers(end)]
+        if len(stopped) > int(record.flags.get("parallelism", 1)):
+            yield end, f"`{command}` has stopped {len(stopped)} good replicas"
+
+
+def good_updates_succeed(record: Record) -> Violations:
+    for command, _ in _undisturbed_updates(record):
+        if behaviour_of(command.words[1]).is_good and command.status != 0:
+            yield min(command.end, record.end), f"`{command}` exits with {command.status}: {command.output}"
+
+
+# 5. Success is true.
+
+
+def success_is_true(record: Record) -> Violations:
+    successes = [(command.end, f"`{command}` exits with 0") for command in record.commands if command.status == 0]
+    completed = "the update is completed"
+    successes += [(claim.start, completed) for claim in _transitions(record, "completed")]
+    successes += [
+        (new.start, "the mark is green") for old, new in pairwise(record.claims) if new.is_green > old.is_green
+    ]
+    for time, success in successes:
+        if _is_disturbed(record, time):
+            continue
+        image = record.claim_at(time).image
+        ready = {run.slot for run in record.runs if run.image == image and _seems_ready(record, run, time)}
+        if success == completed and record.flags.get("on_failure") == "continue":
+            # As in Swarm, this failure action completes an update although some of its tasks have failed.
+            ready |= {run.slot for run in record.runs if run.image == image and run.failed < time}
+        if len(ready) < _placeable(record, time):
+            yield time, f"{success}, but {len(ready)} replicas of {image} are ready"
+
+
+def commands_warn(record: Record) -> Violations:
+    for command in record.commands:
+        if command.status != 0 or record.during(command.start - _RECOVERY_TIME, command.end, *_FAULTS):
+            continue
+        for run in record.runs:
+            was_killed = run.was_killed and command.start < run.signalled and run.ended < command.end - _LATENCY
+            if was_killed and run.failed == inf and "grace period" not in command.output:
+                yield command.end, f"`{command}` does not say that {run} was killed"
+            is_routed = any(routing.start < command.end < routing.end - _LATENCY for routing in record.routings_to(run))
+            is_deaf = is_routed and record.is_exposed and run.started < command.end < run.answers_from
+            if is_deaf and "listen" not in command.output:
+                yield command.end, f"`{command}` does not say that {run} does not listen"
+
+
+# 6. A rollback never leads to a version that failed.
+
+
+def rollbacks_avoid_failed_versions(record: Record) -> Violations:
+    for claim in _transitions(record, "rollback_started"):
+        earlier = [other for other in record.claims if other.start < claim.start and other.image == claim.image]
+        if any(other.update_state == "completed" or (other.is_green and other.replicas != 0) for other in earlier):
+            continue
+        failures = (run for run in record.runs if run.image == claim.image and not run.behaviour.is_good)
+        was_paused = any(other.update_state == "paused" for other in earlier)
+        if any(was_paused or run.failed < claim.start - _LATENCY for run in failures):
+            yield claim.start, f"a rollback leads to {claim.image}, which has failed"
+
+
+# Every change ends or names what blocks it, and a swarm left alone comes to rest.
+
+
+def comes_to_rest(record: Record) -> Violations:
+    claim, end = record.claims[-1], record.end
+    is_unfinished = claim.update_state in ("updating", "rollback_started")
+    is_awaited = bool(record.during(end, end, *_SPEC_CHANGES))
+    if is_unfinished and not claim.message:
+        yield end, "the update neither ends nor says what blocks it"
+    if claim.image and not behaviour_of(claim.image).is_good:
+        return
+    if "paused" in claim.update_state or _placeable(record, end) < _wanted(record, end):
+        return
+    if is_unfinished or is_awaited or record.last_write > end - REST:
+        yield end, f"the swarm does not come to rest: {claim.message}"
+        return
+    alive = [run for run in record.runs if run.is_alive(end)]
+    if [run.image for run in alive] != [claim.image] * _wanted(record, end):
+        yield end, f"{_wanted(record, end)} of {claim.image} are wanted, but these run: {', '.join(map(str, alive))}"
+    for routing in record.routings:
+        if routing.end > end and routing.targets.keys() != {run.task_id for run in alive}:
+            yield end, f"{routing.node} routes to {len(routing.targets)} tasks, but {len(alive)} run"
+    for run in alive:
+        if run.node in _drained(record, end):
+            yield end, f"{run} stays on a drained node"
+
+
+CHECKS = (
+    no_traffic_before_listening,
+    traffic_goes_to_the_port_of_its_version,
+    no_traffic_after_failure,
+    stops_respect_parallelism,
+    traffic_ends_before_the_signal,
+    jobs_finish,
+    connections_wait,
+    stop_first_never_runs_twice,
+    failed_tasks_fail_the_update,
+    failure_action_runs,
+    good_updates_succeed,
+    success_is_true,
+    commands_warn,
+    rollbacks_avoid_failed_versions,
+    comes_to_rest,
+)
+
+
+def violations(record: Record) -> dict[str, str]:
+    """Return the first violation of each check that fails, by the check's name."""
+    firsts = {check.__name__: min(check(record), default=None) for check in CHECKS}
+    return {name: f"at {first[0]:.2f} s, {first[1]}" for name, first in firsts.items() if first}
+
+
+def _is_disturbed(record: Record, time: float) -> bool:
+    """Whether a fault may have kept news from the leader or from a node."""
+    return bool(record.during(time - _RECOVERY_TIME, time, *_FAULTS))
+
+
+def _can_know_readiness(record: Record, run: Run) -> bool:
+    """Whether a health check, or the replicas that ran when the task was created, show when the program is ready."""
+    if run.is_rerun:
+        return False
+    if "health" in record.flags:
+        return True
+    if run.answers_from == inf and not record.is_exposed:
+        # Nothing says that the new version of an internal service has to listen.
+        return False
+    time = run.created
+    replicas = [other for other in record.runs if other.is_alive(time - _LATENCY) and record.routings_to(other)]
+    have_listened = all(other.answers_from < time - _POLL_TIME for other in replicas)
+    outages = record.during(time - _RECOVERY_TIME, time, *_OUTAGES)
+    if any(
+        outage.start < other.answers_from + _POLL_TIME and other.node in outage.words
+        for outage in outages
+        for other in replicas
+    ):
+        return False
+    return bool(replicas) and have_listened and not record.during(time - _LATENCY, time, "start")
+
+
+def _withdrawn_at(record: Record, run: Run) -> float:
+    """Return when the first node that knows the service finally stopped routing to the program."""
+    ends = {routing.node: routing.end for routing in record.routings_to(run)}
+    return min((routing.start for routing in record.routings if ends.get(routing.node) == routing.start), default=inf)
+
+
+def _planned_stops(record: Record) -> Iterator[tuple[Run, float]]:
+    """Yield each good program that flota took out of a running service, with the time at which its traffic ended."""
+    for run in record.runs:
+        if run.signalled == inf or not run.behaviour.is_good or not record.routings_to(run):
+            continue
+        time = min(_withdrawn_at(record, run), run.signalled)
+        outages = record.during(time - _RECOVERY_TIME, time, *_OUTAGES)
+        is_lost = any(run.node in outage.words for outage in outages)
+        is_stopped = any(record.claim_at(moment).replicas == 0 for moment in (time - _LATENCY, time, run.signalled))
+        if run.answers_from < time and not is_lost and not is_stopped:
+            yield run, time
+
+
+def _seems_ready(record: Record, run: Run, time: float) -> bool:
+    """Whether the program is ready, as far as anybody outside it can know."""
+    since = run.answers_from if _can_know_readiness(record, run) else run.started
+    return since <= time < min(run.failed, run.signalled, run.ended) + _LATENCY
+
+
+def _seems_to_serve(record: Record, run: Run, time: float) -> bool:
+    if run.signalled == inf and run.started <= time < run.ended + _SOON and _is_disturbed(record, run.ended):
+        return True
+    return _seems_ready(record, run, time) and (
+        run.failed < inf or time < min(_withdrawn_at(record, run), run.signalled)
+    )
+
+
+def _is_awaited(record: Record, run: Run, time: float) -> bool:
+    """Whether a replica that is on its way counts against the parallelism."""
+    if run.created > time - _LATENCY and not any(
+        other.slot == run.slot and other.started < time for other in record.runs
+    ):
+        return False
+    if run.created > time or not time < run.answers_from < run.answers_until:
+        return False
+    if "volume_per_slot" in record.flags and "global" not in record.flags:
+        return True
+    failures = sum(other.slot == run.slot and other.failed < time for other in record.runs)
+    is_cut_off = record.during(time - _RECOVERY_TIME, time, *_OUTAGES, "shutdown")
+    return run.behaviour.is_good and run.answers_from < time + _SOON and failures < 2 and not is_cut_off
+
+
+def _shrinks(record: Record, first: Run, second: Run) -> bool:
+    claims = [claim for claim in record.claims if claim.replicas and claim.start <= second.started]
+    return any(new.replicas < old.replicas and new.start > first.created for old, new in pairwise(claims))
+
+
+def _drained(record: Record, time: float) -> set[str]:
+    latest = {command.words[1]: command.words[0] for command in record.during(0, time, "drain", "activate")}
+    return {node for node, verb in latest.items() if verb == "drain"}
+
+
+def _closed_nodes(record: Record, time: float) -> set[str]:
+    reboots = record.during(time - _LATENCY, time, "reboot")
+    rebooting = {node for command in reboots for node in command.words[1:]}
+    return _drained(record, time) | _drained(record, time - _LATENCY) | rebooting
+
+
+def _wanted(record: Record, time: float) -> int:
+    replicas = record.claim_at(time).replicas
+    return len(NODES) - len(_closed_nodes(record, time)) if replicas is None else replicas
+
+
+def _placeable(record: Record, time: float) -> int:
+    """Return how many of the wanted replicas are sure to have a node. Simulated volumes do not move."""
+    closed = _closed_nodes(record, time)
+    has_volume = "volume" in record.flags or "volume_per_slot" in record.flags
+    return 0 if len(closed) == len(NODES) or (closed and has_volume) else _wanted(record, time)
+
+
+def _transitions(record: Record, state: str) -> list[Claim]:
+    changes = (new for old, new in pairwise(record.claims) if (old.update_state, old.image) != (state, new.image))
+    return [claim for claim in changes if claim.update_state == state]
+
+
+def _undisturbed_updates(record: Record):
+    """Yield each update of a healthy service that only failovers overlap, with the programs that served before it."""
+    for command in record.during(0, inf, "update"):
+        start = command.start
+        others = record.during(start, command.end, *_SPEC_CHANGES, "drain", "activate", "reboot")
+        faults = record.during(start - _RECOVERY_TIME, command.end, *_OUTAGES, "crash", "delay", "rebalance")
+        before = [run for run in record.runs if run.is_alive(start)]
+        is_healthy = all(
+            run.behaviour.is_good and run.answers(start - _POLL_TIME) and run.answers(start) for run in before
+        )
+        if others == [command] and not faults and is_healthy and len(before) == _placeable(record, start) > 0:
+            yield command, before

@@ -1,0 +1,52 @@
+"""The behaviours of simulated programs. An image is named BEHAVIOUR:VERSION, and listens on the port in $PORT."""
+
+from dataclasses import dataclass
+from math import inf
+
+HELPER_PORT, WRONG_PORT = 9100, 3000
+
+
+@dataclass(frozen=True)
+class Behaviour:
+    """What a program does. Times are seconds since its start."""
+
+    listens_after: float = 0.0
+    # A port that the program opens at once, and on which it answers no client.
+    other_port: int = 0
+    exits_after: float = inf
+    exit_code: int = 1
+    # From then on it fails requests and health checks, but keeps its ports open.
+    sick_after: float = inf
+    ignores_sigterm: bool = False
+    # If set, the program works on all other nodes.
+    only_on: str = ""
+
+    @property
+    def is_good(self) -> bool:
+        return self.listens_after < inf and self.exits_after == self.sick_after == inf
+
+    def on(self, node: str) -> "Behaviour":
+        return self if self.only_on in ("", node) else Behaviour()
+
+
+BEHAVIOURS = {
+    "quick": Behaviour(),
+    "slow": Behaviour(listens_after=3),
+    "very-slow": Behaviour(listens_after=15),
+    "helper-first": Behaviour(listens_after=8, other_port=HELPER_PORT),
+    "ignores-sigterm": Behaviour(listens_after=1, ignores_sigterm=True),
+    "crashes": Behaviour(exits_after=2),
+    "crashes-late": Behaviour(listens_after=3, exits_after=12),
+    "crashes-on-n2": Behaviour(exits_after=1, only_on="n2"),
+    "exits": Behaviour(exits_after=2, exit_code=0),
+    "never-listens": Behaviour(listens_after=inf),
+    "wrong-port": Behaviour(listens_after=inf, other_port=WRONG_PORT),
+    "turns-unhealthy": Behaviour(sick_after=1),
+    "hangs": Behaviour(sick_after=1, ignores_sigterm=True),
+}
+JOB = Behaviour(listens_after=inf, exits_after=20, exit_code=0)
+
+
+def behaviour_of(image: str) -> Behaviour:
+    name = image.partition(":")[0]
+    return JOB if name == "job" else BEHAVIOURS[name]

@@ -1,0 +1,41 @@
+"""The guarantees of the task life cycle hold in chosen and in random histories."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.examples import EXPLORED, soak
+from tests.simulation.lifecycle.commands import play
+from tests.simulation.lifecycle.guarantees import violations
+from tests.simulation.lifecycle.histories import parse
+
+SEEDS, BATCH_SIZE = 200, 50
+HISTORIES = [
+    "create slow --publish; sleep 7; scale 6",
+    "create very-slow --replicas=2 --publish --health; crash 1; sleep 3; drain n1",
+    "create quick --replicas=3 --route --start-first; update crashes --port=8080",
+    "create slow --route; update slow",
+    "create quick --replicas=3 --health --on-failure=rollback; update hangs",
+    "create quick --publish --start-first --on-failure=rollback; update wrong-port",
+    "create quick --replicas=2; update crashes; stop; start; rollback",
+    "create helper-first --replicas=3 --volume-per-slot; sleep 12; update helper-first; reboot n1 n2 n3",
+    "create helper-first --replicas=3; power-off n1 20",
+]
+
+
+@pytest.mark.parametrize("script", HISTORIES)
+def test_a_chosen_history_keeps_the_guarantees(script):
+    record = play(parse(script))
+    assert not violations(record), record.timeline()
+
+
+@pytest.mark.parametrize("first", [*range(0, SEEDS, BATCH_SIZE), *soak(range(SEEDS, EXPLORED, BATCH_SIZE))])
+def test_random_histories_keep_the_guarantees(first):
+    """A process of its own has a fixed hash seed, so that each history is the same in every run."""
+    command = [sys.executable, "-m", "tests.simulation.lifecycle", str(first), str(first + BATCH_SIZE)]
+    root, environment = Path(__file__).parents[3], os.environ | {"PYTHONHASHSEED": "0"}
+    result = subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
