@@ -6,6 +6,7 @@ All commands share one connection (ControlMaster in ssh_config(5)), so the user 
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import shlex
 import sys
@@ -22,11 +23,12 @@ from flota.client.ssh import SUDO_WITH_PASSWORD, ask_sudo_password, ssh_command,
 
 # ssh's own exit status, as opposed to the command's.
 _SSH_FAILED = 255
-# The exit status of `env` for a program that is not installed.
+# The exit status of a shell for a program that is not installed.
 _NOT_FOUND = 127
 # How much of a failed command's output is shown.
 _MAX_LINES, _MAX_LINE_LENGTH = 4, 1000
 _TIMEOUT = 120.0
+_POLL_INTERVAL = 0.05
 _OPTIONS = (
     # ControlPersist makes the shared connection expire if this command is killed. The timeouts allow for a machine that
     # responds slowly during an installation.
@@ -52,6 +54,10 @@ class _CommandFailed(MachineFailed):
     def __init__(self, reason: str, status: int) -> None:
         super().__init__(reason)
         self.status = status
+
+
+def _has_mark(output: int) -> bool:
+    return _MARK.encode() in os.pread(output, os.fstat(output).st_size, 0)
 
 
 def _reason(output: str, errors: str) -> str:
@@ -118,9 +124,10 @@ class Machine:
     async def run(self, *argv: str, given: bytes = b"", limit: float = _TIMEOUT) -> str:
         """Run a command as root, with `given` as its input; returns its output. Raises MachineFailed."""
         # Force the local daemon: the machine's root user may have selected another context.
-        wrapper = f'export FLOTA_HOST={DEFAULT_HOST}; echo {_MARK}; exec "$@"'
-        command = ("env", "LC_ALL=C", *self._sudo, "sh", "-c", wrapper, "sh", *argv)
-        return await self._call(command, self._password + given, limit, interactive=False)
+        wrapper = f'export LC_ALL=C FLOTA_HOST={DEFAULT_HOST}; echo {_MARK}; exec "$@"'
+        # Do not start sudo through env: that of uutils takes sudo's -S for its own option.
+        command = (*self._sudo, "sh", "-c", wrapper, "sh", *argv)
+        return await self._call(command, given, limit, interactive=False, password=self._password)
 
     async def script(self, name: str, *arguments: str, limit: float = _TIMEOUT) -> str:
         """Run one of this package's shell scripts as root, and return its output."""
@@ -128,7 +135,9 @@ class Machine:
         # The braces make the shell read the whole script first, so a broken connection cannot run part of it.
         return await self.run("sh", "-s", "--", *arguments, given=b"{\n%s\n} </dev/null\n" % text, limit=limit)
 
-    async def _call(self, argv: Sequence[str], given: bytes, limit: float, interactive: bool) -> str:
+    async def _call(
+        self, argv: Sequence[str], given: bytes, limit: float, interactive: bool, password: bytes = b""
+    ) -> str:
         command = ssh_command(self.destination, (*self._options, *(() if interactive else ("BatchMode=yes",))))
         # Use files instead of pipes, because the SSH control master may keep its output open.
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
@@ -140,6 +149,11 @@ class Machine:
                 raise MachineFailed(f"cannot run ssh: {error.strerror}") from None
             try:
                 async with asyncio.timeout(limit):
+                    assert process.stdin is not None
+                    process.stdin.write(password)
+                    # sudo-rs discards input that arrives with the password, so wait until it has started the command.
+                    while password and given and process.returncode is None and not _has_mark(out.fileno()):  # noqa: ASYNC110
+                        await asyncio.sleep(_POLL_INTERVAL)
                     await process.communicate(given)
             except TimeoutError:
                 raise MachineFailed(f"no answer within {limit:.0f} s") from None
