@@ -14,7 +14,7 @@ task was essential.
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import structlog
 
@@ -23,6 +23,7 @@ from flota.base.backoff import Backoff
 from flota.base.conditions import Code
 
 T = TypeVar("T")
+P = ParamSpec("P")
 _log = structlog.get_logger("background")
 _ESSENTIAL = "essential"
 _FIRST_PAUSE = 0.1
@@ -92,6 +93,11 @@ async def lasting(run: Callable[[], Awaitable[None]], name: str) -> None:
             )
             conditions.report(Code.COMPONENT_FAILING, name, reason(error), ttl=_RECOVERED_AFTER)
         await asyncio.sleep(pause)
+
+
+async def in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run a blocking call on a thread. A cancellation waits for it, so that the caller's cleanup comes afterwards."""
+    return await to_the_end(asyncio.to_thread(function, *args, **kwargs))
 
 
 async def to_the_end(work: Awaitable[T]) -> T:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from flota.base.background import cancel, to_the_end
+from flota.base.background import cancel, in_thread, to_the_end
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unavailable, Unsupported
 from flota.specs.dockerfile.parser import DockerfileError, is_standard_syntax, parse
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, NoSuchTarget, Stages, platform_arguments
@@ -33,7 +33,7 @@ from flota.worker.building.client import Client
 from flota.worker.building.executor import Executor
 from flota.worker.building.groups import Group
 from flota.worker.building.run_step import NETWORKS
-from flota.worker.building.steps import Build, Networks, in_thread
+from flota.worker.building.steps import Build, Networks
 from flota.worker.images.errors import FULL, as_api_errors
 from flota.worker.images.importing import name_of
 from flota.worker.images.platforms import MachinePlatform

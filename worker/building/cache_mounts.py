@@ -16,7 +16,7 @@ from itertools import count
 from pathlib import Path
 from weakref import WeakValueDictionary
 
-from flota.base.background import to_the_end
+from flota.base.background import in_thread, to_the_end
 from flota.worker.images.unpack import total_size
 from flota.worker.runtime import mounts
 
@@ -71,18 +71,20 @@ class CacheMounts:
                     return
             yield place / "data"
         finally:
-            self._users -= Counter([name])
-            with suppress(OSError):
-                os.utime(place)
+            try:
+                with suppress(OSError):
+                    await in_thread(os.utime, place)
+            finally:
+                self._users -= Counter([name])
 
     async def _create(self, place: Path, fill: _Fill | None) -> None:
         new = self._aside()
         self._users[new.name] += 1
         try:
-            (new / "data").mkdir(parents=True)
+            await in_thread((new / "data").mkdir, parents=True)
             if fill is not None:
                 await fill(new / "data")
-            new.rename(place)
+            await in_thread(new.rename, place)
         finally:
             del self._users[new.name]
 

@@ -8,10 +8,9 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryFile
 from typing import BinaryIO
 
-from flota.base.background import to_the_end
+from flota.base.background import in_thread, to_the_end
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.parser import LARGEST
@@ -21,7 +20,7 @@ from flota.worker.building import archives, remote
 from flota.worker.building.cache_mounts import CacheMounts, key_of
 from flota.worker.building.client import Client
 from flota.worker.building.kept_files import KeptFiles
-from flota.worker.building.steps import in_thread
+from flota.worker.building.steps import temporary_file
 from flota.worker.images.errors import FULL
 from flota.worker.runtime import mounts
 from flota.worker.runtime.rootfs_paths import resolve
@@ -134,12 +133,12 @@ class Contexts:
             raise InvalidArgument.of("build context", name, "it is sent twice")
         self.directories[name] = directory = self._place / f"context-{len(self.directories)}"
         await self._retry_if_disk_full(partial(in_thread, directory.mkdir))
-        directory.chmod(0o755)
+        await in_thread(directory.chmod, 0o755)
 
     async def _receive(self, name: str) -> BuildImageRequest | None:
         """Unpack one tar into the context's directory, and return the request that follows it."""
         size = 0
-        with TemporaryFile(dir=self._place) as file:
+        async with temporary_file(self._place) as file:
             while (request := await anext(self._client.requests, None)) is not None and request.HasField("data"):
                 self._sizes[name] += len(request.data)
                 if self._sizes[name] > self._largest:
@@ -157,14 +156,14 @@ async def fetch(address: str, place: Path, client: Client) -> Path:
     """
     fetched, unpacked = place / "fetched", place / "unpacked"
     for directory in (fetched, unpacked):
-        directory.mkdir(parents=True)
-        directory.chmod(0o755)
+        await in_thread(directory.mkdir, parents=True)
+        await in_thread(directory.chmod, 0o755)
     if remote.is_git(address):
         return await remote.clone(address, fetched, "", client)
     path = fetched / await remote.download(address, fetched, "", client)
     with path.open("rb") as file:
         if not await to_the_end(asyncio.to_thread(archives.is_archive, file)):
-            path.rename(fetched / "context")
+            await in_thread(path.rename, fetched / "context")
             return fetched
         await to_the_end(asyncio.to_thread(archives.extract, file, unpacked, None, LARGEST_CONTEXT))
     return unpacked

@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from flota.base.background import in_thread
 from flota.overlay import OverlayError
 from flota.rpc.errors import FlotaError
 from flota.specs.dockerfile import words
@@ -20,7 +21,7 @@ from flota.v1.specs_pb2 import ContainerSpec
 from flota.worker.building import contexts, file_steps, remote, run_step, sources
 from flota.worker.building.configuration import Draft, timestamp
 from flota.worker.building.copying import Copier
-from flota.worker.building.steps import Build, Origin, in_thread
+from flota.worker.building.steps import Build, Origin
 from flota.worker.images.errors import FULL
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.store import ImageStore
@@ -211,7 +212,7 @@ class Executor:
         async with build.group.turn(key):
             if not await build.cached(draft, key):
                 async with build.workspace() as space:
-                    root = space.directory()
+                    root = await in_thread(space.directory)
                     await in_thread(Copier(root, None).copy, files, "/")
                     await build.commit(draft, [key], root)
         draft.record("COPY / /", layer=True)

@@ -4,6 +4,7 @@ import os
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from flota.base.background import in_thread
 from flota.specs.dockerfile import words
 from flota.specs.dockerfile.modes import parse_mode
 from flota.specs.dockerfile.parser import Instruction, heredoc_of
@@ -11,7 +12,7 @@ from flota.worker.building import remote, sources
 from flota.worker.building.configuration import Draft
 from flota.worker.building.copying import Copier, copy_parents, make_directories, owner_in
 from flota.worker.building.sources import Source, absolute
-from flota.worker.building.steps import Build, Origins, in_thread
+from flota.worker.building.steps import Build, Origins
 from flota.worker.runtime.workspace import Tree, Workspace
 
 
@@ -102,17 +103,19 @@ async def _select(build: Build, space: Workspace, wanted: _Copy, root: Path) -> 
     for path in wanted.paths:
         if remote.is_git(path):
             keep = wanted.keep_git_dir
-            place = await remote.clone(path, space.directory(), wanted.checksum, build.client, keep_git_dir=keep)
+            place = await remote.clone(
+                path, await in_thread(space.directory), wanted.checksum, build.client, keep_git_dir=keep
+            )
             found += await in_thread(sources.select, place, "/", wanted.excludes)
         elif remote.is_remote(path):
-            place = space.directory()
+            place = await in_thread(space.directory)
             name = await remote.download(path, place, wanted.checksum, build.client)
             found.append(sources.source(place, name, unpack=wanted.unpack == "true"))
         else:
             unpack = wanted.unpack != "false"
             found += await in_thread(sources.select, root, path, wanted.excludes, parents=wanted.parents, unpack=unpack)
     for name, content in wanted.inline:
-        found.append(sources.source(inline_file(space, name, content, 0o644), name))
+        found.append(sources.source(await in_thread(inline_file, space, name, content, 0o644), name))
     return found
 
 
@@ -133,7 +136,7 @@ async def _write(space: Workspace, draft: Draft, wanted: _Copy, selected: list[S
     changes = space.upper
     # A linked copy does not follow the image's symbolic links. BuildKit ignores --link together with --chmod.
     if wanted.link and not wanted.mode:
-        changes = space.directory()
+        changes = await in_thread(space.directory)
         await in_thread(copy_parents, root, changes, selected, wanted.destination)
         root = changes
     await in_thread(Copier(root, owner, wanted.mode).copy, selected, wanted.destination)

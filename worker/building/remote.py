@@ -18,7 +18,7 @@ from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from flota.base import memory_budgets
-from flota.base.background import to_the_end
+from flota.base.background import in_thread, to_the_end
 from flota.base.git import LOW_MEMORY
 from flota.worker.building.client import Client
 from flota.worker.runtime import mounts, processes
@@ -88,8 +88,8 @@ async def download(url: str, directory: Path, checksum: str, client: Client) -> 
         raise ValueError(shown(f"cannot fetch {url}: {str(error) or 'no answer'}")) from None
     if checksum and (found := f"{digest.name}:{digest.hexdigest()}") != checksum:
         raise ValueError(f"digest mismatch: {shown(url)} has {found}, not {checksum}")
-    path.chmod(0o600)
-    os.utime(path, (modified, modified))
+    await in_thread(path.chmod, 0o600)
+    await in_thread(os.utime, path, (modified, modified))
     return path.name
 
 
@@ -119,10 +119,10 @@ async def clone(address: str, directory: Path, checksum: str, client: Client, *,
     if _switch(given, "submodules", default=True):
         await _shallow(git, ["submodule", "--quiet", "update", "--init", "--recursive"])
     await git("remote", "set-url", "--", "origin", shown(url))
-    (directory / ".git/FETCH_HEAD").unlink()
+    await in_thread((directory / ".git/FETCH_HEAD").unlink)
     if _switch(given, "keep-git-dir", default=keep_git_dir):
         # Rebuild the index without file times and inodes, so that the same commit hits the build cache.
-        (directory / ".git/index").unlink(missing_ok=True)
+        await in_thread((directory / ".git/index").unlink, missing_ok=True)
         await git("read-tree", "HEAD")
     else:
         await to_the_end(asyncio.to_thread(mounts.delete, directory / ".git"))

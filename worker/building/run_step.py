@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from flota.base.background import cancel, to_the_end
+from flota.base.background import cancel, in_thread, to_the_end
 from flota.rpc.errors import ResourceExhausted
 from flota.specs.dockerfile.mounts import RunMount, parse_mount
 from flota.specs.dockerfile.parser import Instruction, heredoc_of
@@ -21,7 +21,7 @@ from flota.worker.building.configuration import Draft
 from flota.worker.building.copying import Copier
 from flota.worker.building.file_steps import inline_file
 from flota.worker.building.sources import absolute
-from flota.worker.building.steps import Build, Origins, in_thread
+from flota.worker.building.steps import Build, Origins
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime import machine, mount_config
 from flota.worker.runtime.bundle import HostMount
@@ -168,7 +168,7 @@ async def _execute(
                 tmpfs = Mount(target=target, tmpfs_size_bytes=mount.size, read_only=read_only, tmpfs_options=["exec"])
                 placed[target] = mount_config.tmpfs(tmpfs)
             elif mount.type == "ssh":
-                agent = forwarded_agent(await build.client.ssh_agent(mount.id), space.directory(), mount)
+                agent = forwarded_agent(await build.client.ssh_agent(mount.id), await in_thread(space.directory), mount)
                 socket = await stack.enter_async_context(agent)
                 placed[target] = await space.share(target, socket.parent, socket.name)
             else:
@@ -178,7 +178,7 @@ async def _execute(
                 if mount.env:
                     variables[mount.env] = os.fsdecode(secret)
         if wanted.script is not None:
-            scripts = Tree(directory=inline_file(space, *wanted.script, 0o755))
+            scripts = Tree(directory=await in_thread(inline_file, space, *wanted.script, 0o755))
             placed[_SCRIPTS] = await space.view(_SCRIPTS, scripts, "/", read_only=True)
         task = Task(id=space.id)
         task.networks.add(network_id=wanted.network)

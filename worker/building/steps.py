@@ -4,18 +4,17 @@ A step's key is a digest of the layers below it, the previous step, and all its 
 key from the same values that it executes with.
 """
 
-import asyncio
 import hashlib
 import secrets
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import ParamSpec, Protocol, TypeVar
+from typing import BinaryIO, Protocol, TypeVar
 
-from flota.base.background import to_the_end
+from flota.base.background import in_thread
 from flota.base.wall_time import wall_time
 from flota.overlay import Sandbox
 from flota.v1.objects_pb2 import Task
@@ -34,7 +33,6 @@ _KEY_VERSION = 3
 # The names of all layers must fit into the options of one mount.
 _MAX_LAYERS = 250
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -65,9 +63,14 @@ class Origin:
 Origins = Mapping[str, Origin]
 
 
-async def in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Run blocking work to completion even if the build is cancelled, so that its files are deleted only afterwards."""
-    return await to_the_end(asyncio.to_thread(function, *args, **kwargs))
+@asynccontextmanager
+async def temporary_file(directory: Path) -> AsyncIterator[BinaryIO]:
+    """Provide a file without a name. Creating it and closing it both wait for the disk."""
+    stack = ExitStack()
+    try:
+        yield await in_thread(lambda: stack.enter_context(TemporaryFile(dir=directory)))  # noqa: SIM115
+    finally:
+        await in_thread(stack.close)
 
 
 @dataclass
@@ -146,7 +149,7 @@ class Build:
         if len(draft.snapshot.layers) >= _MAX_LAYERS:
             raise ValueError(f"an image has at most {_MAX_LAYERS} layers")
         await self.free_up_space()
-        with TemporaryFile(dir=self.place) as tar:
+        async with temporary_file(self.place) as tar:
             diff_id = await in_thread(write_layer, changes, tar)
             # Delete the changes before the layer is unpacked, so that the disk holds at most two copies.
             await in_thread(mounts.delete, changes)

@@ -13,6 +13,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
 
+from flota.base.background import in_thread
 from flota.specs.ownership import STACK
 from flota.v1.local_pb2 import DiskItem, GetDiskUsageResponse
 from flota.v1.objects_pb2 import Task
@@ -51,7 +52,7 @@ class Survey:
     async def usage(self) -> GetDiskUsageResponse:
         """Return the items of `everything`, their totals and the file system's size. Raises OSError."""
         items = await self.everything()
-        disk = os.statvfs(self._state)
+        disk = await in_thread(os.statvfs, self._state)
         return GetDiskUsageResponse(
             containers=sum(item.bytes for item in items if item.kind == LAYER),
             logs=sum(item.bytes for item in items if item.kind == LOG),

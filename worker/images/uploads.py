@@ -19,7 +19,7 @@ _CHUNK = 1 << 20
 async def receive(data: AsyncIterator[bytes], directory: Path, threads: Executor) -> BinaryIO:
     """Write all of `data` to a new file, which the caller must close. Raises OSError and the errors of `data`."""
     loop = asyncio.get_running_loop()
-    file = new_file(directory)
+    file = await loop.run_in_executor(threads, new_file, directory)
     try:
         async for part in data:
             await loop.run_in_executor(threads, _write, file, part)

@@ -12,7 +12,7 @@ from typing import Any
 
 import structlog
 
-from flota.base.background import to_the_end
+from flota.base.background import in_thread, to_the_end
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import Repository
 from flota.overlay import OverlayError
@@ -73,7 +73,7 @@ class RestoreTestServicer:
             trial = Trial(id, request, self._runtime, self._parts)
             try:
                 private_directories.directory(self._directory)
-                scratch.mkdir(0o700)
+                await in_thread(scratch.mkdir, 0o700)
                 await trial.provide_image()
                 last.data_unread = False
                 if request.copies:
@@ -101,7 +101,7 @@ class RestoreTestServicer:
         for number, backup in enumerate(backups):
             # Bypass restic's cache, which may still hold files that the backup repository has lost.
             repository, place = Repository(backup.repository), scratch / str(number)
-            place.mkdir()
+            await in_thread(place.mkdir)
             try:
                 data[backup.name] = await restored.download(repository, backup.snapshot, place)
             except ResticError as error:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from flota.base import small_files
-from flota.base.background import to_the_end
+from flota.base.background import in_thread, to_the_end
 from flota.base.fairness import FairLimiter
 from flota.base.threads import Threads
 from flota.v1.task_states import task_name
@@ -181,7 +181,7 @@ class Maker:
         place = paths.bundle / "images" / str(number)
         whole, empty = place / "whole", place / "empty"
         for directory in (whole, empty):
-            directory.mkdir(parents=True)
+            await in_thread(directory.mkdir, parents=True)
         users = self._users_of(container)
         layers, writes = container.mounted[mount.source], mount.image_writable and not mount.read_only
         if writes:
@@ -221,9 +221,9 @@ class Maker:
             data = container.volume_data[number]
         else:
             data = paths.state.with_name(container.volumes_from or container.id) / "volumes" / str(number) / "_data"
-            there = data.exists()
-            data.mkdir(parents=True, exist_ok=True)
-            data.chmod(0o755)
+            there = await in_thread(data.exists)
+            await in_thread(data.mkdir, parents=True, exist_ok=True)
+            await in_thread(data.chmod, 0o755)
             if not mount.volume_nocopy and not there:
                 await copy_up(content, data, users)
         if DATA_FOLDER in mount.volume_labels:

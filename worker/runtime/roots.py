@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from flota.base.background import to_the_end
+from flota.base.background import in_thread, to_the_end
 from flota.base.threads import Threads
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime import (
@@ -59,7 +59,7 @@ class Roots:
         async with self._containers.locked(container_id):
             try:
                 for directory in (target, upper, work):
-                    directory.mkdir(parents=True, exist_ok=True)
+                    await in_thread(directory.mkdir, parents=True, exist_ok=True)
                 await self._mounter.call(
                     self._mounter.overlay, target, self._directories.skeleton, layers, upper, work, again=True
                 )

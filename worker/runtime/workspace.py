@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from flota.base import programs
-from flota.base.background import to_the_end
+from flota.base.background import in_thread, to_the_end
 from flota.worker.runtime import bundle, mount_config, mounts, processes, rootfs, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, Container
@@ -52,16 +52,18 @@ class Workspace:
 
     async def readable(self, tree: Tree) -> Path:
         """Return a path at which this process can read the tree."""
-        return tree.directory or await self._overlay(tree, self.directory())
+        return tree.directory or await self._overlay(tree, await in_thread(self.directory))
 
     async def writable(self, tree: Tree) -> Path:
         """Return a path at which this process can modify the tree. Call it at most once, and not with `run`."""
-        self.upper.mkdir(parents=True)
+        await in_thread(self.upper.mkdir, parents=True)
         return await self._overlay(tree, self.upper)
 
     async def view(self, target: str, tree: Tree, part: str, *, read_only: bool) -> HostMount:
         """Return a mount, for `run`, of a file or directory in a tree. Writes to it are discarded."""
-        return await self._bind(target, await self._overlay(tree, self.directory(), shifted=True), part, read_only)
+        return await self._bind(
+            target, await self._overlay(tree, await in_thread(self.directory), shifted=True), part, read_only
+        )
 
     async def share(self, target: str, directory: Path, part: str, *, read_only: bool = False) -> HostMount:
         """Return a mount, for `run`, of a directory in STATE or a path within it."""
@@ -82,7 +84,9 @@ class Workspace:
 
     async def _overlay(self, tree: Tree, upper: Path, *, shifted: bool = False) -> Path:
         """Mount an overlay of the tree. With `shifted`, it is idmapped for the container's user namespace."""
-        place, work, base = self._mount_point(), self.directory(), tree.directory or self.directory()
+        place = self._mount_point()
+        work = await in_thread(self.directory)
+        base = tree.directory if tree.directory is not None else await in_thread(self.directory)
         place.mkdir()
         users, mounter = self._maker.users if shifted else None, self._maker.mounter
 
@@ -126,7 +130,7 @@ class Workspace:
                 await to_the_end(processes.ended(process))
         finally:
             os.close(reader)
-        self._remove_stubs(stubs)
+        await in_thread(self._remove_stubs, stubs)
         return process.returncode
 
     def _prepare(self, container: Container, wanted: Sequence[HostMount]) -> set[Path]:

@@ -111,11 +111,12 @@ class Controller:
         found: ContainerState | None = None,
         predecessor: "Callable[[Controller], Controller | None]" = lambda controller: None,
         sync_status: Callable[[], Awaitable[None]] | None = None,
+        recorded: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """`status`, `prepared` and `found` are the task's state and container from an earlier worker.
 
         `predecessor` returns a task whose program must exit before this one starts. `sync_status` makes the observed
-        status survive a power loss.
+        status survive a power loss, and `recorded` waits until it would survive a crash of the worker.
         """
         self.task = task
         self.status = status or TaskStatus(state=max(task.status.state, ASSIGNED))
@@ -128,6 +129,7 @@ class Controller:
         self._observed = observed
         self._predecessor = predecessor
         self._sync_status = sync_status
+        self._recorded = recorded
         # Duration of the task's volume lease in seconds; 0 if it needs none.
         self._lease = lease_of(task.spec.container.mounts) if task.service_id else 0.0
         self._launched = found is not None and (
@@ -256,6 +258,7 @@ class Controller:
                 self._observe(outcome.state, outcome.message, outcome.error, outcome.exit)
         else:
             await self._teardown.leave_networks()
+        await self._until_recorded()
         if not self._removed.is_set() and self.task.desired_state != _REMOVE:
             await self._teardown.clean_up(keep=True)
             self.cleared.set()
@@ -404,6 +407,7 @@ class Controller:
         return None
 
     async def _prepare(self) -> None:
+        await self._until_recorded()
         self._teardown.has_resources = True
         if self._needs_recreation:
             await self._parts.containers.remove(self.id)
@@ -412,6 +416,7 @@ class Controller:
         self.prepared, self._steps = await prepare_with_steps(self.task, self._parts, steps_of(self.task))
 
     async def _start(self) -> Outcome | None:
+        await self._until_recorded()
         while not self._launched and (other := self._predecessor(self)) is not None:
             self._observe(STARTING, f"waiting for its predecessor {other.id[:12]} on this node")
             await asyncio.sleep(_POLL_INTERVAL)
@@ -486,6 +491,11 @@ class Controller:
         return await self._teardown.stop(self.task, self.prepared) if self._launched else None
 
     # Reporting.
+
+    async def _until_recorded(self) -> None:
+        """Wait before a container is created, started or removed, so that the next worker can tell its state."""
+        if self._recorded is not None:
+            await self._recorded()
 
     def _observe(
         self,

@@ -4,6 +4,8 @@ Each entry consists of a length, a CRC-32 and the data. An entry that a power lo
 later entries. The file is fsynced only on request (`sync`), because a killed worker loses no written data, and a power
 loss also ends the containers that the journal describes. Secrets and configs are never written. The file is compacted
 when most of its entries are obsolete.
+
+One thread does all writing, in order, because the worker's event loop also sends heartbeats and answers DNS queries.
 """
 
 import asyncio
@@ -12,7 +14,8 @@ import os
 import struct
 import zlib
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import structlog
@@ -53,6 +56,9 @@ class Journal:
         self._size = 0
         self._live = 0
         self._broken = False
+        # After `open`, only this thread uses the attributes above.
+        self._thread = ThreadPoolExecutor(1, "journal")
+        self._last_write: Future[None] | None = None
 
     def open(self) -> dict[str, Remembered]:
         """Read the journal and open it for writing. Raises OSError, Unreadable."""
@@ -64,10 +70,14 @@ class Journal:
             self._rewrite()
         except OSError as error:
             self._mark_broken(error)
-        return dict(self._tasks)
+        return {task_id: replace(known) for task_id, known in self._tasks.items()}
 
     def close(self) -> None:
-        """Close the file."""
+        """Write the remaining entries, and close the file. Blocks."""
+        self._thread.shutdown()
+        self._close_file()
+
+    def _close_file(self) -> None:
         if self._file >= 0:
             os.close(self._file)
             self._file = -1
@@ -85,11 +95,16 @@ class Journal:
 
     def forget(self, task_id: str) -> None:
         """Record that the task is removed."""
-        if task_id in self._tasks:
-            self._append(TaskRecord(task_id=task_id, forgotten=True))
+        self._append(TaskRecord(task_id=task_id, forgotten=True))
+
+    async def written(self) -> None:
+        """Wait until the entries so far would survive a crash of the worker."""
+        if self._last_write is not None and not self._last_write.done():
+            await asyncio.get_running_loop().run_in_executor(self._thread, self._last_write.result)
 
     async def sync(self) -> None:
         """Make the entries so far survive a power loss."""
+        await self.written()
         try:
             await asyncio.to_thread(_sync, self._path, self._path.parent)
         except OSError as error:
@@ -113,6 +128,9 @@ class Journal:
                 known.others.append(record)
 
     def _append(self, *records: TaskRecord) -> None:
+        self._last_write = self._thread.submit(self._write, *records)
+
+    def _write(self, *records: TaskRecord) -> None:
         for record in records:
             self._take(record)
         entries = b"".join(map(_entry, records))
@@ -135,7 +153,7 @@ class Journal:
 
     def _rewrite(self) -> None:
         """Compact the journal into a new file."""
-        self.close()
+        self._close_file()
         data = b"".join(_entry(record) for known in self._tasks.values() for record in _records(known))
         new = self._path.with_name(f"{self._path.name}.new")
         new.write_bytes(data)

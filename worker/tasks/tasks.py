@@ -259,7 +259,7 @@ class Tasks:
         status, prepared = (known.status, known.prepared) if known is not None else (None, None)
         controller = Controller(
             task, self._parts, self._observed, status=status, prepared=prepared, found=found,
-            predecessor=self._predecessor, sync_status=self._journal.sync,
+            predecessor=self._predecessor, sync_status=self._journal.sync, recorded=self._journal.written,
         )  # fmt: skip
         if prepared is not None and not is_over(controller.status.state):
             self._parts.images.hold(task.id, prepared.image_id, *prepared.mounted_image_ids)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import structlog
 
-from flota.base.background import to_the_end
+from flota.base.background import in_thread, to_the_end
 from flota.base.durable_files import write_durably
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
@@ -181,7 +181,7 @@ class Copies:
             if copy.name != name:
                 # The absence of `users` shows later that no container has used the volume since its adoption.
                 with suppress(FileNotFoundError):
-                    (self.volumes.directory / copy.name / "users").rmdir()
+                    await in_thread((self.volumes.directory / copy.name / "users").rmdir)
             await self._rename(copy, name, copy_of="", epoch=new_state[0], serial=request.serial)
             return aside
 
@@ -205,7 +205,7 @@ class Copies:
                 await self.discard_fallback(name)
             for reader in self.volumes.users(name):
                 # Release readers now. Their own release would wait for the copy's lock, which a receiver holds.
-                (self.volumes.directory / name / "users" / reader).unlink()
+                await in_thread((self.volumes.directory / name / "users" / reader).unlink)
             # Write the record first, so that no container can mount the volume from now on.
             volume = replace(volume, copy_of=request.home_id, epoch=request.epoch, serial=serial)
             await asyncio.to_thread(self.volumes.write, volume)

@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from flota.base import memory_budgets
+from flota.base.background import in_thread
 from flota.base.durable_files import write_durably
 from flota.worker.runtime import network_shares, processes
 from flota.worker.runtime.container import ContainerError
@@ -35,7 +36,7 @@ async def copy_up(content: Path, data: Path, users: UserNamespace | None = None)
         raise ContainerError(f"copying the image's content into {data} took more than {_COPY_LIMIT:g} s") from None
     if done.code != 0:
         raise ContainerError(f"the image's content could not be copied into {data}: {done.output}")
-    marker.unlink()
+    await in_thread(marker.unlink)
 
 
 def note_seed(content: Path, data: Path) -> None:

@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
 
+from flota.base.background import in_thread
 from flota.base.durable_files import write_durably
 from flota.base.format_versions import Unreadable, json_text, read_json, to_dataclass
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
@@ -195,7 +196,7 @@ class Volumes:
         driver = mount.volume_driver if mount.HasField("volume_driver") else None
         async with self.lock(name):
             volume = await self._get_or_create(name, driver, mount.volume_labels)
-            self._add_user(name, user)
+            await in_thread(self._add_user, name, user)
             return volume
 
     async def hold_existing(self, user: str, name: str) -> Volume | None:
@@ -203,7 +204,7 @@ class Volumes:
         check_name(name)
         async with self.lock(name):
             if (volume := self.get(name)) is not None:
-                self._add_user(name, user)
+                await in_thread(self._add_user, name, user)
             return volume
 
     def check_existing(self, task: Task) -> None:
@@ -224,7 +225,7 @@ class Volumes:
             return
         for held in await asyncio.to_thread(self._used_by, user):
             async with self.lock(held.name):
-                (held / "users" / user).unlink(missing_ok=True)
+                await in_thread((held / "users" / user).unlink, missing_ok=True)
                 volume = self.get(held.name)
                 # Do not unmount a disk that an operator has mounted at a volume without driver options.
                 if volume is not None and volume.options and not self.users(held.name):
@@ -242,7 +243,7 @@ class Volumes:
         async with self.lock(name):
             volume, data = await self._get_or_create(name, driver, labels), self.mountpoint(name)
             if user:
-                self._add_user(name, user)
+                await in_thread(self._add_user, name, user)
             elif not volume.options and not await network_shares.call(data, partial(has_data, data)):
                 self.identities.note_requested(volume)
                 self.changed()
@@ -347,7 +348,7 @@ class Volumes:
             if known is None or not known.options or not wanted or wanted == known.options:
                 return
             trial = self.directory / name / "trial"
-            trial.mkdir(exist_ok=True)
+            await in_thread(trial.mkdir, exist_ok=True)
             try:
                 await driver_mounts.mount(name, wanted, trial)
                 # Run on the event loop, so that no container is created between the unmount and the new mount.

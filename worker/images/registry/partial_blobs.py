@@ -55,7 +55,7 @@ class Part:
         self._blob = blob
         self._threads = threads
         self._hash = hashlib.sha256()
-        self._file = os.open(blob.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._file = -1
 
     @property
     def digest(self) -> str:
@@ -63,7 +63,7 @@ class Part:
         return f"sha256:{self._hash.hexdigest()}"
 
     async def recall(self) -> None:
-        """Read and hash the data of earlier pulls. Raises OSError."""
+        """Open the file, and hash the data of earlier pulls. Raises OSError."""
         while await self._in_thread(self._read_on):
             pass
 
@@ -91,9 +91,12 @@ class Part:
         self._hash = hashlib.sha256()
 
     def close(self) -> None:
-        os.close(self._file)
+        if self._file >= 0:
+            os.close(self._file)
 
     def _read_on(self) -> bool:
+        if self._file < 0:
+            self._file = os.open(self._blob.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         end = self.size + _STEP
         while self.size < end:
             data = os.pread(self._file, _PIECE, self.size)

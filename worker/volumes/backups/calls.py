@@ -21,7 +21,7 @@ from typing import Any
 import structlog
 from google.protobuf.empty_pb2 import Empty
 
-from flota.base.background import to_the_end
+from flota.base.background import in_thread, to_the_end
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import Repository
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
@@ -207,7 +207,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             async with self._workspace() as work:
                 if snapshot.options:
                     await external.fill(name, snapshot.options, self._mounts / work.name, download)
-                    (data := work / "_data").mkdir()
+                    await in_thread((data := work / "_data").mkdir)
                 else:
                     data = await download(work)
                 await to_the_end(self._install(name, data, snapshot, name == request.repository.volume))
@@ -236,7 +236,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         volume = Volume(name, datetime.now(UTC).isoformat(), labels, dict(snapshot.options))
         async with volumes.lock(name):
             self._check_free(name)
-            place.parent.mkdir(exist_ok=True)
+            await in_thread(place.parent.mkdir, exist_ok=True)
             await asyncio.to_thread(data.rename, place)
             if has_own_name:
                 former = [snapshot.origin, *snapshot.former_origins]
@@ -247,9 +247,9 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
     @asynccontextmanager
     async def _workspace(self) -> AsyncIterator[Path]:
         work = self._directory / f"{_PREFIX}{secrets.token_hex(8)}"
-        private_directories.directory(self._directory)
-        work.mkdir(0o700)
+        await in_thread(private_directories.directory, self._directory)
         try:
+            await in_thread(work.mkdir, 0o700)
             yield work
         finally:
             await to_the_end(self._discard(work))

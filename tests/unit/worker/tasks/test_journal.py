@@ -1,6 +1,8 @@
 """The journal that preserves a worker's tasks across restarts."""
 
+import asyncio
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -23,6 +25,7 @@ def filled(path: Path) -> Journal:
         journal.assigned(one)
     journal.observed("a", TaskStatus(state=RUNNING), PreparedTask(image_id="sha256:1"))
     journal.forget("b")
+    asyncio.run(journal.written())
     return journal
 
 
@@ -74,6 +77,7 @@ def test_the_journal_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     journal = filled(tmp_path / "journal")
     for number in range(500):
         journal.observed("a", TaskStatus(state=RUNNING, message=f"message {number}"))
+    asyncio.run(journal.written())
     assert (tmp_path / "journal").stat().st_size < 2000
     journal.close()
     status = Journal(tmp_path / "journal").open()["a"].status
@@ -90,6 +94,7 @@ def test_the_journal_recovers_after_a_short_write(tmp_path: Path, monkeypatch: p
     real = os.write
     monkeypatch.setattr(os, "write", half)
     journal.observed("a", TaskStatus(state=RUNNING, message="lost"))
+    asyncio.run(journal.written())
     monkeypatch.setattr(os, "write", real)
     journal.observed("a", TaskStatus(state=RUNNING, message="kept"))
     journal.close()
@@ -109,9 +114,25 @@ def test_a_worker_starts_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.Monk
         journal = Journal(tmp_path / "journal")
         assert list(journal.open()) == ["a"]
         journal.observed("a", TaskStatus(state=RUNNING, message="lost"))
+        asyncio.run(journal.written())
     # The disk has free space again.
     journal.observed("a", TaskStatus(state=RUNNING, message="kept"))
     journal.close()
     status = Journal(tmp_path / "journal").open()["a"].status
     assert status is not None
     assert status.message == "kept"
+
+
+async def test_a_frozen_disk_delays_only_those_who_wait_for_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    journal = Journal(tmp_path / "journal")
+    journal.open()
+    thawed, write = threading.Event(), os.write
+    monkeypatch.setattr(os, "write", lambda *arguments: thawed.wait(30) and write(*arguments))
+    journal.assigned(task())
+    written = asyncio.create_task(journal.written())
+    await asyncio.sleep(0)
+    assert not written.done()
+    thawed.set()
+    await written
+    assert (tmp_path / "journal").stat().st_size
+    journal.close()
