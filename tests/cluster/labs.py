@@ -1,4 +1,4 @@
-"""Labs for tests, with names that identify the test process and heartbeats that suit a busy machine."""
+"""Labs for tests, with names that identify the test process."""
 
 import itertools
 import os
@@ -16,9 +16,6 @@ Run = Callable[[Sequence[str], str | None, float | None], subprocess.CompletedPr
 
 # The name prefix of this process's labs.
 PREFIX = f"t{os.getpid()}-"
-# Seconds. With the default of 1, a stall of 3 s on the test machine marks nodes down and moves their tasks. Tests that
-# wait for a node to go down set a shorter heartbeat.
-HEARTBEAT = 5.0
 _numbers = itertools.count(1)
 machine.Launcher.start = staticmethod(forking.launch)  # type: ignore[method-assign]
 
@@ -28,9 +25,9 @@ def lab_name() -> str:
     return f"{PREFIX}{next(_numbers)}"
 
 
-def lab_up(managers: int, workers: int, *, heartbeat: float = HEARTBEAT, forked: bool = True, **options: object) -> Lab:
+def lab_up(managers: int, workers: int, *, forked: bool = True, **options: object) -> Lab:
     """Call Lab.up with a unique name."""
-    lab = Lab.up(lab_name(), managers, workers, heartbeat=heartbeat, forked=forked, **options)  # type: ignore[arg-type]
+    lab = Lab.up(lab_name(), managers, workers, forked=forked, **options)  # type: ignore[arg-type]
     fork_commands(lab)
     return lab
 

@@ -140,7 +140,7 @@ class _Drill:
             (folder / name).chmod(0o777)
         (folder / "password").write_text(servers.PASSWORD)
         (folder / "keys").write_text(servers.S3_KEYS if self.is_s3 else (folder / "user").read_text())
-        m1.flota("swarm", "init", "--advertise-addr", m1.address, "--dispatcher-heartbeat", "5s")
+        m1.flota("swarm", "init", "--advertise-addr", m1.address)
         token = m1.flota("swarm", "join-token", "-q", "worker").strip()
         for name in _OLD[1:]:
             self.lab.nodes[name].flota("swarm", "join", "--token", token, m1.address)

@@ -274,7 +274,7 @@ def test_a_new_leader_retries_an_interrupted_backup(make_lab: Callable[..., Lab]
 
 @pytest.mark.slow
 def test_postgresql_under_load_survives_the_loss_of_its_node(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
-    lab = make_lab(1, 1, load=[image.archive()], heartbeat=2.0)
+    lab = make_lab(1, 1, load=[image.archive()])
     m1 = lab.nodes["m1"]
     target(m1, "nas", str(tmp_path))
     plan = "to=nas,pause=30s,before=psql -U postgres -c 'table history' -o /data/dump,after=rm /data/dump"

@@ -106,7 +106,7 @@ def test_a_recovery_names_what_is_missing_and_continues_after_an_interruption(ma
     old, new = make_lab(2, 0, swarm=False).nodes.values()
     (tmp_path / "share").mkdir()
     (tmp_path / "password").write_text(PASSWORD)
-    old.flota("swarm", "init", "--advertise-addr", old.address, "--dispatcher-heartbeat", "5s")
+    old.flota("swarm", "init", "--advertise-addr", old.address)
     target(old, "nas", f"{tmp_path}/share")
     for name in ("saved", "unsaved"):
         mount = ("--mount", f"source={name},target=/data")

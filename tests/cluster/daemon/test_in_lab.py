@@ -24,8 +24,7 @@ def machines(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
 def begin(swarm: Swarm, *flags: str) -> tuple[LabNode, LabNode]:
     """Form a cluster of m1 and w1 without specifying an advertise address."""
     m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
-    # A long heartbeat keeps a busy machine from marking a node down. `flags` can override it.
-    m1.flota("swarm", "init", "--dispatcher-heartbeat", "5s", *flags)
+    m1.flota("swarm", "init", *flags)
     token = m1.flota("swarm", "join-token", "-q", "worker").strip()
     w1.flota("swarm", "join", "--token", token, m1.address)
     return m1, w1
@@ -82,8 +81,7 @@ def test_an_interface_name_is_accepted_as_an_address(machines: Swarm) -> None:
 
 
 def test_containers_survive_a_daemon_restart(machines: Swarm) -> None:
-    # On a busy machine, the restart may exceed the three heartbeats after which tasks are rescheduled.
-    _, w1 = begin(machines, "--dispatcher-heartbeat", "20s")
+    _, w1 = begin(machines)
     before, tasks = run_service(machines, w1), {task.id for task in machines.tasks("web")}
     [daemon] = processes(w1, DAEMON)
     w1.exec(["kill", "-TERM", daemon])
@@ -101,6 +99,7 @@ END = "while ! test -e /door/open; do sleep 0.1; done; exit 7"
 
 def test_fifty_containers_outlive_a_killed_daemon(machines: Swarm) -> None:
     """The containers keep their PIDs, and no log line or exit code is lost while the daemon is down."""
+    # A killed daemon announces nothing, and these tasks have no network on which they could answer probes.
     m1, w1 = begin(machines, "--dispatcher-heartbeat", "30s")
     w1.exec(["mkdir", "/run/door"])
     common = ("--detach", "--constraint", "node.hostname==w1", "--stop-grace-period", "0s")

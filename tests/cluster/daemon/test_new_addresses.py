@@ -73,7 +73,7 @@ def test_all_machines_get_new_addresses_at_once(make_lab, by_name: bool) -> None
     lab: Lab = make_lab(3, 1, swarm=not by_name)
     m1, m2, m3, w1 = machines = [lab.nodes[name] for name in ("m1", "m2", "m3", "w1")]
     if by_name:
-        assert "m1:2377" in m1.flota("swarm", "init", "--advertise-addr", "m1", "--dispatcher-heartbeat", "5s")
+        assert "m1:2377" in m1.flota("swarm", "init", "--advertise-addr", "m1")
         for node, role in ((m2, "manager"), (m3, "manager"), (w1, "worker")):
             token = m1.flota("swarm", "join-token", "-q", role).strip()
             node.flota("swarm", "join", "--advertise-addr", node.name, "--token", token, "m1")
@@ -148,7 +148,7 @@ def test_a_clone_is_refused_and_can_rejoin_as_a_separate_node(make_lab, of: str)
 @pytest.mark.slow
 @pytest.mark.parametrize("of", ["w1", "m1"])
 def test_a_clone_that_boots_first_yields_to_the_original(make_lab, of: str) -> None:
-    lab: Lab = make_lab(1, 2, heartbeat=1)
+    lab: Lab = make_lab(1, 2)
     m1, original, clone = lab.nodes["m1"], lab.nodes[of], lab.nodes["w2"]
     serve(m1, original)
     node_id = original.flota("info", "--format", "{{.Swarm.NodeID}}").strip()

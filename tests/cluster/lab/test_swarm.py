@@ -129,8 +129,7 @@ def test_every_partitioned_manager_reports_the_lost_quorum_and_the_remedy(swarm:
 def test_a_crashed_daemon_adopts_its_containers_after_the_restart(make_lab: Callable[..., Lab]) -> None:
     lab = make_lab(1, 1, swarm=False)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
-    # A long heartbeat keeps the node from being marked down during the restart, even on a busy machine.
-    m1.flota("swarm", "init", "--advertise-addr", m1.address, "--dispatcher-heartbeat", "30s")
+    m1.flota("swarm", "init", "--advertise-addr", m1.address)
     token = m1.flota("swarm", "join-token", "-q", "worker").strip()
     w1.flota("swarm", "join", "--token", token, f"{m1.address}:2377")
 

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.timeout(300)
 @pytest.fixture
 def swarm(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
     """One manager and two workers."""
-    with Swarm(make_lab(1, 2, heartbeat=2.0)) as swarm:
+    with Swarm(make_lab(1, 2)) as swarm:
         yield swarm
 
 
@@ -129,8 +129,6 @@ def test_an_update_under_load_loses_no_request(swarm: Swarm) -> None:
     Half of them by IPv6.
     """
     m1 = swarm.lab.nodes["m1"]
-    # A long heartbeat keeps the load from marking a node down.
-    m1.flota("swarm", "update", "--dispatcher-heartbeat", "30s")
     m1.flota("network", "create", "--ipv6", "back")
     m1.flota("service", "create", "--detach", "--name", "asker", "--network", "back", "busybox:latest", "sleep", "9999")
     create(swarm, "--replicas", "4", "--hostname", "v1", "--network", "back", "-p", "8080:80",

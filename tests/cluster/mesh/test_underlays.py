@@ -164,7 +164,7 @@ def check(swarm: Swarm, cabling: Cabling) -> None:
 def test_all_overlay_features_work_on_the_underlay(swarm: Swarm, cabling: Cabling) -> None:
     lab, addresses = swarm.lab, cabling.advertised
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
-    m1.flota("swarm", "init", "--advertise-addr", addresses["m1"], "--dispatcher-heartbeat", "5s")
+    m1.flota("swarm", "init", "--advertise-addr", addresses["m1"])
     m1.exec(["flota", "stack", "deploy", "--detach", "-c", "-", "app"], input=json.dumps(STACK))
     wait_until(lambda: swarm.runs("app_web", 1), "the first task runs", 120)
     token = m1.flota("swarm", "join-token", "-q", "worker").strip()

@@ -55,7 +55,7 @@ def answers(node, port):
 
 def test_workers_route_to_healthy_tasks_and_restart_tasks_without_a_manager(make_lab, flags, monkeypatch):
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{TOOLS['haproxy'].parent}")
-    lab = make_lab(1, 2, heartbeat=1.0)
+    lab = make_lab(1, 2)
     m1, w1, w2 = lab.nodes.values()
     m1.flota("network", "create", "back")
     m1.flota(

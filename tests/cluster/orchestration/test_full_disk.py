@@ -43,7 +43,6 @@ class Machine:
 def _machine():
     with lab_up(1, 0) as lab, small_disk(lab, "m1", "100m,nr_inodes=20000") as disk, Swarm(lab) as swarm:
         wait_until(lambda: swarm.ready() == {"m1"}, "the node")
-        lab.nodes["m1"].flota("swarm", "update", "--dispatcher-heartbeat", "1s")
         lab.nodes["m1"].exec(["flota", "stack", "deploy", "-c", "-", "bank"], input=BANK)
         yield Machine(swarm, disk)
 

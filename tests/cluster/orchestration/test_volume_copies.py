@@ -23,7 +23,6 @@ def test_a_copy_is_promoted_when_the_home_is_lost_during_a_move_to_it(make_lab) 
         lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
         here, there = (lab.nodes[name].disk / "flota/volumes" for name in ("w1", "m1"))
         m1.flota("node", "update", "--availability", "pause", "m1")
-        m1.flota("swarm", "update", "--dispatcher-heartbeat", "1s")
         # With every=1h, only the first sync cycle runs.
         mount = "--mount=source=data,target=/data,copies=2,every=1h,pause=10s,on-loss=copy,lease=5s"
         m1.flota("service", "create", "--name", "db", "--restart-delay", "0s", mount, "busybox", "sleep", "9999")
@@ -70,7 +69,6 @@ def test_writers_fail_over_to_their_copies_when_their_node_stalls(make_lab) -> N
         create("manual", WRITER, f"source=manual,target=/data,{copied}")
         wait_until(lambda: all(swarm.running(name) for name in ("counter", "shared", "manual")), "all run", 60)
         m1.flota("node", "update", "--availability", "active", "m1")
-        m1.flota("swarm", "update", "--dispatcher-heartbeat", "1s")
         wait_until(lambda: all(listed()[name].startswith("w1 m1 ") for name in ("data", "manual")), "copies", 60)
         refused = m1.exec(["flota", "volume", "promote", "manual"], check=False)
         assert "the home w1 of volume manual is not lost" in refused.stderr
@@ -86,7 +84,7 @@ def test_writers_fail_over_to_their_copies_when_their_node_stalls(make_lab) -> N
         wait_until(has_later_round, "a round that began after that is recorded", 60)
 
         with suspended(swarm, "w1"):
-            wait_until(lambda: swarm.running("counter")["m1"] and swarm.running("shared")["m1"], "successors", 60)
+            wait_until(lambda: swarm.running("counter")["m1"] and swarm.running("shared")["m1"], "successors", 120)
             assert "would go on from the copy on m1, which is" in m1.flota("volume", "promote", "--dry-run", "manual")
             assert not swarm.running("manual")["m1"]
             done = m1.exec(["flota", "volume", "promote", "manual"])

@@ -70,7 +70,7 @@ def _upgraded(folder):
         m1, w1 = lab.nodes.values()
         for node in (m1, w1):
             wait_until(lambda node=node: node.flota("info", check=False), f"{node.name} answers", 120, step=0.5)
-        m1.flota("swarm", "init", "--advertise-addr", m1.address, "--dispatcher-heartbeat", "5s")
+        m1.flota("swarm", "init", "--advertise-addr", m1.address)
         upgrade(previous, 4)
         busybox.write_archive(folder / "busybox.tar")
         m1.flota("image", "load", "-i", str(folder / "busybox.tar"))

@@ -65,7 +65,6 @@ def swarm_with_long_draining(make_lab, monkeypatch):
 def test_every_node_answers_by_https_and_an_update_loses_no_request(swarm_with_long_draining: Swarm) -> None:
     swarm = swarm_with_long_draining
     nodes = swarm.lab.nodes
-    swarm.lab.nodes["m1"].flota("swarm", "update", "--dispatcher-heartbeat", "30s")
     trusted = trust(swarm, HOST, RPC, LIVE)
     secure, plain = Visitor(trusted), Visitor()
     # An update replaces all tasks at once, as soon as the new tasks listen. It does not depend on w1.

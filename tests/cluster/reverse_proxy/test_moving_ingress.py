@@ -88,7 +88,6 @@ async def visit_during_moves(swarm: Swarm, ingress: str) -> Counter[object]:
 
 def test_no_request_fails_and_no_connection_hangs(swarm: Swarm) -> None:
     m1 = swarm.lab.nodes["m1"]
-    m1.flota("swarm", "update", "--dispatcher-heartbeat", "30s")
     health = ("--health-cmd", "wget -q -O /dev/null http://127.0.0.1:8080/", "--health-interval", "1s")
     health += ("--health-start-period", "60s", "--update-monitor", "100ms")
     create(swarm, "shop", "--replicas", "2", "--route", HOST, *health)

@@ -143,7 +143,7 @@ def everything_readable(swarm: Swarm, folder: Path) -> dict[str, bytes]:
 @pytest.mark.timeout(900)
 @pytest.mark.needs("git", "sops")
 def test_the_guide_works_as_written_and_reveals_no_secret(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
-    lab = make_lab(1, 2, heartbeat=2.0)
+    lab = make_lab(1, 2)
     m1, w1, w2 = lab.nodes.values()
     w1.flota("swarm", "leave")
     m1.flota("node", "rm", "--force", "w1")
