@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from flota.base.deadlines import TOLERATED_PAUSE
-from flota.v1.types_pb2 import NODE_STATE_DOWN
+from flota.v1.types_pb2 import NODE_STATE_DISCONNECTED, NODE_STATE_DOWN
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.storm.faults import suspended
@@ -66,3 +66,22 @@ def test_tasks_survive_a_partition_and_a_daemon_restart(make_lab) -> None:
             create("later", "--publish", "8081:80", "--constraint", "node.role==manager")
             wait_until(lambda: swarm.running("later").total() == 1, "a later task runs", 60)
             assert w1_answers()
+
+
+def test_a_node_without_heartbeats_is_not_down_while_other_nodes_reach_its_tasks(make_lab) -> None:
+    with Swarm(make_lab(1, 2)) as swarm:
+        m1 = swarm.lab.nodes["m1"]
+        m1.flota("network", "create", "back")
+        flags = ("--name", "agent", "--mode", "global", "--network", "back", "--init", "--update-monitor", "1s")
+        m1.flota("service", "create", *flags, "busybox", "sleep", "9999")
+
+        def outlasts_its_heartbeats() -> bool:
+            swarm.lab.heal()
+            wait_until(lambda: "w1" in swarm.ready(), "w1 is ready", 60)
+            swarm.lab.partition(["w1"], ["m1"])
+            # The connection breaks only after the heartbeats have timed out.
+            wait_until(lambda: "w1" not in swarm.ready(), "the connection of w1 breaks", 60)
+            return swarm.nodes()["w1"].status.state == NODE_STATE_DISCONNECTED
+
+        # On an overloaded host, w2 may be late as well.
+        wait_until(outlasts_its_heartbeats, "w2 vouches for w1", 120)
