@@ -1,9 +1,14 @@
-"""Faults of a node's clock, disk, memory and network link. faults.py explains how a fault is written."""
+"""Faults of a node's clock, disk, processor, memory and network link. faults.py explains how a fault is written."""
 
 import sys
 import time
 
+import grpc
+
+from flota.rpc.idempotency import IDEMPOTENCY_KEY
+from flota.v1.control_pb2 import CreateConfigRequest
 from tests.cluster.problems.rows.conditions import HANGING_SHARE
+from tests.storm.record import now
 
 _SECONDS = (8, 15, 22)
 # If a leader's clock was N seconds ahead, scheduled runs then pause for N seconds. So all large steps are backward.
@@ -45,6 +50,44 @@ def hanging_disk(storm):
     node, seconds = storm.pick_node(), storm.random.choice(_SECONDS)
     with storm.fault(f"the disk of {node} hangs for {seconds} s", [node]), storm.machines.disks[node].hanging():
         time.sleep(seconds)
+
+
+def slow_disks(storm):
+    """All disks are slow for longer than a lease lasts. That excuses no failed request and no stopped container."""
+    sync_time = storm.random.choice((1.25, 2, 3.5))
+    with storm.event(f"every sync takes {sync_time} s", alarms=True), storm.machines.slow_syncs(sync_time):
+        _expect_progress(storm, 25)
+
+
+def throttled_processors(storm):
+    """Programs are throttled too, so requests may time out."""
+    seconds, percent = storm.random.choice(_SECONDS), storm.random.choice((10, 25))
+    with (
+        storm.event(f"each manager has {percent} % of a core for {seconds} s", degrades=True, disturbs=True),
+        storm.machines.throttled(storm.managers, percent),
+    ):
+        _expect_progress(storm, seconds)
+
+
+def pauses(storm):
+    node, seconds = storm.pick_node(), storm.random.choice((2, 5, 10))
+    for _ in range(2):
+        with storm.fault(f"{node} is paused for {seconds} s", [node]), storm.machines.paused(node):
+            _expect_progress(storm, seconds)
+
+
+def _expect_progress(storm, seconds):
+    """Make changes for this long. Each must succeed at the first attempt, and still be stored in the end."""
+    end = now() + seconds
+    while now() < end:
+        request = CreateConfigRequest(spec={"data": b"x"})
+        name = request.spec.annotations.name = f"progress{now():.3f}"
+        try:
+            storm.swarm.control(storm.manager()).CreateConfig(request, timeout=90, metadata=[(IDEMPOTENCY_KEY, name)])
+            storm.record.acknowledged_configs[name] = now()
+        except grpc.RpcError as error:
+            storm.record.unrecovered.append((now(), f"a change failed on slow machines: {error.details()}"))
+        time.sleep(max(0.0, min(2.0, end - now())))
 
 
 def memory_pressure(storm):
@@ -99,3 +142,4 @@ def unkillable_task(storm):
 
 
 FAULTS = (clock_step, leader_clock_step, full_disk, hanging_disk, memory_pressure, packet_loss, unkillable_task)
+FAULTS += (slow_disks, throttled_processors, pauses)

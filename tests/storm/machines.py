@@ -98,6 +98,7 @@ class Machines:
 
     def __init__(self, lab, folder, disks):
         self._lab, self._clocks, self.disks = lab, folder / "clocks", disks
+        self._sync_time = folder / "sync-time"
         # Seconds by which all clocks have advanced.
         self._ahead = 0
 
@@ -163,6 +164,50 @@ class Machines:
             yield
         finally:
             limit.write_text(unlimited)
+
+    @contextmanager
+    def slow_syncs(self, seconds):
+        """Delay every fsync and fdatasync of flota's processes, on all nodes."""
+        self._sync_time.symlink_to(str(seconds))
+        try:
+            yield
+        finally:
+            self._sync_time.unlink()
+
+    @contextmanager
+    def throttled(self, nodes, percent):
+        """Limit each node to this percentage of one core."""
+        quota = str(round(percent * 1000))
+        with ExitStack() as stack:
+            for node in nodes:
+                stack.enter_context(self._set(node, ("cpu.cfs_quota_us", quota, "-1"), ("cpu.max", quota, "max")))
+            yield
+
+    @contextmanager
+    def paused(self, node):
+        """Pause the node as a hypervisor does: it runs no process, and gets no packet."""
+        frozen = self._set(node, ("freezer.state", "FROZEN", "THAWED"), ("cgroup.freeze", "1", "0"))
+        self._lab.partition([node], [other for other in self._lab.nodes if other != node])
+        with frozen:
+            try:
+                yield
+            finally:
+                self._lab.heal()
+
+    @contextmanager
+    def _set(self, node, version_1, version_2):
+        """Change a setting of the node's cgroup. Each version has a file, a value, and the value to restore."""
+        name = layout.cgroup(self._lab.name, node)
+        group = cgroups.ROOT / version_1[0].partition(".")[0] / name
+        file, value, default = version_1
+        if not group.exists():
+            group = cgroups.ROOT / name
+            file, value, default = version_2
+        (group / file).write_text(value)
+        try:
+            yield
+        finally:
+            (group / file).write_text(default)
 
     def _switch(self):
         return machine.find(self._lab.name)[layout.SWITCH]

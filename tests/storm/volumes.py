@@ -10,7 +10,7 @@ import grpc
 
 from flota.v1.volume_copies_pb2 import ListHomesRequest
 from flota.v1.volume_copies_pb2_grpc import VolumeCopiesStub
-from tests.storm import faults
+from tests.storm import faults, machine_faults
 from tests.storm.checks import ERRORS, LEFTOVERS, UNRECOVERED, Row
 from tests.storm.record import Record, now
 from tests.storm.storm import Storm, repeated
@@ -227,6 +227,7 @@ def long_stall(storm):
 
 
 FAULTS = (move, move, faults.drain, lost_disk, promote_by_hand, long_cut, long_stall, faults.cut, faults.cut_leader)
+FAULTS += (machine_faults.slow_disks, machine_faults.pauses)
 
 
 # Checks.

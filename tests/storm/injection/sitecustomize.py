@@ -4,6 +4,7 @@ $FLOTA_STORM_NODES is a folder with:
 
 - `clocks/HOSTNAME`, a symbolic link to the seconds by which that node's wall clock is ahead. Monotonic clocks are not
   affected, as when NTP steps a clock.
+- `sync-time`, a symbolic link to the seconds by which every fsync and fdatasync is delayed.
 - `bugs.json`, the seeded bugs: for each module, the pieces of its source that are replaced when it is imported.
 """
 
@@ -15,6 +16,7 @@ import os
 import sys
 import time
 import types
+from contextlib import suppress
 from importlib.machinery import PathFinder, SourceFileLoader
 
 _VARIABLE = "FLOTA_STORM_NODES"
@@ -45,6 +47,15 @@ def _replace_wall_clock():
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(datetime.datetime))
 
 
+def _delayed(sync):
+    def delayed(descriptor):
+        with suppress(OSError, KeyError):
+            time.sleep(float(os.readlink(f"{os.environ[_VARIABLE]}/sync-time")))
+        sync(descriptor)
+
+    return delayed
+
+
 class _Loader(SourceFileLoader):
     def get_code(self, name):
         """Bypasses the bytecode cache, which must never get a seeded bug."""
@@ -64,6 +75,7 @@ class _Finder:
 
 if os.path.isdir(os.environ.get(_VARIABLE, "")):
     _replace_wall_clock()
+    os.fsync, os.fdatasync = _delayed(os.fsync), _delayed(os.fdatasync)
     with open(f"{os.environ[_VARIABLE]}/bugs.json") as _file:
         if _bugs := json.load(_file):
             sys.meta_path.insert(0, _Finder())
