@@ -93,10 +93,11 @@ class NodeInfo:
         self.id = node.id
         self.active = 0
         self.ports: dict[Port, int] = {}
-        # The sums over the active tasks: of their `TaskSize`, and of their CPU reservations.
-        self.expected = 0
-        self.seen = 0
-        self.reserved_cpu = 0
+        # The sums over the active tasks: of their `TaskSize`, and of their CPU reservations. Floats are exact in
+        # this range, and quicker than large integers.
+        self.expected = 0.0
+        self.seen = 0.0
+        self.reserved_cpu = 0.0
         # The share of the memory that other programs use.
         self.outside = 0.0
         self.describe(node, ())
@@ -120,8 +121,8 @@ class NodeInfo:
         self.cpu = resources.nano_cpus
         self.allocatable = allocatable(node.description)
         self.memory = self.allocatable
-        self.total_cpu = max(resources.nano_cpus, 1)
-        self.total_memory = max(resources.memory_bytes, 1)
+        self.total_cpu = float(max(resources.nano_cpus, 1))
+        self.total_memory = float(max(resources.memory_bytes, 1))
         self.generic = GenericPool(resources)
         self.offered = {(thing.kind, thing.name): True for thing in resources.generic if thing.name}
         for one in held:

@@ -143,7 +143,7 @@ class _Ranking:
     def count(self, info: NodeInfo) -> None:
         """Note that the best node has got a task."""
         self._scorer.count(info.id, 1)
-        if self._returning.get(info.id):
+        if self._returning and self._returning[info.id]:
             self._returning[info.id] -= 1
             self._anchors.discard(info.id)
         candidates = self._scorer.candidates
@@ -158,7 +158,7 @@ class _Ranking:
             heapq.heapify(heap)
         if zone.children:
             return self._best_of_zones(heap)
-        while heap and not passing(self._checks, [heap[0][-1]], self._nodes):
+        while self._checks and heap and not passing(self._checks, [heap[0][-1]], self._nodes):
             heapq.heappop(heap)
         return heap[0] if heap else None
 

@@ -46,6 +46,8 @@ class Scorer:
         self.candidates = candidates
         self.demand = demand
         self.size = nodes.size_of(demand)
+        self._memory = float(self.size.expected)
+        self._cpu = float(demand.cpu)
         self.in_zone = Counter[Zone]()
         self._failures = nodes.failures.by_node(demand, now)
         self._failing = _conspicuous(self._failures, candidates)
@@ -99,25 +101,33 @@ class Scorer:
         failures = self._failures.get(node_id, 0)
         if self.demand.binpack:
             return penalty, 0, failures, -fullness(info), -info.active - supposed
-        return penalty, self._replicas.get(node_id, 0), failures, self.load(info, supposed + 1), info.active + supposed
+        return (
+            penalty,
+            self._replicas.get(node_id, 0),
+            failures,
+            self.load(info, supposed + 1.0),
+            info.active + supposed,
+        )
 
     def all_terms(self, infos: list[NodeInfo]) -> list[tuple[float, int, float, float, int, int, NodeInfo]]:
         """Return each node's `terms`, followed by its position and itself.
 
         This is the scheduler's inner loop, so nodes that have nothing to do with the service take a shortcut.
         """
-        binpack, seen, load = self.demand.binpack, self.size.seen, self.load
+        if self.demand.binpack:
+            return [(*self.terms(info), position, info) for position, info in enumerate(infos)]
+        replicas, seen, load = self._replicas, self.size.seen, self.load
         return [
             (*self.terms(info), position, info)
-            if binpack or info.id in self._replicas or (seen and seen > info.unused_memory)
-            else (0, 0, 0, load(info, 1), info.active, position, info)
+            if info.id in replicas or (seen and seen > info.unused_memory)
+            else (0, 0, 0, load(info, 1.0), info.active, position, info)
             for position, info in enumerate(infos)
         ]
 
     def load(self, info: NodeInfo, added: float) -> float:
         """Return the node's load with this many more tasks of the service."""
-        memory = (info.expected + added * self.size.expected) / info.total_memory + info.outside
-        cpu = (info.reserved_cpu + added * self.demand.cpu) / info.total_cpu
+        memory = (info.expected + added * self._memory) / info.total_memory + info.outside
+        cpu = (info.reserved_cpu + added * self._cpu) / info.total_cpu
         return memory if memory > cpu else cpu
 
     def drawbacks(self, info: NodeInfo) -> list[str]:

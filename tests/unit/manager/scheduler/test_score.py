@@ -5,11 +5,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flota.manager.memory_usage import MemoryUsage
+from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import Demand, version_of
 from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
 from flota.manager.scheduler.filters import refusals
 from flota.manager.scheduler.placement import Group
-from flota.v1.objects_pb2 import Task
+from flota.manager.scheduler.priority import Priorities
+from flota.manager.store import Store
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 from tests.unit.manager.scheduler.test_placement_rules import GIB, Cluster, node
 
@@ -149,6 +152,22 @@ def test_of_tasks_that_are_updated_together_only_those_move_that_improve_the_spr
     former = {"1": "a", "2": "a", "3": "b"}
     outcome = cluster.placement.place([Group(Demand("web"), list(former), former)], 0)
     assert {task_id: info.id for task_id, info, *_ in outcome.placed} == {"1": "a", "2": "c", "3": "b"}
+
+
+def test_only_one_task_of_a_service_with_nothing_running_precedes_spare_replicas():
+    cluster = Cluster(node("a"))
+    cluster.put("a")
+    slots = [("web", 2), ("api", 1), ("api", 2), ("agent", 0)]
+    web, first, second, agent = tasks = [Task(service_id=name, slot=slot) for name, slot in slots]
+    assert Priorities(cluster.set, Store()).split(tasks) == ([agent], [first], [web, second])
+
+
+def test_only_services_on_a_circle_of_affinities_are_circular():
+    affinities = Affinities(Cluster().set)
+    for name, followed in ("ab", "bc", "ca", "da", "ee"):
+        placement = {"constraints": [f"service.{followed}==same-node"]}
+        affinities.note(Service(id=name, spec={"annotations": {"name": name}, "task": {"placement": placement}}))
+    assert list(filter(affinities.is_circular, "abcde")) == ["a", "b", "c"]
 
 
 @given(st.randoms(use_true_random=True))
