@@ -80,11 +80,11 @@ class Rebalancer(WatchLoop):
         for event in events:
             thing, old = event.object, event.old
             if isinstance(thing, Task):
-                # Only creation, readiness and transitions to RUNNING or a terminal state affect the plan.
+                # Only creation, readiness, new constraints, and reaching RUNNING or a terminal state affect the plan.
                 if not isinstance(old, Task) or old.status.state != thing.status.state >= TaskState.TASK_STATE_RUNNING:
                     self._dirty = True
                 else:
-                    self._dirty |= is_ready(old) != is_ready(thing)
+                    self._dirty |= is_ready(old) != is_ready(thing) or old.spec.placement != thing.spec.placement
                 continue
             self._dirty = True
             if isinstance(thing, Node) and event.kind == StoreAction.KIND_REMOVE:

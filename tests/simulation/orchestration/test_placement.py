@@ -11,6 +11,7 @@ import pytest
 
 from flota.manager.clock import timestamp
 from flota.manager.control.explain import Explaining
+from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.problems.model import View
 from flota.manager.problems.rules import placement
 from flota.manager.scheduler.loop import Scheduler
@@ -185,6 +186,19 @@ async def test_new_capacity_goes_to_global_tasks_then_first_replicas_then_spare_
     assert world.places(web_id)["w1"] == 1
 
 
+@pytest.mark.parametrize("state", ["stopped", "given up"])
+@in_swarm(1, cpus=1)
+async def test_no_capacity_is_kept_for_a_global_task_that_will_not_come(world, state):
+    spec = service("agent", cpus=1)
+    getattr(spec, "global").SetInParent()
+    spec.stopped = state == "stopped"
+    spec.task.restart.condition = spec.task.restart.CONDITION_NONE
+    world.crashing = lambda task: None if task.slot else 1
+    await world.create(spec)
+    await asyncio.sleep(60)
+    assert world.places(await world.deploy(service("web", cpus=1))) == {"w1": 1}
+
+
 # Scaling down.
 
 
@@ -241,6 +255,22 @@ async def test_an_added_affinity_moves_the_tasks_that_break_it(world, constraint
     await update(world, app, constrain(f"service.{constraint}"))
     assert (world.places(app), len(world.tasks(db))) == (expected, 1)
     assert not await problems(world)
+
+
+@in_swarm()
+async def test_an_affinity_is_mended_when_it_reaches_the_task_after_the_rebalancer_has_looked(world, monkeypatch):
+    await world.deploy(service("db"), on="w1")
+    app = await world.deploy(service("app"), on="w1")
+    await asyncio.sleep(60)
+    commit = Orchestrator._commit
+
+    async def commit_late(*arguments):
+        await asyncio.sleep(2)
+        return await commit(*arguments)
+
+    monkeypatch.setattr(Orchestrator, "_commit", commit_late)
+    await world.update(app, constrain("service.db==other-node"))
+    await world.until(lambda: world.places(app) == {"w2": 1}, within=60)
 
 
 @in_swarm(1)
