@@ -26,7 +26,9 @@ class Contact:
         return min(limit, allowing_for(base, self._delay.at(asyncio.get_running_loop().time())))
 
     def waited(self, seconds: float) -> None:
-        """Record how long a manager took to answer."""
+        """Record how long a manager took to answer. A pause of this machine does not count."""
+        if self.awake is not None:
+            seconds = min(seconds, self.awake + _TICK)
         self._delay.record(seconds, asyncio.get_running_loop().time())
 
     def answered(self) -> None:

@@ -310,11 +310,12 @@ class Membership:
         return await self._in_force() if self._in_force is not None else []
 
     async def find_quicker_manager(self, session_id: str) -> FlotaError:
-        """Wait until another manager answers for this session, and return the error with which the session ends."""
+        """Wait until a new connection answers for this session, and return the error with which the session ends."""
         others = [address for address in self._managers.listed() if address != self._address]
-        address = await first_to_answer(others, self._link, session_id)
+        # The same manager is tried too: after a pause, only the connection to it may be dead.
+        address = await first_to_answer([*others, self._address], self._link, session_id)
         self._managers.prefer(address)
-        return DeadlineExceeded(f"the manager does not answer, but {address} does")
+        return DeadlineExceeded(f"this connection gets no answer, but a new one to {address} does")
 
     async def _attempt(self) -> None:
         addresses = self._managers.candidates()

@@ -89,7 +89,7 @@ class Listener(Protocol):
         ...
 
     async def find_quicker_manager(self, session_id: str) -> FlotaError:
-        """Wait until another manager answers for this session, and return the error with which the session ends."""
+        """Wait until a new connection answers for this session, and return the error with which the session ends."""
         ...
 
 
@@ -157,7 +157,7 @@ class Session:
             self._call.cancel()
 
     async def relay_heartbeat(self, session_id: str) -> None:
-        """Send a heartbeat for a session that is open through another manager. Raises FlotaError."""
+        """Send a heartbeat for a session that is open on another connection. Raises FlotaError."""
         await reply(self._stub.Heartbeat(HeartbeatRequest(session_id=session_id), timeout=MAX_SEARCH_DELAY))
 
     async def goodbye(self) -> None:
@@ -245,7 +245,7 @@ class Session:
                     await self._description.changed(described, held)
 
     async def _hedged_heartbeat(self, request: HeartbeatRequest, patience: float) -> HeartbeatResponse:
-        """Send a heartbeat. After `patience` seconds, end the session if another manager answers sooner.
+        """Send a heartbeat. After `patience` seconds, end the session if a new connection answers sooner.
 
         Lateness alone does not end it: a new session costs a slow node and a slow leader much more than a heartbeat.
         """

@@ -26,3 +26,5 @@ async def test_a_pause_is_not_counted(monkeypatch):
     await asyncio.sleep(0.001)
     measured.close()
     assert 0 < measured.awake < 0.1
+    measured.waited(10)
+    assert measured.timeout(1) < 2

@@ -342,7 +342,8 @@ class Overloaded(Slow):
         await asyncio.Event().wait()
 
     async def Heartbeat(self, request: HeartbeatRequest, context: Any) -> HeartbeatResponse:
-        self.heartbeats += 1
+        # A repeated heartbeat has no usage.
+        self.heartbeats += request.HasField("usage")
         if self.heartbeats > 1:
             self.answered.set()
         await asyncio.sleep(1.1)
@@ -406,16 +407,17 @@ async def test_a_worker_keeps_its_session_with_an_overloaded_leader(tmp_path: Pa
         assert manager.resumed == [""]
 
 
-async def test_a_worker_leaves_a_silent_manager_for_one_that_answers(tmp_path: Path, monkeypatch) -> None:
+@pytest.mark.parametrize("has_another", [True, False])
+async def test_a_worker_leaves_a_dead_connection_for_one_that_answers(tmp_path: Path, monkeypatch, has_another) -> None:
     monkeypatch.setattr("flota.worker.agent.session.REPORT_TIMEOUT", 10 * TIMEOUT)
     async with Swarm(tmp_path, period=1).serving() as swarm:
         wire = Wire(swarm.address)
         async with wire.up() as address, member(swarm, address) as one:
             await one.taken.until(lambda: one.taken.completes == 1)
-            one.membership._managers.update([Peer(address=swarm.address)])
+            one.membership._managers.update([Peer(address=swarm.address if has_another else address)])
             wire.cut()
             await one.taken.until(lambda: one.taken.completes == 2)
-            assert one.membership._address == swarm.address
+            assert "a new one to" in one.membership._error
 
 
 async def test_reports_fall_back_to_unary_calls_behind_an_older_manager(tmp_path: Path) -> None:
