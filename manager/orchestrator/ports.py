@@ -13,12 +13,10 @@ from flota.manager.store import ReadTables, tasks_of
 from flota.specs.rollout.lifecycle import is_down
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Task
-from flota.v1.target_ports import tcp_target_ports
+from flota.v1.target_ports import EPHEMERAL_PORTS, tcp_target_ports
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
 
-# Linux's default `ip_local_port_range`, from which a program gets a port when it binds to port 0.
-_EPHEMERAL = range(32768, 61000)
 # Seconds after which a running task without a listener is taken to need none, such as a passive replica.
 _PASSIVE_AFTER = 300.0
 
@@ -64,6 +62,8 @@ def _choose(task: Task, tables: ReadTables, now: float) -> Task:
         return choice
     choice.awaited_ports[:] = sorted(_retargeted(fixed, tcp_target_ports(samples[-1]), targets))
     choice.must_listen = not own or any(other.id not in same_version and not is_terminal(other) for other in started)
+    if choice.must_listen and (service := tables.services.get(task.service_id)) is not None:
+        choice.listen_deadline = max(service.spec.update.deadline.seconds, service.spec.rollback.deadline.seconds, 0)
     return choice
 
 
@@ -87,7 +87,7 @@ def _has_known_ports(task: Task, now: float) -> bool:
 
 def _ephemeral_ports(tasks: Sequence[Task]) -> set[int]:
     """The ports that the kernel may have chosen. A port that is published, or that two tasks have used, is fixed."""
-    uses = Counter(port for task in tasks for port in task.status.container.listening_ports if port in _EPHEMERAL)
+    uses = Counter(port for task in tasks for port in task.status.container.listening_ports if port in EPHEMERAL_PORTS)
     return {port for port, count in uses.items() if count == 1}.difference(*map(tcp_target_ports, tasks))
 
 

@@ -15,7 +15,7 @@ from flota.overlay import OverlayError
 from flota.overlay.ingress.proxy_protocol import leads_to, proxied
 from flota.overlay.sandbox import is_on_host
 from flota.v1.objects_pb2 import Task
-from flota.v1.target_ports import tcp_target_ports
+from flota.v1.target_ports import EPHEMERAL_PORTS, tcp_target_ports
 from flota.v1.task_states import is_canary, is_replica
 from flota.v1.types_pb2 import ContainerStatus
 from flota.worker.runtime.container import ContainerError
@@ -60,6 +60,10 @@ class Expectation:
     must_listen: bool
     # The task has passed a health check, so one served port is enough.
     is_checked: bool
+    # The task is healthy beside its predecessor, and may listen only once that task has released a lock.
+    may_be_passive: bool
+    # The least time in seconds before the verdict FAILED.
+    deadline: float
 
     @classmethod
     def of(cls, task: Task, is_checked: bool = False) -> "Expectation | None":
@@ -69,7 +73,7 @@ class Expectation:
         targets = frozenset(tcp_target_ports(task))
         # Leaders before 0.5.0 set no `awaited_ports`.
         ports = frozenset(task.awaited_ports) or targets.intersection(task.predecessor_ports)
-        expected = cls(ports, targets, task.must_listen, is_checked)
+        expected = cls(ports, targets, task.must_listen, is_checked, is_checked and task.on_trial, task.listen_deadline)
         return None if is_checked and not expected.served else expected
 
     @property
@@ -83,12 +87,17 @@ class Expectation:
             return Verdict.READY
         if waited < self.timeout(listening, on_loopback):
             return Verdict.WAITING
-        return Verdict.FAILED if self.must_listen and self._serves_nothing(listening) else Verdict.READY_WITH_WARNING
+        return (
+            Verdict.FAILED
+            if self.must_listen and self._is_unable(listening, on_loopback)
+            else Verdict.READY_WITH_WARNING
+        )
 
     def timeout(self, listening: Collection[int], on_loopback: Collection[int]) -> float:
         """Seconds from the program's start after which the wait ends."""
-        listens_elsewhere = not self.ports.issuperset(listening) or not self.served.isdisjoint(on_loopback)
-        return LONG_TIMEOUT if self._serves_nothing(listening) and not listens_elsewhere else SHORT_TIMEOUT
+        if not self._is_unable(listening, on_loopback):
+            return SHORT_TIMEOUT
+        return max(self.deadline, SHORT_TIMEOUT if self._listens_elsewhere(listening, on_loopback) else LONG_TIMEOUT)
 
     def missing(self, listening: Collection[int]) -> str:
         """The ports that are still closed, in words."""
@@ -111,6 +120,16 @@ class Expectation:
             # The earlier tasks listened on the wrong port, and this version corrects that.
             return True
         return bool(listening) and self.ports.issubset(listening)
+
+    def _is_unable(self, listening: Collection[int], on_loopback: Collection[int]) -> bool:
+        """Whether the task could answer no request of its service, even after its predecessor has stopped."""
+        if not self._serves_nothing(listening):
+            return False
+        return not self.may_be_passive or self._listens_elsewhere(listening, on_loopback)
+
+    def _listens_elsewhere(self, listening: Collection[int], on_loopback: Collection[int]) -> bool:
+        has_other_port = any(port not in self.ports and port not in EPHEMERAL_PORTS for port in listening)
+        return has_other_port or not self.served.isdisjoint(on_loopback)
 
     def _serves_nothing(self, listening: Collection[int]) -> bool:
         return bool(self.served) and self.served.isdisjoint(listening)

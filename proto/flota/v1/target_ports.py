@@ -11,6 +11,8 @@ from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig
 
+# Linux's default `ip_local_port_range`, from which a program gets a port when it binds to port 0.
+EPHEMERAL_PORTS = range(32768, 61000)
 _PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", PortConfig.PROTOCOL_SCTP: "sctp"}
 
 

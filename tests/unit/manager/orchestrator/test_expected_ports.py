@@ -112,3 +112,12 @@ def test_the_restart_of_an_outdated_task_keeps_its_target_ports(tables: Tables) 
     tables.service(replicas=1, spec=version("new", 8080))
     new = new_task(tables)
     assert (new.spec, dict(new.target_ports)) == (old.spec, dict(old.target_ports))
+
+
+def test_a_new_version_gets_the_explicit_deadline_to_listen(tables: Tables) -> None:
+    tables.service(replicas=1, spec=version("old", 80))
+    tables.task(1).status.container.listening_ports[:] = [80]
+    spec = version("new", 80)
+    spec.update.deadline.seconds = 1800
+    tables.service(replicas=1, spec=spec)
+    assert new_task(tables).listen_deadline == 1800

@@ -144,6 +144,7 @@ def new_version(awaited: Sequence[int], published: Sequence[int]) -> Task:
         ([80, 90], [80, 90], [80], 60, Verdict.READY_WITH_WARNING),
         ([80, 90], [80], [90], 299, Verdict.WAITING),
         ([80, 90], [80], [90], 300, Verdict.FAILED),
+        ([80], [80], [41234], 299, Verdict.WAITING),
         ([80], [80], [3000], 60, Verdict.FAILED),
         ([80], [80], [80], 900, Verdict.READY),
         ([3000], [80], [80], 0, Verdict.READY),
@@ -166,3 +167,18 @@ async def test_a_version_that_binds_to_loopback_fails_but_is_not_killed(has_chec
     node.listening.add(80)
     _, _, error = await life.until("RUNNING")
     assert (error, life.controller.status.container.listen_timed_out) == ("", False)
+
+
+def test_an_explicit_deadline_postpones_the_failure() -> None:
+    new = new_version([80], [80])
+    new.listen_deadline = 1800
+    assert [Expectation.of(new).judge([], waited) for waited in (1799, 1800)] == [Verdict.WAITING, Verdict.FAILED]
+
+
+def test_a_healthy_task_may_stay_passive_beside_its_predecessor() -> None:
+    new = new_version([80], [80])
+    assert Expectation.of(new, is_checked=True).judge([], 300) is Verdict.FAILED
+    new.on_trial = True
+    assert Expectation.of(new).judge([], 300) is Verdict.FAILED
+    expected = Expectation.of(new, is_checked=True)
+    assert [expected.judge(ports, 60) for ports in ([], [3000])] == [Verdict.READY_WITH_WARNING, Verdict.FAILED]
