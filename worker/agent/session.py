@@ -230,8 +230,8 @@ class Session:
                 request.images.CopyFrom(images)
             started = loop.time()
             sent_at = wall_time()
-            patience = max(period, self._contact.timeout(HEARTBEAT_ANSWER_TIME, MAX_SEARCH_DELAY))
-            answer = await self._hedged_heartbeat(request, patience)
+            hedge_after = max(period, self._contact.timeout(HEARTBEAT_ANSWER_TIME, MAX_SEARCH_DELAY))
+            answer = await self._hedged_heartbeat(request, hedge_after)
             self._contact.waited(loop.time() - started)
             self._contact.answered()
             if answer.HasField("leader_time"):
@@ -244,14 +244,14 @@ class Session:
                 async with asyncio.timeout(max(0.0, period * _EARLY - _MIN_HEARTBEAT_GAP)):
                     await self._description.changed(described, held)
 
-    async def _hedged_heartbeat(self, request: HeartbeatRequest, patience: float) -> HeartbeatResponse:
-        """Send a heartbeat. After `patience` seconds, end the session if a new connection answers sooner.
+    async def _hedged_heartbeat(self, request: HeartbeatRequest, hedge_after: float) -> HeartbeatResponse:
+        """Send a heartbeat. After `hedge_after` seconds, end the session if a new connection answers sooner.
 
         Lateness alone does not end it: a new session costs a slow node and a slow leader much more than a heartbeat.
         """
-        answer = asyncio.create_task(self._reports.heartbeat(request, max(patience, REPORT_TIMEOUT)))
+        answer = asyncio.create_task(self._reports.heartbeat(request, max(hedge_after, REPORT_TIMEOUT)))
         try:
-            await asyncio.wait([answer], timeout=patience)
+            await asyncio.wait([answer], timeout=hedge_after)
             if answer.done():
                 return answer.result()
             self._contact.is_late = True

@@ -60,9 +60,9 @@ class LateNodes:
     def poll(self, group: TaskGroup) -> None:
         """Start the probes and writes that are due, as tasks of `group`."""
         now = self._time()
-        silent = [node_id for node_id, until in self._may_serve_until.items() if until <= now]
-        if silent and (self._withdrawal is None or self._withdrawal.done()):
-            self._withdrawal = group.create_task(self._withdraw(silent), name="dispatcher: silent nodes")
+        expired = [node_id for node_id, until in self._may_serve_until.items() if until <= now]
+        if expired and (self._withdrawal is None or self._withdrawal.done()):
+            self._withdrawal = group.create_task(self._withdraw(expired), name="dispatcher: expired nodes")
         if self._probe is None:
             return
         late = [*self._presence.late(now), *self._may_serve_until]

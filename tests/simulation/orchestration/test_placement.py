@@ -258,7 +258,7 @@ async def test_an_added_affinity_moves_the_tasks_that_break_it(world, constraint
 
 
 @in_swarm()
-async def test_an_affinity_is_mended_when_it_reaches_the_task_after_the_rebalancer_has_looked(world, monkeypatch):
+async def test_an_affinity_is_repaired_when_it_reaches_the_task_after_the_rebalancers_check(world, monkeypatch):
     await world.deploy(service("db"), on="w1")
     app = await world.deploy(service("app"), on="w1")
     await asyncio.sleep(60)
