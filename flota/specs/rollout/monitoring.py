@@ -17,7 +17,7 @@ from flota.v1.task_states import is_terminal
 
 # A slot is in a crash loop after this many exits, if each run between them was under _LONG_RUN seconds.
 CRASH_LOOP_FAILURES = 3
-_LONG_RUN = 1800.0
+_LONG_RUN = 600.0
 # A crash loop is over once a task has run twice as long as its predecessors, and for at least this many seconds.
 _MIN_RECOVERY = 30.0
 
@@ -86,7 +86,7 @@ def started_at(task: Task, period: float) -> float:
     return monitor(task, 0.0 if task.status.container.healthy else period, now=0.0).until
 
 
-def is_crash_looping(task: Task, history: Iterable[Task], now: float = 0.0) -> bool:
+def is_crash_looping(task: Task, history: Iterable[Task], now: float = 0.0, long_run: float = _LONG_RUN) -> bool:
     """Whether the slot of `task` keeps restarting. `history` are the slot's tasks. `now` matters only if it runs."""
     exits = [old for old in history if ended_by_itself(old) and old.spec.container == task.spec.container]
     # The counters stay correct when the task history limit has removed older tasks.
@@ -99,7 +99,7 @@ def is_crash_looping(task: Task, history: Iterable[Task], now: float = 0.0) -> b
     is_running = task.HasField("running_since") and not is_terminal(task)
     if is_running and now - ran_since(task) >= max(_MIN_RECOVERY, 2 * longest):
         return False
-    return is_job or longest < _LONG_RUN
+    return is_job or longest < long_run
 
 
 def ran_since(task: Task) -> float:

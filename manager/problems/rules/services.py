@@ -29,6 +29,9 @@ from flota.v1.releases_pb2 import Gate
 from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeState, TaskState
 
+# Crashes up to this many seconds apart deserve an alert, even if they are too rare to fail a command.
+_MAX_CRASH_INTERVAL = 1800.0
+
 REPLICAS = Code(
     "service-replicas",
     "replicas",
@@ -222,7 +225,9 @@ def crashing(view: View, service: Service) -> Findings:
         if not is_outdated(service, task, None):
             crashes.setdefault(place_of(task), []).append(task)
     loops = [
-        slot for task in restarted if (slot := crashes.get(place_of(task))) and is_crash_looping(task, slot, view.now)
+        slot
+        for task in restarted
+        if (slot := crashes.get(place_of(task))) and is_crash_looping(task, slot, view.now, _MAX_CRASH_INTERVAL)
     ]
     if not loops:
         return

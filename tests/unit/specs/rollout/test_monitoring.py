@@ -68,8 +68,8 @@ def test_a_task_that_recovered_before_a_retry_is_monitored_from_its_recovery():
     [
         ([1, 1], None, False),
         ([1, 1, 1], None, True),
-        ([1800, 1, 1799], None, True),
-        ([1, 1800, 1], None, False),
+        ([600, 1, 599], None, True),
+        ([1, 600, 1], None, False),
         ([1, 1, 1], 29, True),
         ([1, 1, 1], 30, False),
         ([1, 50, 1], 99, True),
@@ -77,7 +77,7 @@ def test_a_task_that_recovered_before_a_retry_is_monitored_from_its_recovery():
     ],
 )
 def test_crash_loops(runs, running_for, is_looping):
-    history = [reported(f"runs 1, crashes {1 + run}") for run in runs]
+    history = [reported(f"runs {1000 * n}, crashes {1000 * n + run}") for n, run in enumerate(runs, 1)]
     task = reported("starts 5000" if running_for is None else "runs 5000")
     assert is_crash_looping(task, history, 5000 + (running_for or 0)) == is_looping
     task.spec.container.image = "another version"
