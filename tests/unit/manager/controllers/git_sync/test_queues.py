@@ -13,6 +13,7 @@ from flota.manager.controllers.git_sync.builders import Builders, choose, limits
 from flota.manager.controllers.git_sync.repository import Repositories, queue_of
 from flota.manager.controllers.git_sync.working_trees import WorkingTrees
 from flota.manager.dispatcher.images.access import ImageAccess
+from flota.manager.memory_usage import MemoryUsage
 from flota.manager.scheduler.nodes import NodeInfo
 from flota.rpc.auth.callers import Caller
 from flota.specs.git_sync import Preparation, state_of
@@ -180,7 +181,9 @@ def test_a_node_without_the_memory_controller_builds_with_the_other_limits(tmp_p
 
 @on_virtual_time
 async def test_a_build_without_a_suitable_node_waits_and_then_fails(tmp_path):
-    store = SimpleNamespace(nodes=[node("m1").node], services=[], tasks=[], clusters=[], networks={})
+    store = SimpleNamespace(
+        memory_usage=MemoryUsage(), nodes=[node("m1").node], services=[], tasks=[], clusters=[], networks={}
+    )
     builders, waits = Builders(store, SimpleNamespace(listens=bool), lambda: None, "m1"), []
     with pytest.raises(GitError, match="no node has room"):
         async with builders.serving("shop", [], tmp_path / "socket", lambda: waits.append(1)):
