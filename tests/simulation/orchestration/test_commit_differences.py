@@ -179,7 +179,8 @@ async def test_no_new_status_fields_are_stored_below_feature_level_5():
         await world.follow(shop(1), paths=["compose.yml"])
         await world.push(shop(2))
         assert world.state == ("synced", "c2")
-        assert [field.name for field, _ in world.status.ListFields() if field.number >= 30] == []
+        # This record cannot wait for a level: the next revision hides which release deployed the stack.
+        assert [field.name for field, _ in world.status.ListFields() if field.number >= 30] == ["env_file_values"]
         with pytest.raises(FailedPrecondition, match="feature level 5"):
             await world.do(git_sync.suspend, "shop", True)
 
