@@ -14,6 +14,7 @@ from flota.stacks.difference import Fields, by_names, differing_fields
 from flota.v1 import features
 from flota.v1.following_pb2 import (
     ENV_FILE_VALUES_ALL,
+    ENV_FILE_VALUES_COMMITTED,
     ENV_FILE_VALUES_UNSPECIFIED,
     EnvFileValues,
     FollowedStack,
@@ -74,7 +75,9 @@ def follow(
         tx.check_feature(features.ENV_FILE_CHOICE)
         stack.status.env_file_values = env_file_values
     elif stored is None:
-        stack.status.env_file_values = ENV_FILE_VALUES_ALL
+        deployed = tx.stacks.by_name(name) if tx.services.by("stack", name) else None
+        is_committed = deployed is not None and deployed.had_committed_env_file
+        stack.status.env_file_values = ENV_FILE_VALUES_COMMITTED if is_committed else ENV_FILE_VALUES_ALL
     stack.owner.CopyFrom(owner_of(op.caller_in(tx)))
     _ask(stack)
     stack.status.outdated = True
@@ -146,7 +149,14 @@ def _add(stored: MutableMapping[str, FieldPaths], fields: Fields) -> None:
 
 def unfollow(tx: Transaction, op: Operation, name: str) -> None:
     """Raises NotFound, PermissionDenied."""
-    tx.remove(_stored(tx, op, "UnfollowStack", name))
+    followed = _stored(tx, op, "UnfollowStack", name)
+    tx.remove(followed)
+    # The services keep running, so following again must not change their variables.
+    is_committed = followed.status.env_file_values == ENV_FILE_VALUES_COMMITTED
+    deployed = copy.deepcopy(tx.stacks.by_name(name))
+    if deployed is not None and deployed.had_committed_env_file != is_committed:
+        deployed.had_committed_env_file = is_committed
+        tx.update(deployed)
 
 
 def _ask(stack: FollowedStack) -> None:

@@ -32,7 +32,7 @@ from flota.rpc.errors import DeadlineExceeded, FlotaError, NotFound, OutOfSequen
 from flota.specs.git_sync import short
 from flota.stacks.difference import Baseline
 from flota.v1 import features
-from flota.v1.following_pb2 import EnvFileValues, FollowedStack, FollowStatus, ReadCommitRequest, ReadCommitResponse
+from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest, ReadCommitResponse
 from flota.v1.platforms import is_mixed
 from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput, RunOptions, StackRun, StackSpec
 
@@ -125,6 +125,9 @@ class StackSyncer:
             raise
 
     async def _step(self, stack: FollowedStack) -> float | None:
+        if not stack.status.env_file_values:
+            await self._record_env_file_values(stack)
+            return 0.0
         run = self._store.stack_runs.get(stack.status.run.id)
         match decisions.decide(stack.status, run, self._due <= self._clock.now()):
             case Step.POLL:
@@ -199,13 +202,12 @@ class StackSyncer:
         commit: str = "",
     ) -> ReadCommitResponse:
         """Read `commit`, or else the newest commit. Raises GitError for a failure that is not the commit's fault."""
-        env_file_values = stack.status.env_file_values or await self._record_env_file_values(stack)
         tx, spec, status = self._store.trial(), stack.spec, stack.status
         request = ReadCommitRequest(name=stack.name, spec=spec, git_credentials=credentials, built=built, commit=commit)
         request.age_identities = secret_data(tx, op, spec.age_secret)
         request.registry_logins = secret_data(tx, op, spec.registry_secret)
         request.variables_file = secret_data(tx, op, spec.variables_secret)
-        request.env_file_values = env_file_values
+        request.env_file_values = status.env_file_values
         request.pulls = status.applies_all
         request.is_admin = is_admin(op.caller_in(tx))
         if stacks := op.caller_in(tx).stacks:
@@ -248,18 +250,17 @@ class StackSyncer:
             raise GitError(read.error)
         return read
 
-    async def _record_env_file_values(self, stack: FollowedStack) -> "EnvFileValues.ValueType":
+    async def _record_env_file_values(self, stack: FollowedStack) -> None:
         """Record the meaning that an earlier release gave the stack, before a new revision hides that release."""
         past = history.revisions(self._store, stack.name)
         values = await asyncio.to_thread(commits.env_file_values, stack.status, past)
 
         def recorded(status: FollowStatus) -> FollowStatus:
             changed = copy.deepcopy(status)
-            changed.env_file_values = status.env_file_values or values
+            changed.env_file_values = values
             return changed
 
         await self._write(stack, recorded)
-        return values
 
     def _show(self, preparation: Preparation) -> None:
         self.preparation = preparation
@@ -517,7 +518,7 @@ class StackSyncer:
         stack = tx.followed_stacks.get(self._id)
         if stack is None or (stack.spec, stack.owner) != (seen.spec, seen.owner):
             raise _Superseded
-        if seen.status.env_file_values and seen.status.env_file_values != stack.status.env_file_values:
+        if seen.status.env_file_values != stack.status.env_file_values:
             raise _Superseded
         return stack
 

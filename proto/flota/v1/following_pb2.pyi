@@ -405,7 +405,7 @@ class FollowStatus(_message.Message):
     checks_variables: _builtins.bool
     """Whether an unset variable fails a commit. False until a stack of an earlier release has been read once."""
     env_file_values: Global___EnvFileValues.ValueType
-    """Unspecified until a stack of an earlier release has been read once."""
+    """Unspecified until a leader of 0.5.0 or later has seen the stack."""
     @_builtins.property
     def looked_at(self) -> _timestamp_pb2.Timestamp:
         """When the repository was last polled successfully. Stored only every ten minutes; list responses have the current

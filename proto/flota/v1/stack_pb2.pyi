@@ -167,10 +167,13 @@ class Stack(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     RUN_ID_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
+    HAD_COMMITTED_ENV_FILE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     run_id: _builtins.str
     """The run that was accepted last."""
+    had_committed_env_file: _builtins.bool
+    """The stack had ENV_FILE_VALUES_COMMITTED when it was last unfollowed."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -185,10 +188,11 @@ class Stack(_message.Message):
         name: _builtins.str = ...,
         run_id: _builtins.str = ...,
         release: Global___Release | None = ...,
+        had_committed_env_file: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "release", b"release"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "name", b"name", "release", b"release", "run_id", b"run_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["had_committed_env_file", b"had_committed_env_file", "id", b"id", "meta", b"meta", "name", b"name", "release", b"release", "run_id", b"run_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

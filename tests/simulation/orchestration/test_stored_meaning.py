@@ -140,7 +140,14 @@ async def test_a_followed_stack_keeps_its_env_file_values_until_a_user_chooses(k
         assert world.servers.last_request.env_file_values == ENV_FILE_VALUES_ALL
         await rewrite(world, world.store.stack_revisions, as_earlier_release)
         await rewrite(world, world.store.followed_stacks, lambda stack: stack.status.ClearField("env_file_values"))
-        for version, act in enumerate((world.push, world.push, world.follow)):
+        await asyncio.sleep(120)
+        assert world.store.followed_stacks.by_name("shop").status.env_file_values == kept
+
+        async def follow_anew(text):
+            await world.do(git_sync.unfollow, "shop")
+            await world.follow(text)
+
+        for version, act in enumerate((follow_anew, world.push, world.push, world.follow)):
             await act(file(web=f"environment: [V={version}]"))
             assert world.container().env == [f"V={version}"]
             assert world.servers.last_request.env_file_values == kept
