@@ -528,6 +528,7 @@ class Controller:
             if self.prepared is not None:
                 status.container.hidden_volumes.extend(self.prepared.hidden_volumes)
                 status.container.unmounted_volumes.extend(self.prepared.unmounted_volumes)
+                status.container.node_volume_names.update(self.prepared.node_volume_names)
             status.container.listening_ports[:] = self._readiness.listening.ports
             status.container.listen_timed_out = self._readiness.listening.timed_out
             self._restarts.describe(status)

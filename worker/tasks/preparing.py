@@ -7,6 +7,7 @@ from pathlib import Path
 from flota.overlay import Sandbox
 from flota.specs.image_ownership import why_refused
 from flota.specs.rules.images import same_registry
+from flota.specs.volumes.swaps import node_volume_names
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.specs_pb2 import Hook
@@ -67,6 +68,7 @@ async def prepare_with_steps(
     prepared.image_warning = "; ".join(filter(None, warnings))
     prepared.hidden_volumes.extend(hidden_volumes(container.mounts, image.config.volumes))
     prepared.unmounted_volumes.extend(unmounted_volumes(container.mounts, image.config.volumes))
+    prepared.node_volume_names.update(node_volume_names(task, wanted))
     if task.HasField("one_off") and not container.command:
         prepared.image_entrypoint.extend(image.config.entrypoint)
     prepared.mounted_image_ids.extend(one.id for one in (*mounted.values(), *of_steps.values()))

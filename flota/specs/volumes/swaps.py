@@ -29,6 +29,16 @@ def swapped_volumes(old: Task, old_node: Node, new: Task, new_node: Node) -> Ite
         )
 
 
+def node_volume_names(task: Task, expanded: Task) -> dict[str, str]:
+    """Return the names of the task's writable volumes that depend on its node, by their templates."""
+    return {
+        mount.source: result.source
+        for mount, result in zip(task.spec.container.mounts, expanded.spec.container.mounts, strict=True)
+        if mount.type == Mount.TYPE_VOLUME and is_written_storage(result)
+        if "{{" in mount.source and ".Node." in mount.source
+    }
+
+
 def summarized(swaps: Iterable[str]) -> list[str]:
     """Return the first few distinct descriptions, and a count of the others."""
     distinct = sorted(set(swaps))

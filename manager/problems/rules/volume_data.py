@@ -9,6 +9,7 @@ from flota.manager.volumes.moves.groups import is_wanted
 from flota.specs.node_names import node_name
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
+from flota.specs.services.task_templates import expand
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import ContainerStatus, NodeAvailability, NodeState, TaskState
 
@@ -71,6 +72,15 @@ SPLIT = Code(
     remedy="Scale the service to one replica, which keeps the task on the volume's home, or constrain it to that node. "
     "Files that were written on other nodes stay there. To spread replicas, use shared storage. For a cache, set "
     "`on-loss=empty` on the mount.",
+)
+NAME_CHANGED = Code(
+    "volume-name-changed",
+    "copies",
+    WARNING,
+    meaning="A volume's name is a template of its node's hostname or labels, and those have changed. New tasks get "
+    "another volume, without the data. This is listed while the task history has a task that used the former volume.",
+    remedy="Give the node its former hostname or label, and restart the service. If the change is intended, remove the "
+    "former volume or acknowledge the problem.",
 )
 BIND_SOURCE_MISSING = Code(
     "bind-source-missing",
@@ -140,6 +150,28 @@ def split_volumes(view: View, service: Service) -> Findings:
                 f"flota service update --constraint-add node.hostname=={min(map(node_name, holders))} {name}"
             )
             yield SPLIT.problem(service, text, fix, part=volume, severity=ADVICE if home is None else WARNING)
+
+
+@each_service
+def renamed_volumes(view: View, service: Service) -> Findings:
+    templates = {mount.source for mount in service.spec.task.container.mounts if ".Node." in mount.source}
+    if not templates:
+        return
+    renamed = {}
+    for task in view.store.tasks.by("service", service.id):
+        if (node := view.store.nodes.get(task.node_id)) is None:
+            continue
+        names = task.status.container.node_volume_names
+        for template in templates.intersection(names):
+            former, present = names[template], expand(template, task, node)
+            volume = lineages.reported(node, former)
+            if former != present and volume is not None and not volume.is_empty:
+                renamed[node_name(node), former] = f"the volume {present}" if present else "an anonymous volume"
+    name = service.spec.annotations.name
+    for (hostname, former), other in sorted(renamed.items()):
+        text = f"new tasks of service {name} on {hostname} get {other}, without the data of volume {former}"
+        fix = f"give the node its former hostname or label; then: flota service restart {name}"
+        yield NAME_CHANGED.problem(service, text, fix, part=f"{former}@{hostname}")
 
 
 @each_node

@@ -78,6 +78,16 @@ def second_replica_on_another_node(scene):
     scene.run_fix((yield))
 
 
+@row("volume-name-changed", "services", "shelved", "get the volume shelf2, without the data of volume shelf")
+def node_label_in_a_volumes_name(scene):
+    mount = "source=shelf{{.Node.Labels.shelf}},target=/data"
+    scene.service("shelved", *ON_M1, "--mount", mount, script="touch /data/a; exec sleep 1d")
+    scene.flota("node", "update", "--label-add", "shelf=2", "m1")
+    problem = yield
+    scene.flota("node", "update", "--label-rm", "shelf", "m1")
+    scene.run_fix(problem)
+
+
 @row("bind-source-missing", "services", "settler", "on m1: no other available node has it")
 def created_directory_on_an_excluded_node(scene):
     (disk := scene.folder / "settler").mkdir()
