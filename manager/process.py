@@ -230,6 +230,7 @@ class Manager:
             await asyncio.gather(opening, return_exceptions=True)
         raft.quorum.name_of = self._name_of
         self._control.slow_disks = raft.quorum.slow_disks
+        raft.timings.date = self._clock.now
         raft.finder.hint(map(with_port, config.join_addresses))
         self.store.use(raft)
         self._operations.is_disk_full = lambda: raft.is_on_reserve

@@ -5,12 +5,12 @@ on a measurement.
 """
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import structlog
 
 from flota.base import deadlines
-from flota.base.wall_time import wall_time
 from flota.manager.raft.core import NO_MEMBER, Raft
 from flota.manager.raft.log_writer import LogWriter
 from flota.v1.raft_pb2 import MemberTimings
@@ -26,7 +26,7 @@ class LeaderOutage:
 
     seconds: float
     failed_elections: int
-    # Wall time.
+    # On the clock of `Timings.date`.
     ended_at: float
 
 
@@ -42,6 +42,8 @@ class Timings:
         self._leader_lost_at: float | None = None
         self.failed_elections = 0
         self.report = MemberTimings()
+        # Dates the end of an outage. A manager process sets the clock of its loops.
+        self.date: Callable[[], float] = time.monotonic
 
     def record_lag(self, seconds: float) -> None:
         """Record that the event loop ran a timer this much too late."""
@@ -70,7 +72,7 @@ class Timings:
         A partitioned member may have missed a leader, so the shortest time counts. A restarted member reports none.
         """
         known = [report.leaderless_ms for report in reports if report.leaderless_ms]
-        return LeaderOutage(min(known, default=0) / 1000, self.failed_elections, wall_time())
+        return LeaderOutage(min(known, default=0) / 1000, self.failed_elections, self.date())
 
 
 def _rounded(seconds: float) -> int:
