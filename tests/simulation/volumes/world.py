@@ -237,8 +237,8 @@ class Calls(NodeCalls):
         answers.end(Unavailable("the connection broke"))
 
 
-async def _at_once(function, *arguments):
-    return function(*arguments)
+async def _at_once(function, *arguments, **keywords):
+    return function(*arguments, **keywords)
 
 
 async def _no_credentials(image):
