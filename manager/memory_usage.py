@@ -27,12 +27,16 @@ class MemoryUsage:
     def __init__(self) -> None:
         self._peaks: dict[str, _Peak] = {}
         self._outside: dict[str, float] = {}
+        # Node id → service id → the usage of its largest task in the node's last report.
+        self._on_node: dict[str, dict[str, int]] = {}
 
     def report(self, node_id: str, total: int, available: int, tasks: Iterable[tuple[str, int]], now: float) -> None:
         """Record a node's measurement in bytes. `tasks` has the service id and the usage of each of its tasks."""
         outside = total - available
+        largest = self._on_node[node_id] = {}
         for service_id, used in tasks:
             outside -= used
+            largest[service_id] = max(largest.get(service_id, 0), used)
             peak = self._peaks.setdefault(service_id, _Peak(now))
             if abs(now - peak.since) >= _WINDOW:
                 peak = self._peaks[service_id] = _Peak(now, previous=peak.current)
@@ -47,6 +51,10 @@ class MemoryUsage:
             return None
         return round(max(peak.current, peak.previous) / _SERVICE_STEP) * _SERVICE_STEP
 
+    def on_node(self, node_id: str) -> dict[str, int]:
+        """Return, by service id, the bytes that a task used on the node when it last reported."""
+        return self._on_node.get(node_id, {})
+
     def outside_of_tasks(self, node_ids: Iterable[str]) -> dict[str, float]:
         """Return the share of each node's memory that other programs use, beyond the share that all these nodes have.
 
@@ -60,3 +68,4 @@ class MemoryUsage:
         """Drop a removed service or node."""
         self._peaks.pop(object_id, None)
         self._outside.pop(object_id, None)
+        self._on_node.pop(object_id, None)

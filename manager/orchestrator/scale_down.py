@@ -56,9 +56,9 @@ class _RemovalOrder:
         self._scorer = view.placement.scorer(view.demand_of(model), world.now)
         self._scorer.suppose_only(Counter(task.node_id for task in tasks))
         container = service.spec.task.container
-        texts = (container.hostname, *container.env, *(mount.source for mount in container.mounts))
-        # Members that are known by their number leave from the end, as far as the spread allows.
-        self._is_numbered = any(".Task.Slot" in text for text in texts)
+        # Replicas that may have an identity leave from the highest number, as far as the spread allows.
+        has_files = container.mounts or container.configs or container.secrets
+        self._is_numbered = bool(has_files) or b".Task." in service.spec.task.SerializeToString()
 
     def worst_first(self, tasks: list[Task]) -> Iterator[Task]:
         """Yield the tasks. Each counts as removed when the next one is chosen."""
@@ -71,8 +71,8 @@ class _RemovalOrder:
             heapq.heappush(by_zones.setdefault(zones, []), (self._key(there[-1]), node_id))
 
         def key_of_worst(zones: tuple[Zone, ...]) -> tuple[float, ...]:
-            is_followed, penalty, *rest = by_zones[zones][0][0]
-            return is_followed, penalty, *(-self._scorer.in_zone[zone] for zone in zones), *rest
+            is_followed, *rest = by_zones[zones][0][0]
+            return is_followed, *(-self._scorer.in_zone[zone] for zone in zones), *rest
 
         while by_zones:
             zones = min(by_zones, key=key_of_worst)
@@ -89,12 +89,13 @@ class _RemovalOrder:
         is_current = task.id not in self._outdated
         info = self._view.nodes.nodes.get(task.node_id)
         if info is None:
-            return False, 0, 0, is_current, -task.slot
+            return False, 0, is_current, -task.slot
         score = self._scorer.score_in_place(info)
         is_followed = not score.replicas and self._view.affinities.has_followers(self._service_id, info.id)
         if self._is_numbered:
-            return is_followed, 0, -score.replicas, is_current, -task.slot
-        return is_followed, -score.penalty, -score.replicas, is_current, -score.failures, -score.load, -task.slot
+            return is_followed, -score.replicas, is_current, -task.slot
+        # As in a rebalance, a penalty is no reason to give up the spread of tasks that work.
+        return is_followed, -score.replicas, is_current, -score.penalty, -score.failures, -score.load, -task.slot
 
 
 def _is_at_home(task: Task, world: World) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.store import ReadTables, tasks_of
-from flota.specs.constraints import service_fits, task_fits
+from flota.specs.constraints import affinities_of, service_fits, task_fits
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_job, is_outdated, takes_configs
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -136,6 +136,7 @@ def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task |
         copy.spec.container.configs.extend(wanted.container.configs)
     if constraints:
         copy.spec.placement.constraints[:] = wanted.placement.constraints
+        copy.keeps_affinities = bool(affinities_of(copy.spec.placement.constraints))
         if not wanted.HasField("placement"):
             copy.spec.ClearField("placement")
         if copy.evicted and not task_fits(task, node or Node()):

@@ -12,6 +12,7 @@ from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.nodes import NodeSet
 from flota.manager.store import ReadTables
 from flota.specs.constraints import Affinity, affinities_of
+from flota.specs.services.service_tasks import is_asleep, is_job
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import TaskState
@@ -103,14 +104,15 @@ class Affinities:
 def broken_affinities(service: Service, tables: ReadTables) -> list[tuple[Task, Affinity]]:
     """Return the service's tasks that break one of its affinities, each with that affinity.
 
-    A service without any task cannot be followed, so an affinity to it does not count as broken.
+    Jobs and sleeping services are expected to have no task at times.
     """
     broken = []
     for affinity in affinities_of(service.spec.task.placement.constraints):
         other = tables.services.by_name(affinity.service)
-        if other is None or not (counts := Counter(task.node_id for task in _staying(other, tables))):
+        counts = Counter(task.node_id for task in (_staying(other, tables) if other is not None else ()))
+        if other is not None and not counts and (other.id == service.id or is_job(other) or is_asleep(other)):
             continue
-        if other.id != service.id:
+        if other is None or other.id != service.id:
             occupied = set(counts)
         elif affinity.same:
             occupied = {max(sorted(counts), key=counts.__getitem__)}

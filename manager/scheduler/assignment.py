@@ -12,7 +12,7 @@ from flota.manager.scheduler.flapping import avoided_by, avoiding
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.placement import Group, Outcome
 from flota.manager.scheduler.priority import Priorities
-from flota.manager.scheduler.replacement_fit import grows, predecessor, stops_first
+from flota.manager.scheduler.replacement_fit import predecessor, stops_first
 from flota.manager.scheduler.slot_reservations import SlotReservations
 from flota.manager.store import ReadTables
 from flota.manager.volumes import homes
@@ -39,6 +39,8 @@ class Assigner:
         self._kept = kept
         self._priorities = priorities
         self._clock = clock
+        # The tasks of the current decision that wait for their predecessor's place.
+        self._waiting: list[Task] = []
 
     def decide(self, tasks: list[Task], now: float) -> Outcome:
         """Choose nodes for the tasks. A slot keeps the capacity that it had, and the rest goes by priority."""
@@ -58,6 +60,10 @@ class Assigner:
             self._place_by_priority(others, now, outcome)
         else:
             self._place(others, now, outcome)
+        if outcome.placed and not all(self._waits_to_stay(task, now) for task in self._waiting):
+            # A later task has taken capacity that a waiting one counted on, so that one must be tried again.
+            self._nodes.room += 1
+        self._waiting.clear()
         return outcome
 
     def _place_awaited(self, tasks: list[Task], outcome: Outcome) -> list[Task]:
@@ -103,6 +109,7 @@ class Assigner:
             elif task.node_id:
                 self._place_on_own_node(task, outcome)
             elif why := self._waits_to_stay(task, now):
+                self._waiting.append(task)
                 outcome.unplaced.append((task.id, why))
             else:
                 key = (
@@ -147,7 +154,7 @@ class Assigner:
         info = self._nodes.nodes[old.node_id]
         if not info.ready or info.id in self._nodes.set_aside:
             return ""
-        if first_refusal(group.demand, info, self._nodes) is None or grows(group.demand, self.demand_of(old)):
+        if first_refusal(group.demand, info, self._nodes) is None:
             return ""
         self._join(group, task)
         with self._nodes.without(old.id):

@@ -25,7 +25,8 @@ class Failures:
         status = task.status
         ended = seconds(status.applied_at if status.HasField("applied_at") else status.timestamp)
         was_stable = task.HasField("running_since") and ended - seconds(task.running_since) >= STABLE_AFTER
-        failure = task.node_id, ended, 0.5 if was_stable else 1.0
+        # Limited restart attempts are too precious for a second try on the same node.
+        failure = task.node_id, ended, 0.5 if was_stable and not task.spec.restart.max_attempts else 1.0
         self._failures.setdefault((task.service_id, version_of(task)), {})[task.id] = failure
 
     def by_node(self, demand: Demand, now: float) -> dict[str, float]:

@@ -225,6 +225,14 @@ class NodeSet:
                 self.nodes[node_id].seen += count * (size.seen - before.seen)
         return size
 
+    def overestimate(self, node_id: str) -> int:
+        """Return by how many bytes the node's own tasks are smaller than the peaks of their services."""
+        return sum(
+            self.replicas(service_id, node_id) * max(self._sizes[service_id].seen - used, 0)
+            for service_id, used in self._usage.on_node(node_id).items()
+            if service_id in self._sizes
+        )
+
     def replicas(self, service_id: str, node_id: str) -> int:
         """Return the number of the service's active tasks on the node."""
         counts = self.by_service.get(service_id)

@@ -194,6 +194,9 @@ class _Ranking:
         if info.id in self._anchors and not penalty:
             penalty = -1
         moves = not self._returning.get(info.id)
+        if moves and 0 < info.allocatable < self._scorer.size.expected:
+            # Without a measurement, a limit above the node's memory is reason enough not to move there.
+            penalty = max(penalty, 1)
         if self._afresh:
             return penalty, replicas, failures, load, tasks, moves, position, info
         return penalty, replicas, failures, moves, load, tasks, position, info

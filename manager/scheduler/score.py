@@ -14,6 +14,8 @@ from flota.manager.scheduler.candidates import Candidates, Zone
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet, fullness
 
+# The penalty of a node that could not hold the task even if it were empty. No number of failures is worse.
+_TOO_SMALL = 1_000_000
 # The terms of a `Score` without `zones`, as a plain tuple for the scheduler's inner loop.
 NodeTerms = tuple[float, int, float, float, int]
 
@@ -43,6 +45,7 @@ class Scorer:
     """Scores nodes for one demand. The service's tasks that are being replaced count as gone."""
 
     def __init__(self, nodes: NodeSet, candidates: Candidates, demand: Demand, now: float) -> None:
+        self._nodes = nodes
         self.candidates = candidates
         self.demand = demand
         self.size = nodes.size_of(demand)
@@ -97,7 +100,7 @@ class Scorer:
         supposed = self._supposed.get(node_id, 0)
         penalty = self._penalties.get(node_id, 0)
         if self.size.seen and self._lacks_memory(info):
-            penalty += 1
+            penalty += _TOO_SMALL if self.size.seen > info.allocatable else 1
         failures = self._failures.get(node_id, 0)
         if self.demand.binpack:
             return penalty, 0, failures, -fullness(info), -info.active - supposed
@@ -142,7 +145,8 @@ class Scorer:
     def _lacks_memory(self, info: NodeInfo) -> bool:
         """Only measurements count here: limits often add up to more than a node has, and must not cost redundancy."""
         added = self._supposed.get(info.id, 0) + 1
-        return added > 0 and added * self.size.seen > info.unused_memory
+        missing = added * self.size.seen - info.unused_memory
+        return added > 0 and missing > 0 and missing > self._nodes.overestimate(info.id)
 
 
 def _conspicuous(failures: dict[str, float], candidates: Candidates) -> dict[str, float]:

@@ -21,6 +21,7 @@ from flota.manager.orchestrator.rebalance.after_reboot import requests_after_reb
 from flota.manager.orchestrator.rebalance.movable import is_moving, settled_tasks
 from flota.manager.orchestrator.rebalance.new_nodes import Arrivals
 from flota.manager.orchestrator.rebalance.plan import MAX_MOVES, Goal, Move, Request, plan
+from flota.manager.orchestrator.rebalance.tied_followers import requests_to_return
 from flota.manager.orchestrator.relocation import begin
 from flota.manager.orchestrator.relocation_policy import starts_first
 from flota.manager.orchestrator.slots import World
@@ -142,6 +143,8 @@ class Rebalancer(WatchLoop):
                 self._alarm = min(self._alarm, self._checked_at + ALWAYS_GAP)
         if check_all:
             self._checked_at = now
+            for request in requests_to_return(store):
+                due[request.service.id] = replace(due.get(request.service.id, request), needed_on=request.needed_on)
         return list(due.values())
 
     async def _moves(self, due: list[Request]) -> list[Group]:

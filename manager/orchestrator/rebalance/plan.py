@@ -49,6 +49,8 @@ class Request:
     max_moves: int = MAX_MOVES
     # If set, tasks move only to this node.
     target_id: str = ""
+    # The nodes whose tasks must be beside the service and cannot move. A task returns to one that has none.
+    needed_on: frozenset[str] = frozenset()
     # Whether to plan for replicas with their own volumes too. They move only for the spread, and only by hand.
     with_volumes: bool = False
 
@@ -124,6 +126,7 @@ class _Planner:
         self, request: Request, tasks: list[Task], tables: ReadTables, snapshot: NodeSnapshot, now: float
     ) -> None:
         self._service = request.service
+        self._needed_on = request.needed_on
         self._tables = tables
         self._snapshot = snapshot
         self._nodes = snapshot.nodes
@@ -149,9 +152,13 @@ class _Planner:
 
     def mend_affinity(self) -> Move | None:
         """Return the move of one task that breaks an affinity, if a node can take it."""
+        if self._needed_on and (move := self._return_to_followers()) is not None:
+            return move
         broken = [] if self._volumes else broken_affinities(self._service, self._tables)
         demand = replace(self._demand, avoided=self._demand.avoided | {task.node_id for task, _ in broken})
         for task, affinity in broken:
+            if not task.keeps_affinities:
+                continue
             if task not in self._movable.get(task.node_id, ()) or not self._is_at_rest(affinity.service):
                 continue
             # Services that follow each other in a circle would chase each other for ever.
@@ -160,6 +167,17 @@ class _Planner:
             target = self._best(task, demand)
             return None if target is None else self._move(task, target, f"it must run {affinity.in_words}")
         return None
+
+    def _return_to_followers(self) -> Move | None:
+        spare = [tasks for node_id, tasks in self._movable.items() if len(tasks) > 1 or node_id not in self._needed_on]
+        if not spare:
+            return None
+        task = max(spare, key=len)[-1]
+        left = {node_id for node_id in self._needed_on if not self._nodes.replicas(self._service.id, node_id)}
+        target = self._best(
+            task, replace(self._demand, avoided=self._demand.avoided.union(self._nodes.nodes.keys() - left))
+        )
+        return None if target is None else self._move(task, target, "a task with its data there must run beside it")
 
     def _is_at_rest(self, name: str) -> bool:
         service = self._tables.services.by_name(name)
@@ -200,7 +218,8 @@ class _Planner:
 
     def _is_followed(self, node_id: str) -> bool:
         is_last = self._nodes.replicas(self._service.id, node_id) == 1
-        return is_last and self._snapshot.affinities.has_followers(self._service.id, node_id)
+        has_followers = self._snapshot.affinities.has_followers(self._service.id, node_id)
+        return is_last and (has_followers or node_id in self._needed_on)
 
     def _best(self, task: Task, demand: Demand) -> NodeInfo | None:
         with self._nodes.without(task.id):

@@ -37,7 +37,8 @@ AFFINITY = Code(
     "replicas",
     WARNING,
     meaning="A task breaks a `same-node` or `other-node` constraint, and has not moved: no node can take it, it is "
-    "tied to its node, or one of the two services is not ready.",
+    "tied to its node, or one of the two services is not ready. It is advice for a task from before 0.5.0, which "
+    "moves only with its next update.",
     remedy="`flota service explain --nodes SERVICE` shows why each node refuses the task. Make room, move the task's "
     "volume, or remove the constraint.",
     grace=5,
@@ -53,7 +54,8 @@ def affinities(view: View, service: Service) -> Findings:
         if (node := view.store.nodes.get(task.node_id)) is not None:
             name = service.spec.annotations.name
             text = f"service {name} must run {affinity.in_words}, but its task on {node_name(node)} does not"
-            yield AFFINITY.problem(service, text, f"flota service explain --nodes {name}")
+            severity = WARNING if task.keeps_affinities else ADVICE
+            yield AFFINITY.problem(service, text, f"flota service explain --nodes {name}", severity=severity)
             return
 
 

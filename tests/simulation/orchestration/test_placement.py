@@ -1,6 +1,7 @@
 """Where tasks run after failures, updates, scaling and maintenance (docs/reference/placement.md)."""
 
 import asyncio
+import copy
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -313,6 +314,35 @@ async def test_services_that_follow_each_other_in_a_circle_come_to_rest(world):
         await world.update(service_id, constrain(f"service.s{(number + 1) % 3}==same-node"))
     await asyncio.sleep(LONG)
     assert len(world.store.tasks) <= 6
+
+
+@pytest.mark.parametrize("cause", ["reboot", "larger reservation"])
+@in_swarm(cpus=4)
+async def test_a_service_ends_up_beside_a_follower_that_its_volume_ties(world, cause):
+    db = await world.deploy(service("db", cpus=2), on="w1")
+    side = await world.deploy(service("side", 1, "service.db==same-node", volume="data"))
+    await world.change_node(world.ids["w1"], lambda node: node.description.volumes.add(name="data"))
+    if cause == "reboot":
+        await world.request("w1")
+        await world.until_idle()
+    else:
+        await update(world, db, lambda spec: setattr(spec.task.resources.reservations, "nano_cpus", 3 * 10**9))
+        assert len(world.tasks(db)) == 2
+    assert world.places(db) == world.places(side) == {"w1": 1}
+
+
+@in_swarm()
+async def test_a_task_of_an_earlier_release_that_breaks_an_affinity_is_only_listed(world):
+    db = await world.deploy(service("db"), on="w1")
+    side = await world.deploy(service("side", 1, "service.db==same-node"))
+    [task] = map(copy.deepcopy, world.up(side))
+    task.keeps_affinities = False
+    await world.store.update(lambda tx: tx.update(task))
+    await update(world, db, constrain("node.hostname==w2"))
+    assert world.places(side) == {"w1": 1}
+    assert await problems(world)
+    await world.remove(db)
+    assert await problems(world)
 
 
 # Rebalancing and reboots.

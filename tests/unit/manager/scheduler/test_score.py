@@ -131,6 +131,37 @@ def test_memory_that_other_programs_use_counts_but_its_noise_does_not(available,
     assert best(cluster) == expected
 
 
+def test_a_node_that_is_too_small_is_worse_than_one_with_failures():
+    cluster = Cluster(node("small", memory=1), node("large"))
+    measure(cluster, web=2 * GIB)
+    fail(cluster, "large", 5)
+    assert best(cluster) == "large"
+
+
+def test_an_unmeasured_task_does_not_move_to_a_node_below_its_limit():
+    cluster = Cluster(node("small", memory=1), node("large"))
+    cluster.put("large")
+    group = Group(Demand("web", memory_limit=2 * GIB), ["new"], {"new": "large"})
+    assert cluster.placement.best(group, 0).id == "large"
+
+
+def test_one_large_replica_does_not_make_the_nodes_of_the_small_ones_full():
+    cluster, usage = Cluster(node("small", memory=2), node("large")), MemoryUsage()
+    for name, used in (("small", 100 * MIB), ("large", 3 * GIB)):
+        cluster.put(name, service="agent")
+        usage.report(name, 0, 0, [("agent", used), ("web", 32 * MIB)], 0)
+    cluster.set.put_usage(usage)
+    cluster.place(4)
+    assert cluster.on() == {"small": 2, "large": 2}
+
+
+def test_with_limited_restart_attempts_a_late_failure_counts_fully():
+    cluster, spec = Cluster(node("a"), node("b")), {"restart": {"max_attempts": 1}}
+    cluster.put("b")
+    fail(cluster, "a", ran=60, spec=spec)
+    assert best(cluster, version=version_of(Task(spec=spec))) == "b"
+
+
 def test_a_services_peak_counts_for_five_to_ten_minutes():
     usage, seen = MemoryUsage(), []
     for now, used in ((0, 2 * GIB), (1, GIB), (300, GIB), (600, GIB + MIB)):
