@@ -106,6 +106,7 @@ def test_bad_input_is_one_line(argv: list[str], said: str, capsys: pytest.Captur
     assert err.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_nodes_that_fail_and_come_back_get_exactly_their_share_again() -> None:
     async def story() -> None:
         cluster = SimulatedCluster(seed=3)

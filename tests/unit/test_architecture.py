@@ -135,6 +135,7 @@ def test_former_import_names_give_the_current_modules() -> None:
         assert importlib.import_module(f"flota.{former}") is importlib.import_module(f"flota.{current}")
 
 
+@pytest.mark.slow
 def test_an_older_daemon_can_start_a_program_by_its_former_name() -> None:
     old, new = (
         subprocess.run([sys.executable, "-P", "-m", name, "--help"], input=b"", capture_output=True, timeout=60)
@@ -144,6 +145,7 @@ def test_an_older_daemon_can_start_a_program_by_its_former_name() -> None:
     assert old.stdout
 
 
+@pytest.mark.slow
 def test_flota_uses_no_former_import_names() -> None:
     former = tuple(f"flota.{name}." for name in FORMER_NAMES)
     used = {module for folder in FOLDERS.values() for file in folder.rglob("*.py") for module in imports_of(file)}

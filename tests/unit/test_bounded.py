@@ -26,6 +26,7 @@ async def wrong(number: int) -> None:
     assert number == 1
 
 
+@pytest.mark.slow
 def test_bounded_passes_within_the_limits_and_fails_beyond_them() -> None:
     within()
     wrong(number=1)

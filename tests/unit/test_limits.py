@@ -221,6 +221,7 @@ def registry() -> Iterator[tuple[Registries, ImageReference]]:
     server.server_close()
 
 
+@pytest.mark.slow
 @bounded(mebibytes=32)
 async def test_an_image_signature_is_limited_to_64_kib() -> None:
     """The manifest declares a small blob, but the registry sends more."""
@@ -236,6 +237,7 @@ async def test_an_image_signature_is_limited_to_64_kib() -> None:
                 await signatures(registries, name, "")
 
 
+@pytest.mark.slow
 @bounded(mebibytes=160)
 async def test_an_image_manifest_and_configuration_are_limited_to_16_mib() -> None:
     with registry() as (registries, name):

@@ -120,6 +120,7 @@ sys.exit(main(["daemon", "--image-max-age", "never"]))
 """
 
 
+@pytest.mark.slow
 def test_client_commands_import_no_linux_only_modules() -> None:
     wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     of_nodes = {re.split("[<>]", each)[0] for each in wanted if each.endswith("sys_platform == 'linux'")}

@@ -17,6 +17,8 @@ from tests.simulation.orchestration.releases import Releases
 from tests.simulation.orchestration.stories import story
 from tests.simulation.orchestration.web import REQUESTS
 
+pytestmark = pytest.mark.slow
+
 
 async def running(world: FaultySwarm, **flags) -> Releases:
     web = Releases(world)

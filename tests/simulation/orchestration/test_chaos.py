@@ -12,6 +12,7 @@ from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.virtual_time import run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(ALWAYS))
 def test_invariants_hold_under_random_faults_and_services_converge_afterwards(seed: int) -> None:
     run(storm(seed))

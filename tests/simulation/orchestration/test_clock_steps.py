@@ -13,6 +13,8 @@ from tests.simulation.orchestration.stories import story
 from tests.simulation.orchestration.storms import random_faults
 from tests.simulation.virtual_time import run
 
+pytestmark = pytest.mark.slow
+
 BACK, FORWARD = [-20, -600, -YEAR], [20, 600, YEAR]
 each_way = pytest.mark.parametrize("how", ["step", "fail_over"])
 each_step = pytest.mark.parametrize("seconds", BACK + FORWARD)

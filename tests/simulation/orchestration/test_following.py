@@ -19,6 +19,8 @@ from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.problems.support import found
 
+pytestmark = pytest.mark.slow
+
 DB = 'db: {image: "db:16"}'
 FOLLOWS = "x-flota: {follow_image: true}"
 

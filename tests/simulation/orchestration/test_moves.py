@@ -423,6 +423,7 @@ async def random_faults(seed: int) -> None:
         assert world.machines[0] not in running, world.snapshot()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_no_task_sees_stale_data_under_random_faults(seed: int) -> None:
     run(random_faults(seed))

@@ -20,6 +20,7 @@ from tests.simulation.virtual_time import run
 ALWAYS = 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(ALWAYS))
 def test_guarantees_hold_under_random_node_faults_and_the_swarm_recovers(seed: int) -> None:
     run(random_faults(seed))

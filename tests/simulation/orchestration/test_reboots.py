@@ -16,6 +16,8 @@ from tests.simulation.orchestration.web import Fewest, web
 from tests.simulation.virtual_time import run
 from tests.unit.manager.problems.support import found
 
+pytestmark = pytest.mark.slow
+
 ALL = ("w1", "w2", "m2", "m3", "m1")
 STEPS = ("checking", "moving", "rebooting", "returning")
 ACTIVE, DRAIN = NodeAvailability.NODE_AVAILABILITY_ACTIVE, NodeAvailability.NODE_AVAILABILITY_DRAIN
@@ -389,7 +391,6 @@ async def test_a_node_that_is_cut_off_for_a_moment_while_its_tasks_move_is_reboo
     assert (fleet.told, fleet.phase("w1")) == (["w1", "w2"], "done")
 
 
-@pytest.mark.slow
 @story(managers=5, workers=45)
 async def test_the_window_reboots_fifty_nodes_one_at_a_time(fleet):
     site = await fleet.deploy(web(50, start_first=True))

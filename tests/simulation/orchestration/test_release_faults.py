@@ -11,6 +11,7 @@ from tests.simulation.orchestration.rollouts import COMPLETED, ROLLED_BACK, runn
 from tests.simulation.orchestration.stories import away, story
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 20))])
 @story(4)
 async def test_a_gated_update_finishes_despite_node_faults(world: FaultySwarm, seed) -> None:

@@ -181,6 +181,7 @@ async def test_a_canary_that_finds_no_node_fails_at_the_deadline(world: FaultySw
     assert "was not ready within 1m" in web.service.update_status.failure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 60))])
 @story(4)
 async def test_no_replica_ever_has_a_version_that_did_not_pass(world: FaultySwarm, seed) -> None:

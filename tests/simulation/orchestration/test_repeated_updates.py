@@ -38,6 +38,7 @@ class Swarm(Followed):
         return TaskState.TASK_STATE_FAILED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [2, 6, 10], ids=["in the first batch", "before the restart", "after the restart"])
 @pytest.mark.parametrize("change", CHANGES)
 @on_virtual_time

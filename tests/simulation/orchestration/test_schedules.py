@@ -19,6 +19,8 @@ from tests.simulation.orchestration.clocks import LeadersClock
 from tests.simulation.orchestration.scheduled import HOURLY, at, change_cluster, jobs
 from tests.simulation.scenes import on_virtual_time
 
+pytestmark = pytest.mark.slow
+
 BAD = 'task { container { image: "bad" } }'
 NEW = 'task { container { image: "app:2" } }'
 NO_RESTART = "task { restart { condition: CONDITION_NONE } }"

@@ -22,6 +22,8 @@ from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.problems.support import found
 
+pytestmark = pytest.mark.slow
+
 QUIET_CANARY = {"routes": ["web.test"], "canary": "10%:1m"}
 QUIET_SLEEPER = {"routes": ["web.test"], "sleep_after": "1m"}
 ROLLS_BACK = {"update_config": {"failure_action": "rollback"}}

@@ -27,6 +27,8 @@ from tests.simulation.orchestration.scheduled import change_cluster
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.problems.support import found
 
+pytestmark = pytest.mark.slow
+
 ACTIVE = NodeAvailability.NODE_AVAILABILITY_ACTIVE
 CREATED = "{type: bind, source: /srv/db, target: /db, bind: {create_host_path: true}}"
 

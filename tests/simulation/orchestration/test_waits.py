@@ -252,6 +252,7 @@ class Cell:
         return Result("waits", [task.status.error or "ended" for task in self.world.store.tasks])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "condition", "end"), CELLS)
 @on_virtual_time
 async def test_a_wait_ends_or_says_what_it_waits_for(command, condition, end):

@@ -17,6 +17,8 @@ from tests.simulation.virtual_time import run
 from tests.simulation.volumes.disasters import World
 from tests.simulation.volumes.stories import home, with_volume
 
+pytestmark = pytest.mark.slow
+
 PERIOD, KEPT = 30, 3
 OFFSETS = [0, 45, -45, 3600, -3600, 400 * 86400, -400 * 86400]
 # A step back may come just before a backup is due, and the leader notices it at its next poll.

@@ -20,6 +20,8 @@ from tests.simulation.virtual_time import run
 from tests.simulation.volumes.stories import begin_move, deploy, home, promote, with_volume
 from tests.simulation.volumes.world import World
 
+pytestmark = pytest.mark.slow
+
 
 async def until(condition):
     async with asyncio.timeout(60):

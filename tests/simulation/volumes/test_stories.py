@@ -3,6 +3,7 @@
 import asyncio
 from unittest.mock import patch
 
+import pytest
 from prometheus_client import CollectorRegistry
 
 from flota.manager.control.event_summaries import summarize
@@ -106,6 +107,7 @@ async def test_the_managers_do_not_promote_beside_a_writer_without_a_lease(world
     assert machines(world, service_id) not in ([], [machine])
 
 
+@pytest.mark.slow
 @with_volume("copies=2,every=30s,on-loss=copy", nodes=2)
 async def test_the_managers_do_not_promote_a_very_old_copy(world, service_id):
     holder, [machine] = world.machine(home(world).copies[0].node_id), machines(world, service_id)
@@ -155,6 +157,7 @@ async def test_the_removal_of_a_node_that_is_only_cut_off_does_not_shorten_its_l
     assert first.ended < second.started
 
 
+@pytest.mark.slow
 @with_volume("copies=2,every=5s,on-loss=copy")
 async def test_a_home_that_has_shut_down_is_awaited_for_a_stated_time(world, service_id):
     [machine] = machines(world, service_id)

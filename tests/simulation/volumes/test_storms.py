@@ -123,11 +123,13 @@ async def storm(seed, kind=Storm, seconds=120):
         return world.promises
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_storm(seed):
     run(storm(seed))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2))
 def test_storm_with_clock_steps(seed):
     run(storm(seed, SteppingStorm))

@@ -255,6 +255,7 @@ def test_commands_and_flags_are_completed(flota: Flota) -> None:
     assert completed(None, "flota node update --availability p") == ["pause"]
 
 
+@pytest.mark.slow
 def test_object_names_are_completed_by_querying_the_daemon(swarm: Daemon, flota: Flota) -> None:
     for name in ("web", "worker"):
         flota("service", "create", "-d", "--name", name, "busybox")

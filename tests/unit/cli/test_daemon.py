@@ -34,6 +34,7 @@ def test_the_flags_are_passed_to_the_node_process(flota: Flota, monkeypatch: pyt
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "line"),
     [

@@ -329,6 +329,7 @@ def test_each_change_is_applied_once_when_commit_results_are_lost(
     assert [each.number for each in store.stack_revisions] == [1]
 
 
+@pytest.mark.slow
 def test_a_stack_may_be_larger_than_a_raft_entry(swarm: Daemon, deploy, tmp_path: Path) -> None:
     (tmp_path / "big").write_bytes(b"x" * 900_000)
     configs = "configs:\n" + "".join(f"  c{number}: {{file: big}}\n" for number in range(3))

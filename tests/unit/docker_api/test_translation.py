@@ -94,6 +94,7 @@ def over_the_wire(shape: Any) -> Fields:
     return Fields(json.loads(json.dumps(shape)))
 
 
+@pytest.mark.slow
 @given(messages(specs.ServiceSpec, RULES))
 def test_a_service_spec_round_trips(spec: specs.ServiceSpec) -> None:
     assert requests.service_spec(over_the_wire(shown_spec.service_spec(spec))) == spec
@@ -131,6 +132,7 @@ def as_docker_writes(shape: Any, around: str = "") -> Any:
     return {key: as_docker_writes(value, key) for key, value in shape.items() if key not in dropped}
 
 
+@pytest.mark.slow
 @given(messages(specs.ServiceSpec, RULES))
 def test_a_service_spec_round_trips_through_dockers_client(spec: specs.ServiceSpec) -> None:
     # Mounts are matched by their targets, so the targets must be unique.

@@ -4,6 +4,8 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 IMPORTS = """
 import importlib, json, sys
 import flota.node.__main__
@@ -23,6 +25,7 @@ def imports(program: str) -> tuple[set[str], set[str]]:
     return set(before), set(added)
 
 
+@pytest.mark.slow
 def test_shared_libraries_are_imported_before_the_fork_and_program_modules_after() -> None:
     before, workers = imports("flota.worker")
     _, managers = imports("flota.manager")

@@ -25,6 +25,7 @@ def methods() -> list[MethodDescriptor]:
     ]
 
 
+@pytest.mark.slow
 def test_generated_modules_are_current(tmp_path: Path) -> None:
     scripts = Path(sys.executable).parent
     subprocess.run(

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 # The script runs in a separate process, because gRPC reads its settings on import.
 SCRIPT = """
 import asyncio
@@ -49,6 +51,7 @@ with asyncio.Runner(loop_factory=DrainingLoop) as runner:
 """
 
 
+@pytest.mark.slow
 def test_no_child_process_aborts_while_grpc_is_busy() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=100, check=False)
     assert (done.stdout, done.returncode) == ("[0]\n", 0), done.stderr[-2000:]

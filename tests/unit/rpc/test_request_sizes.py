@@ -7,6 +7,7 @@ from typing import Any
 
 import grpc
 import grpc.aio
+import pytest
 
 from flota.rpc.auth.tokens import joiner_certificate
 from flota.rpc.channels import join_channel, node_channel
@@ -73,6 +74,7 @@ async def test_requests_are_limited_to_4_mib_and_not_decoded_before_authorizatio
             assert (status, said) == (REFUSED, f"a joiner may not call {update}"), said
 
 
+@pytest.mark.slow
 @bounded(mebibytes=400)
 async def test_raft_messages_and_node_answers_are_limited_to_16_mib(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)

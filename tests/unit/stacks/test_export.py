@@ -42,6 +42,7 @@ def test_example_stacks_round_trip_through_an_export(case: Case) -> None:
     assert [text for text in again.warnings if "anonymous volume" not in text] == []
 
 
+@pytest.mark.slow
 @fewer()
 @given(DOCUMENTS)
 def test_generated_stacks_round_trip_through_an_export(tree: Any) -> None:

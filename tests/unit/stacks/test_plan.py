@@ -27,6 +27,7 @@ def test_a_deployed_example_stack_has_an_empty_plan(case: Case) -> None:
     assert {step.action for step in made.steps} == {"same"}
 
 
+@pytest.mark.slow
 @fewer()
 @given(DOCUMENTS)
 def test_a_deployed_generated_stack_has_an_empty_plan(tree: Any) -> None:

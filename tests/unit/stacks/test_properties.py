@@ -24,6 +24,8 @@ from tests.unit.stacks.helpers import plain
 from tests.unit.stacks.trees import ANYTHING, DOCUMENTS, NEARLY, NOISE
 from tests.unit.stacks.written import ENVIRONMENT, written
 
+pytestmark = pytest.mark.slow
+
 
 def loaded(*texts: str) -> Stack:
     project = load([Source("c.yml", text) for text in texts], "/nowhere", ENVIRONMENT, name="s")

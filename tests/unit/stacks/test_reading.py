@@ -87,6 +87,7 @@ def test_every_value_has_its_line_number() -> None:
     assert {path: place_at(tree, path).line for path in lines} == lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "said"),
     [
@@ -154,6 +155,7 @@ def test_tabs_are_whitespace_but_not_indentation(text: str, value: object) -> No
         read("a:\n\tb: 1")
 
 
+@pytest.mark.slow
 @given(some.text(min_size=1, max_size=20), some.booleans(), some.sampled_from([None, 2, "\t"]))
 @example("Hi 👋", True, None)
 @example("a\x85 b \u2028c\x7f\uffff/", False, "\t")

@@ -129,6 +129,7 @@ def test_a_refused_key_is_named_in_the_error(key: str) -> None:
     assert said.startswith("c.yml:")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", sorted(LEAVES - MEANINGLESS - set(REFUSED)))
 def test_each_key_has_an_effect_or_causes_a_warning(key: str) -> None:
     words = key.replace("[]", ".[]").split(".")

@@ -66,6 +66,7 @@ def members(package: Path) -> dict[str, tarfile.TarInfo]:
         return {one.name.removeprefix("./"): one for one in tar}
 
 
+@pytest.mark.slow
 def test_a_package_for_another_architecture_is_complete_and_reproducible(index: Path, only, tmp_path: Path) -> None:
     only("uv")
     made = make_package("1.2+3", "arm64", tmp_path / "first")

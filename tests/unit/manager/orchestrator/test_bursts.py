@@ -59,6 +59,7 @@ class Rounds:
             await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 async def test_tasks_of_many_new_services_are_created_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     store, rounds = Store(), Rounds(monkeypatch)
     LocalProposer(store)
@@ -173,6 +174,7 @@ async def test_a_deposed_leader_closes_its_sessions_in_batches(
     assert 0 < rounds.most["end"] <= 64
 
 
+@pytest.mark.slow
 def test_a_large_service_is_filled_in_batches() -> None:
     tables = Tables()
     tables.service(replicas=3 * replicated.BATCH_SIZE)

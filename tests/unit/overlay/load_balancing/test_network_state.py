@@ -1,5 +1,6 @@
 """A network's incrementally updated state equals the state computed from scratch."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -32,6 +33,7 @@ PEERS = st.builds(a_peer, st.sampled_from("abcde"), FEW, st.lists(FEW, max_size=
 SERVICES = st.builds(a_service, FEW, st.sampled_from(Balance.values()))
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.tuples(PEERS | SERVICES, st.booleans()))), st.booleans())
 def test_incremental_updates_match_a_freshly_built_state(batches, ingress):
     here = Viewpoint("n1", "192.0.2.1", ingress)

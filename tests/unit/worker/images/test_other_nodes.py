@@ -125,6 +125,7 @@ async def test_existing_layers_and_partial_downloads_are_not_sent_again(
     assert asked == [(sha256(BIG), 700_000)], "only what is missing"
 
 
+@pytest.mark.slow
 async def test_an_aborted_layer_read_releases_its_thread(cluster: Cluster) -> None:
     one = await cluster.node("n1", "127.0.0.11")
     huge = tar([(f"f{number}", bytes(1 << 20)) for number in range(20)])

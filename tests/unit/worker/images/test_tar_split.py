@@ -144,6 +144,7 @@ ENTRIES = (
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(ENTRIES, max_size=8))
 def test_every_layer_that_unpacks_can_be_restored(entries) -> None:

@@ -33,6 +33,8 @@ from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import NodeState, TaskState, Volume
 from tests.unit.manager.volumes.backups.swarm import HOUR, Restores, Swarm, in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 
 @in_virtual_time
 async def test_backups_follow_their_schedule_and_missed_runs_cause_one_catch_up(swarm: Swarm) -> None:
@@ -225,7 +227,6 @@ async def test_backups_that_have_shrunk_are_a_problem_until_a_user_accepts_the_s
     assert not (await swarm.back_up()).warning
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_the_volumes_of_each_slot_are_one_set_if_their_schedules_agree(swarm: Swarm) -> None:
     await swarm.holder("w1", "data-1", "data-2", "log-1", "log-2")
