@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.rpc.errors import FlotaError, NotFound, PermissionDenied
+from flota.rpc.errors import FlotaError, NotFound, PermissionDenied, Unavailable
 from flota.v1.local_pb2 import (
     GetSignaturesRequest,
     GetSignaturesResponse,
@@ -47,7 +47,7 @@ class WorkerRegistry:
     async def _with_logins(self, ask: Callable[[str], Awaitable[T]], reference: str, login: str) -> T:
         try:
             return await ask(login)
-        except (PermissionDenied, NotFound):
+        except (PermissionDenied, NotFound, Unavailable):
             of_helper = ""
             with suppress(FlotaError):
                 of_helper = await self._credentials(reference) if self._credentials is not None else ""

@@ -34,7 +34,8 @@ async def resolve(registry: Registry, image: str, login: str, of_service: str = 
     try:
         async with asyncio.timeout(_TIMEOUT):
             if login and of_service not in ("", login):
-                with suppress(PermissionDenied, NotFound):
+                # Unavailable may be the rate limit of that login, or of anonymous requests.
+                with suppress(PermissionDenied, NotFound, Unavailable):
                     return await registry.resolve(image, login)
             return await registry.resolve(image, of_service or login)
     except TimeoutError:
