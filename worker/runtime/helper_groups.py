@@ -7,6 +7,7 @@ from flota.base import conditions, memory_budgets, small_files
 from flota.base.conditions import Code
 from flota.base.memory_budgets import Budget
 from flota.specs.syntax.units import format_size
+from flota.worker.runtime.machine import CGROUPS, missing_controllers
 from flota.worker.runtime.memory_groups import read_limit
 from flota.worker.runtime.usage import read_number, read_table
 
@@ -17,13 +18,17 @@ _LISTED = 90.0
 class HelperGroups:
     """The groups below `directory`. All methods block briefly."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, root: Path = CGROUPS) -> None:
         self._directory = directory
+        self._root = root
         self._proxy_cpu = memory_budgets.proxy_cpu_group(directory)
         self._kills: dict[Budget, int] = {}
 
     def repair(self) -> None:
         """Create missing groups, set their limits, and report kills. Raises OSError."""
+        if "memory" in missing_controllers(self._root):
+            # The check of the containers' groups reports that, with the remedy.
+            return
         self._directory.mkdir(exist_ok=True)
         if self._proxy_cpu:
             self._proxy_cpu.mkdir(exist_ok=True)

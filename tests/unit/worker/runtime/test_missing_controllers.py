@@ -3,6 +3,7 @@
 import pytest
 
 from flota.v1.types_pb2 import ResourceRequirements
+from flota.worker.runtime.helper_groups import HelperGroups
 from flota.worker.runtime.limits import Ability, resources
 from flota.worker.runtime.machine import missing_controllers
 
@@ -15,3 +16,9 @@ def test_only_a_cpu_limit_needs_its_controller(tmp_path):
     assert resources(wanted, ability).keys() == {"devices", "pids"}
     with pytest.raises(ValueError, match="needs the cgroup controller cpu"):
         resources(ResourceRequirements(limits={"nano_cpus": 10**9}), ability)
+
+
+def test_helper_programs_get_no_groups_without_the_memory_controller(tmp_path):
+    (tmp_path / "cgroup.controllers").write_text("cpu pids\n")
+    HelperGroups(tmp_path / "helpers", tmp_path).repair()
+    assert not (tmp_path / "helpers").exists()
