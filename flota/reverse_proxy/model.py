@@ -120,9 +120,9 @@ class Model:
         # Peers by (network, service) and task id, and the service of each (network, task).
         self._peers: dict[tuple[str, str], dict[str, NetworkPeer]] = {}
         self._service_of: dict[tuple[str, str], str] = {}
-        # The purpose and content of each secret, by id.
         # The host of each challenge, by its secret's id.
         self._challenged: dict[str, str] = {}
+        # The purpose and content of each secret, by id.
         self._secrets: dict[str, tuple[str, bytes]] = {}
         # `_named` holds user lists and pages by (purpose, name). `_names` maps secret and config ids to those keys.
         self._named: dict[tuple[str, str], bytes] = {}
