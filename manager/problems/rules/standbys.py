@@ -1,38 +1,63 @@
 """Problems of standbys: the nodes that keep a copy of a service's volume."""
 
 from flota.manager.dispatcher.images.service_copies import standbys
-from flota.manager.problems.model import WARNING, Code, Findings, View, whole_swarm
+from flota.manager.problems.model import WARNING, AsyncFindings, Code, View, each, whole_swarm
+from flota.manager.volumes.copies.plan import is_ready
+from flota.specs.constraints import service_fits
 from flota.specs.node_names import node_name
+from flota.specs.volumes.copies import is_copied
+from flota.v1.objects_pb2 import Node, Service
+from flota.v1.problems_pb2 import Problem
+from flota.v1.types_pb2 import NodeAvailability
 
-STANDBY_LACKS_IMAGE = Code(
-    "standby-lacks-image",
+STANDBY_CANNOT_START = Code(
+    "standby-cannot-start",
     "copies",
     WARNING,
-    meaning="A node keeps a copy of a service's volume, but gets the service's image neither from another node nor "
-    "from the registry. After a failover the service could not start there.",
+    meaning="A node keeps a copy of a service's volume, but the service could not start there after a failover. The "
+    "node gets the image neither from another node nor from the registry, is not active, is excluded by the service's "
+    "placement, or is smaller than its reservations. For a node that is not active, the problem stays pending.",
     remedy="Remove the cause that the problem names. For an expired login, run `flota login` and `flota service update "
-    "--with-registry-auth SERVICE`. The managers try again every minute.",
+    "--with-registry-auth SERVICE`. The managers try to copy the image every minute.",
     # A node that is failing causes errors before it is known to be down.
     delay=30,
 )
 
 
 @whole_swarm(every=0)
-def standby_lacks_image(view: View) -> Findings:
+async def standby_cannot_start(view: View) -> AsyncFindings:
     store, missing = view.store, view.facts.missing_standby_images()
-    if missing is None:
-        writers = ((store.services.by_name(name), nodes) for name, nodes in standbys(store).items())
-        missing = {(service.id, node_id): "" for service, nodes in writers if service for node_id in nodes}
-    for (service_id, node_id), error in missing.items():
-        service, node = store.services.get(service_id), store.nodes.get(node_id)
-        if service is None or node is None:
+    async for name, node_ids in each(standbys(store).items()):
+        service = store.services.by_name(name)
+        if service is None or not any(map(is_copied, service.spec.task.container.mounts)):
             continue
-        if not error:
-            yield STANDBY_LACKS_IMAGE.undecided(service, node_id)
-            continue
-        name = service.spec.annotations.name
-        text = f"standby node {node_name(node)} could not start service {name}, because it lacks an image: {error}"
+        for node in filter(is_ready, filter(None, map(store.nodes.get, sorted(node_ids)))):
+            image_error = "" if missing is None else missing.get((service.id, node.id))
+            if problem := _problem(service, node, image_error or ""):
+                yield problem
+            elif image_error is not None:
+                yield STANDBY_CANNOT_START.undecided(service, node.id)
+
+
+def _problem(service: Service, node: Node, image_error: str) -> Problem | None:
+    name, hostname = service.spec.annotations.name, node_name(node)
+    reserved, total = service.spec.task.resources.reservations, node.description.resources
+    is_maintenance = False
+    if not service_fits(service.spec, node):
+        reason = "the service's constraints or platforms, or the node's reservation, exclude it"
+        fix = f"allow the service on {hostname}, or add a node that may run it"
+    elif reserved.memory_bytes > total.memory_bytes or reserved.nano_cpus > total.nano_cpus:
+        reason = "it has less memory or fewer CPUs than the service reserves"
+        fix = f"reserve less, or exclude the node: flota service update --constraint-add node.id!={node.id} {name}"
+    elif image_error:
+        reason = f"it lacks an image: {image_error}"
         fix = (
             f"remove the cause, or log in to the registry again; then: flota service update --with-registry-auth {name}"
         )
-        yield STANDBY_LACKS_IMAGE.problem(service, text, fix, part=node_id)
+    elif node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE:
+        reason, fix = "it is not active", f"flota node update --availability active {hostname}"
+        is_maintenance = True
+    else:
+        return None
+    text = f"standby node {hostname} could not start service {name}, because {reason}"
+    return STANDBY_CANNOT_START.problem(service, text, fix, part=node.id, pending=is_maintenance)

@@ -1,6 +1,7 @@
 """Image replication on virtual time: the real store and replicator, with nodes that only report their images."""
 
 import asyncio
+import copy
 
 from flota.manager.dispatcher.images.grants import is_granted
 from flota.manager.dispatcher.images.holders import ImageHolders
@@ -8,6 +9,7 @@ from flota.manager.dispatcher.images.replicator import ImageReplicator
 from flota.rpc.errors import PermissionDenied
 from flota.v1.images_pb2 import HeldImage, HeldImages
 from flota.v1.objects_pb2 import VolumeHome
+from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.scheduled import jobs
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.problems.support import found
@@ -98,7 +100,7 @@ async def test_a_standby_gets_the_image_and_is_listed_until_then() -> None:
 
         async def listed():
             facts = {"missing_standby_images": lambda: holders.missing_on_standbys}
-            return [problem.text for problem in await found(world.store, 0, "standby-lacks-image", **facts)]
+            return [problem.text for problem in await found(world.store, 0, "standby-cannot-start", **facts)]
 
         mount = 'mounts { type: TYPE_VOLUME source: "data" target: "/data" volume_copies: 2 }'
         await world.add(
@@ -113,3 +115,34 @@ async def test_a_standby_gets_the_image_and_is_listed_until_then() -> None:
         await asyncio.sleep(60)
         assert (await listed(), holders.nodes_with(DIGEST)) == ([], {first.id, standby.id})
         replicator.cancel()
+
+
+@on_virtual_time
+async def test_a_standby_that_has_the_image_but_may_not_take_the_task_is_listed() -> None:
+    async with jobs() as world:
+        first, standby = world.store.nodes
+        mount = 'mounts { type: TYPE_VOLUME source: "data" target: "/data" volume_copies: 2 }'
+        container = f'container {{ image: "app" {mount} }}'
+        await world.add(f"replicated {{ replicas: 0 }} task {{ {container} }}", "db")
+        home = VolumeHome(id="h", name="data", node_id=first.id, writers=["db"], copies=[{"node_id": standby.id}])
+        await world.store.update(lambda tx: tx.create(home))
+
+        async def listed(settings):
+            await world.edit(f"task {{ {container} {settings} }}", "db", clear="task")
+            return await found(world.store, 0, "standby-cannot-start")
+
+        for settings, reason in (
+            (f'placement {{ constraints: "node.id=={first.id}" }}', "constraints"),
+            ('placement { platforms { os: "linux" architecture: "riscv64" } }', "platforms"),
+            (f"resources {{ reservations {{ memory_bytes: {1 << 42} }} }}", "less memory"),
+        ):
+            (problem,) = await listed(settings)
+            assert reason in problem.text
+            assert not problem.pending
+        assert await listed("") == []
+
+        drained = copy.deepcopy(world.store.nodes.get(standby.id))
+        drained.spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
+        await world.store.update(lambda tx: tx.update(drained))
+        (problem,) = await listed("")
+        assert problem.pending, "maintenance raises no alarm"

@@ -59,7 +59,7 @@ def image_on_one_node(scene):
     scene.run_fix((yield), REGISTRY=address, NAME="mine")
 
 
-@row("standby-lacks-image", "services", "stranded", "standby node m1 could not start", first="remove the cause")
+@row("standby-cannot-start", "services", "stranded", "standby node m1 could not start", first="remove the cause")
 def image_that_no_standby_can_get(scene):
     image, mount = "127.0.0.1:1/stranded:1", "source=stranded,target=/data,copies=2,every=5s"
     scene.nodes["w1"].flota("image", "tag", "busybox", image)
