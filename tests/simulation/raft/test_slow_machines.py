@@ -129,7 +129,18 @@ def test_a_leader_steps_down_only_for_a_quorum_of_quicker_disks(play, hung, is_r
     play(story)
 
 
-def test_a_leader_with_a_hung_disk_commits_through_members_of_earlier_releases(play, monkeypatch):
+def test_a_leader_with_a_hung_disk_steps_down_for_members_of_earlier_releases(play, monkeypatch):
+    monkeypatch.setattr(Wire, "timings_of", lambda *_: None)
+
+    async def story(world, leader):
+        world.write_times = {"m1": HANGS}
+        await leader.propose(DATA)
+        await world.until(lambda: world.leader() not in (None, leader), 12)
+
+    play(story)
+
+
+def test_a_leader_with_a_slow_disk_commits_through_members_of_earlier_releases(play, monkeypatch):
     monkeypatch.setattr(Wire, "timings_of", lambda *_: None)
 
     async def story(world, leader):
