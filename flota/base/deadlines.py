@@ -81,6 +81,8 @@ PAUSE_AND_RECONNECT = TOLERATED_PAUSE + 5.0
 LAST_REPLICA_TIMEOUT = TOLERATED_PAUSE + 2.0
 # How long a node that announced a restart is waited for.
 RESTART_TIMEOUT = 300.0
+# The longest that a task's stop waits for other nodes. After a minute, the orchestrator presumes that it has stopped.
+MAX_DRAINING_TIME = 50.0
 # A worker repeats an unanswered heartbeat on new connections after this base time, and at most MAX_SEARCH_DELAY.
 HEARTBEAT_ANSWER_TIME = 1.0
 # The longest that a worker waits for one manager before it tries others.

@@ -44,6 +44,7 @@ from flota.specs.dashboard import as_service
 from flota.specs.networks.required_tunnels import standing_of
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.task_images import for_node
+from flota.specs.sort_keys import creation_order
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
@@ -399,12 +400,21 @@ class Assignments:
         A task that is presumed lost gets traffic again when its node returns, unless a replacement task is serving.
         """
         if task.node_id in self._unreachable:
-            return self.replicas.is_last(task)
+            return self.replicas.is_last(task) and not self._was_superseded(task)
         if not is_ready(as_sent(task)):
             return False
         return not is_presumed_lost(task) or not any(
             is_ready(other) and other.node_id not in self._unreachable
             for other in self._tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
+        )
+
+    def _was_superseded(self, task: Task) -> bool:
+        """Whether a later task has run in the task's slot, so that the task's version and data may be outdated."""
+        in_slot = self._tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
+        later = (other for other in in_slot if creation_order(other.meta) > creation_order(task.meta))
+        # The first replacement may have been deleted from the history.
+        return is_presumed_lost(task) and any(
+            other.status.state >= TaskState.TASK_STATE_RUNNING or other.replaces not in ("", task.id) for other in later
         )
 
     def _is_encrypted(self, network_id: str) -> bool:

@@ -7,7 +7,8 @@ a session keeps sending, and its worker may be restarting, so it has `RETURN` se
 Likewise, a new task waits up to `START_LIMIT` seconds for the nodes that enforce a network policy.
 
 Those times are short, because a service without a ready task waits too. While another task serves, or new connections
-are held, waiting fails no request, and a slow or restarting node gets more time (`extra_time`).
+are held, waiting fails no request, and a slow or restarting node gets more time (`extra_time`), up to
+MAX_DRAINING_TIME in total.
 
 A client that has resolved the task's own address bypasses the load balancer. If there may be one, the task also keeps
 running until the last DNS answer has expired.
@@ -18,6 +19,7 @@ No I/O. The module works with ids only.
 import asyncio
 from collections.abc import Callable, Iterable
 
+from flota.base.deadlines import MAX_DRAINING_TIME
 from flota.v1.network_options import DNS_CACHE_TIMEOUT
 
 # Seconds to wait for a node's confirmation. It usually takes milliseconds, and a few hundred on a very busy node.
@@ -40,6 +42,7 @@ class ConnectionDraining:
         # Task → node → deadline for its confirmation.
         self._waiting: dict[str, dict[str, float]] = {}
         self._limits: dict[str, asyncio.TimerHandle] = {}
+        self._held_at: dict[str, float] = {}
         self._cached: set[str] = set()
         self._time = asyncio.get_running_loop().time
         # The time at which each node's session ended. Sessions with an earlier leader count as ended at `_began`.
@@ -54,6 +57,7 @@ class ConnectionDraining:
         waiting = dict.fromkeys(nodes, now + (START_LIMIT if starts else LIMIT))
         waiting |= {node_id: self._left.get(node_id, self._began) + RETURN for node_id in absent}
         self._waiting[task_id] = waiting
+        self._held_at[task_id] = now
         self._poll(task_id)
 
     def await_dns_caches(self, task_id: str) -> None:
@@ -63,7 +67,8 @@ class ConnectionDraining:
     def confirmed(self, node_id: str, task_ids: Iterable[str]) -> None:
         """Record that the node no longer sends to these tasks."""
         for task_id in task_ids:
-            if task_id in self._waiting and self._waiting[task_id].pop(node_id, None) is not None:
+            waiting = self._waiting.get(task_id, {})
+            if waiting.pop(node_id, None) is not None and not waiting:
                 self._poll(task_id)
 
     def left(self, node_id: str, returns: bool) -> None:
@@ -93,6 +98,8 @@ class ConnectionDraining:
         if task_id in self._limits:
             self._limits.pop(task_id).cancel()
         now = self._time()
+        if now >= self._held_at[task_id] + MAX_DRAINING_TIME:
+            self._waiting[task_id].clear()
         waiting = self._waiting[task_id] = {
             node_id: until
             for node_id, until in self._waiting[task_id].items()
@@ -106,4 +113,5 @@ class ConnectionDraining:
             self._limits[task_id] = asyncio.get_running_loop().call_later(DNS_CACHE_TIMEOUT, self._poll, task_id)
         else:
             del self._waiting[task_id]
+            del self._held_at[task_id]
             self._release(task_id)

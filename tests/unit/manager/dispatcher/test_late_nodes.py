@@ -9,6 +9,7 @@ import pytest
 from flota.base.background import cancel
 from flota.manager.availability import is_flapping
 from flota.manager.dispatcher.term import Term
+from flota.manager.orchestrator.restart import STOP_TIMEOUT
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import Unavailable
@@ -44,9 +45,10 @@ class Scene:
         await self.store.update(lambda tx: [tx.create(obj) for obj in objects])
         await asyncio.sleep(0.2)
 
-    async def stop_task(self, task_id):
+    async def stop_task(self, task_id, **fields):
         stopped = Task()
         stopped.CopyFrom(self.store.tasks.get(task_id))
+        stopped.MergeFrom(Task(**fields))
         stopped.desired_state = SHUTDOWN
         await self.store.update(lambda tx: tx.update(stopped))
 
@@ -166,11 +168,40 @@ def test_a_stop_waits_for_a_slow_restart_while_another_task_serves(another_serve
             await scene.term.announce_restart("w2", scene.sessions["w2"])
             await asyncio.sleep(20)
             await scene.stop_task("t1")
-            await asyncio.sleep(100)
+            await asyncio.sleep(30)
             await scene.connect("w2", applies_in=15)
             await asyncio.sleep(12)
             assert scene.desired["t1"] == (RUNNING if another_serves else SHUTDOWN)
             await asyncio.sleep(2)
             assert scene.desired["t1"] == SHUTDOWN
+
+    run(story())
+
+
+def test_a_held_task_is_stopped_before_the_orchestrator_presumes_so():
+    async def story():
+        async with running() as scene:
+            await scene.create(task("t2", "w1", "n1", state=RUNNING))
+            await scene.stall("w2", 0)
+            await scene.term.announce_restart("w2", scene.sessions["w2"])
+            await scene.stop_task("t1")
+            await asyncio.sleep(STOP_TIMEOUT - 5)
+            assert scene.desired["t1"] == SHUTDOWN
+
+    run(story())
+
+
+def test_a_replaced_task_gets_no_traffic_when_its_replacement_stops():
+    async def story():
+        async with running() as scene:
+            scene.machine_answers = True
+            await scene.stall("w1", 35)
+            await scene.stop_task("t1", set_aside={"desired_state": RUNNING})
+            await asyncio.sleep(1)
+            assert scene.gets_traffic["t1"]
+            await scene.create(task("t2", "w2", "n1", state=RUNNING))
+            await scene.stop_task("t2")
+            await asyncio.sleep(1)
+            assert not scene.gets_traffic["t1"]
 
     run(story())
