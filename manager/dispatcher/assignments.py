@@ -49,6 +49,7 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkServic
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
 from flota.v1.store_pb2 import StoreAction
+from flota.v1.target_ports import peer_target_ports
 from flota.v1.task_states import is_presumed_lost, is_ready, is_replica
 from flota.v1.types_pb2 import NodeState, TaskState
 
@@ -386,7 +387,7 @@ class Assignments:
                 self._drop_peer(peer.network_id, task.id)
                 continue
             if peer.network_id == self._ingress:
-                peer.target_ports.update(task.target_ports)
+                peer.target_ports.update(peer_target_ports(task))
             peers = self._peers.setdefault(peer.network_id, {})
             known = peers.get(task.id)
             if known is None or known.peer != peer:

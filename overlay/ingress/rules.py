@@ -22,7 +22,7 @@ from flota.overlay.ingress.proxy_protocol import leads_to
 from flota.overlay.load_balancing.rules import MAX_HELD_RATE, chosen
 from flota.overlay.load_balancing.sticky import SLOTS, slots
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
-from flota.v1.target_ports import target_port
+from flota.v1.target_ports import is_retargeted, published_target_ports, target_port
 from flota.v1.types_pb2 import Balance, PortConfig
 
 # (protocol, port)
@@ -83,6 +83,7 @@ def ingress_ports(services: Iterable[NetworkService], peers: Iterable[NetworkPee
     for peer in chosen(peers, near, node_id):
         for address in peer.addresses:
             ready.setdefault(peer.service_id, {})[address.partition("/")[0]] = peer
+    retargeted = {service.service_id: _retargeted(service, ready.get(service.service_id, {})) for service in services}
     return {
         port_of(config): Target(
             tuple(sorted(ready.get(service.service_id, ()))),
@@ -91,13 +92,18 @@ def ingress_ports(services: Iterable[NetworkService], peers: Iterable[NetworkPee
             service.balance == Balance.BALANCE_STICKY,
             config.interface,
             tuple(config.allow),
-            _other_ports(config, ready.get(service.service_id, {})),
+            _other_ports(config, retargeted[service.service_id]),
             service.holds_connections,
         )
         for service in services
         for config in service.ports
         if config.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and config.published_port
     }
+
+
+def _retargeted(service: NetworkService, peers: Mapping[str, NetworkPeer]) -> dict[str, NetworkPeer]:
+    published = published_target_ports(service.ports)
+    return {address: peer for address, peer in peers.items() if is_retargeted(peer, published)}
 
 
 def _other_ports(config: PortConfig, peers: Mapping[str, NetworkPeer]) -> dict[str, int]:

@@ -4,6 +4,8 @@ A new version may listen on other ports than the tasks that it replaces. Each ta
 own version (`Task.target_ports`), under keys that name the route or the published port.
 """
 
+from collections.abc import Iterable, Mapping
+
 from flota.v1.dispatcher_pb2 import NetworkPeer
 from flota.v1.objects_pb2 import Task
 from flota.v1.reverse_proxy import BY_SERVER_NAME, USUAL_PORT, place_of
@@ -13,18 +15,39 @@ from flota.v1.types_pb2 import PortConfig
 
 # Linux's default `ip_local_port_range`, from which a program gets a port when it binds to port 0.
 EPHEMERAL_PORTS = range(32768, 61000)
+# The number of target ports up to which a peer carries all of them.
+_MAX_PEER_PORTS = 64
 _PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", PortConfig.PROTOCOL_SCTP: "sctp"}
 
 
 def target_ports_of(spec: ServiceSpec) -> dict[str, int]:
     """Return `Task.target_ports` for a task of this spec."""
     routed = {_route_key(route): route.port or USUAL_PORT for route in spec.routes}
-    return routed | {_published_key(port): port.target_port for port in spec.endpoint.ports}
+    return routed | published_target_ports(spec.endpoint.ports)
+
+
+def published_target_ports(ports: Iterable[PortConfig]) -> dict[str, int]:
+    """Return the entries of `Task.target_ports` for these published ports."""
+    return {_published_key(port): port.target_port for port in ports}
+
+
+def peer_target_ports(task: Task) -> dict[str, int]:
+    """Return `NetworkPeer.target_ports`. Every node receives every peer, so large port ranges are left out."""
+    ports = dict(task.target_ports)
+    if len(ports) <= _MAX_PEER_PORTS:
+        return ports
+    numbers = set(ports.values())
+    return {key: port for key, port in ports.items() if numbers.isdisjoint((port - 1, port + 1))}
 
 
 def routed_port(peer: NetworkPeer, route: HttpRoute) -> int:
     """The port on which a task receives the requests of a route."""
     return peer.target_ports.get(_route_key(route)) or route.port or USUAL_PORT
+
+
+def is_retargeted(peer: NetworkPeer, published: Mapping[str, int]) -> bool:
+    """Whether a task's target ports differ from `published`, a result of `published_target_ports`."""
+    return any(published.get(key, port) != port for key, port in peer.target_ports.items())
 
 
 def target_port(peer: NetworkPeer, published: PortConfig) -> int:

@@ -5,8 +5,9 @@ from random import Random
 from flota.overlay.ingress.rules import ingress_ports, network_change
 from flota.reverse_proxy.model import Model
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
+from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.target_ports import target_ports_of
+from flota.v1.target_ports import peer_target_ports, target_ports_of
 from tests.unit.overlay.inputs import a_change
 
 
@@ -36,3 +37,10 @@ def test_a_route() -> None:
     model = Model()
     model.apply(map(a_change, [SERVICE, *PEERS]), True)
     assert [target.other_ports for target in model.state().targets] == [{"old": 80}]
+
+
+def test_a_peer_carries_no_large_port_range() -> None:
+    spec = version(80)
+    for port in range(10000, 11000):
+        spec.endpoint.ports.add(published_port=port, target_port=port)
+    assert peer_target_ports(Task(target_ports=target_ports_of(spec))) == target_ports_of(OLD)
