@@ -257,19 +257,17 @@ def test_abort_during_a_rollback_does_not_advise_going_back_again(swarm: Daemon,
     assert (done.status, "rollback --to N web" in done.err) == (1, True)
 
 
-@pytest.mark.parametrize(
-    ("commands", "pauses"),
-    [
-        (["update --update-monitor=60s --image=crash", "stop -d"], False),
-        (["stop", "update -d --image=crash"], False),
-        (["stop", "update -d --image=crash"], True),
-    ],
-)
-def test_a_rollback_that_undoes_service_start_warns_and_names_the_good_revision(
-    working, flota, commands, pauses
-) -> None:
+def test_a_rollback_after_stop_and_start_skips_the_failed_version(working, flota) -> None:
     create(flota, "--name", "web", "busybox:1")
-    for command in (*commands, "start -d"):
+    for command in ("update --update-monitor=60s --image=crash", "stop -d", "start -d", "rollback"):
+        flota("service", *command.split(), "web")
+    assert flota("service", "ls", "--format={{.Replicas}} {{.Image}}").out == "1/1 busybox:1\n"
+
+
+@pytest.mark.parametrize("pauses", [False, True])
+def test_a_rollback_that_undoes_service_start_warns_and_names_the_good_revision(working, flota, pauses) -> None:
+    create(flota, "--name", "web", "busybox:1")
+    for command in ("stop", "update -d --image=crash", "start -d"):
         flota("service", *command.split(), "web")
     if pauses:
         merge_into_web(working, update_status={"state": "STATE_PAUSED"})
