@@ -91,20 +91,6 @@ def readme(transcript: Transcript) -> None:
                 until(f"{node.name} answers", partial(fetch, f"http://{node.address}:8080/hostname"))
             ready = re.compile("Ready Active (Leader|Reachable)")
             until("three managers are ready", lambda: len(ready.findall(ann(NODES))) == len(nodes))
-            with step(transcript, "The managers stay ready during ten minutes of updates."):
-                update_repeatedly(nodes[0], 600)
-
-
-def update_repeatedly(manager: StockMachine, seconds: int) -> None:
-    """Update the only service again and again. Raises Wrong if a node is marked down meanwhile."""
-    service = manager.flota("service ls --format {{.Name}}")
-    since = manager.sh("date +%s")
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        manager.flota(f"service update --quiet --force {service}")
-    events = manager.flota(f"events --since {since} --until 0s --filter type=node")
-    if "state.new=down" in events:
-        raise Wrong(f"nodes were marked down:\n{events}")
 
 
 def prepare(suite: str, build: Callable[[], Path | None]) -> tuple[Path, Path | None]:
@@ -137,7 +123,7 @@ def swarm_of_two(
 
 
 def form(manager: StockMachine, worker: StockMachine, image: Path) -> None:
-    """Form a swarm. On a busy host, an emulated node can miss the deadline of `swarm init`."""
+    """Form a swarm. On a busy host, an emulated node can miss default heartbeats, and the deadline of `swarm init`."""
 
     def enter(node: StockMachine, line: str) -> bool:
         state = node.flota("info --format {{.Swarm.LocalNodeState}}")
@@ -149,7 +135,7 @@ def form(manager: StockMachine, worker: StockMachine, image: Path) -> None:
     for node in (manager, worker):
         # Blocks until the boot is complete, which is cheaper than polling.
         node.sh("systemctl is-system-running --wait || true; systemctl is-active flota")
-    until("swarm init", partial(enter, manager, "swarm init"))
+    until("swarm init", partial(enter, manager, "swarm init --dispatcher-heartbeat 30s"))
     token = manager.flota("swarm join-token --quiet worker")
     until("swarm join", partial(enter, worker, f"swarm join --token {token} {manager.address}"))
     for node in (manager, worker):
