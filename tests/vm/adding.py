@@ -84,7 +84,8 @@ def laptop_with_key(
 
 def readme_commands(*destinations: str) -> list[str]:
     """Return the README's commands, with these SSH destinations filled in."""
-    block = (ROOT / "README.md").read_text().split("```")[1].replace("git+URL", f"git+{URL}")
+    [block] = [block for block in (ROOT / "README.md").read_text().split("```") if "git+URL" in block]
+    block = block.replace("git+URL", f"git+{URL}")
     for number, destination in enumerate(destinations, 1):
         block = block.replace(f"USER@203.0.113.{number}", destination)
     return block.strip().splitlines()

@@ -46,15 +46,22 @@ def test_an_unknown_flag_is_one_line_and_status_125(path: tuple[str, ...], flota
     assert done.err == f"flota {name}: no such option '--no-such-flag-as-this'. See 'flota {name} --help'.\n"
 
 
-@PATHS
+def arguments_of(path: tuple[str, ...]) -> list[click.Argument]:
+    return [parameter for parameter in ALL[path].params if isinstance(parameter, click.Argument)]
+
+
+def takes_any_number(path: tuple[str, ...]) -> bool:
+    arguments = arguments_of(path)
+    return any(each.nargs == -1 for each in arguments) and not any(each.required for each in arguments)
+
+
+@pytest.mark.parametrize("path", [path for path in sorted(ALL) if not takes_any_number(path)], ids=" ".join)
 def test_too_few_or_too_many_arguments_are_one_line_and_status_125(path: tuple[str, ...], flota: Flota) -> None:
-    arguments = [each for each in ALL[path].params if isinstance(each, click.Argument)]
+    arguments = arguments_of(path)
     if any(each.required for each in arguments):
         done = flota(*path)
-    elif not any(each.nargs == -1 for each in arguments):
-        done = flota(*path, *("x" for _ in arguments), "one-too-many")
     else:
-        pytest.skip("takes any number of arguments")
+        done = flota(*path, *("x" for _ in arguments), "one-too-many")
     assert (done.status, done.out) == (125, "")
     assert done.err.startswith(f"flota {' '.join(path)}: ")
     assert done.err.endswith(f"See 'flota {' '.join(path)} --help'.\n")

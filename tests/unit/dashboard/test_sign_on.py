@@ -102,6 +102,7 @@ async def test_a_token_without_a_key_id_is_accepted(provider: Provider) -> None:
     assert await provider.visit(await provider.begin("/nodes")) == "/nodes"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "claims",
     [{"aud": "other"}, {"aud": ["other", "flota"], "azp": "other"}, {"iss": "https://other.test"}, {"exp": 1000},

@@ -205,6 +205,7 @@ async def step(world: World, rng: Random) -> None:
             await world.remove(gone)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 async def test_changes_add_up_to_the_complete_set(seed: int) -> None:
     rng = Random(seed)
