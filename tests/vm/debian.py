@@ -1,6 +1,6 @@
 """Helpers for vm-test and machine-test: Debian root file systems, flota's package, commands, waits, the transcript.
 
-Reusable files are cached in `.cache/vm`.
+Reusable files are cached in `/var/cache/flota-tests`. All checkouts share them, keyed by their recipes.
 """
 
 import hashlib
@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-CACHE = ROOT / ".cache/vm"
+CACHE = Path("/var/cache/flota-tests")
 CACHE.mkdir(parents=True, exist_ok=True)
 # Preinstalled packages. Together with flota's dependencies, they let flota be installed without a network.
 BASE = ("systemd", "systemd-sysv", "dbus", "ca-certificates", "procps", "kmod", "python3", "runc", "wget", "haproxy",

@@ -27,7 +27,7 @@ These create their own machines:
     apparmor    the actions that the AppArmor profile denies to a container
     arm64       an emulated arm64 machine in a swarm of amd64 nodes
 
-Everything is built from Debian packages, and the disk image is cached in .cache/vm. The machines have no access
+Everything is built from Debian packages, and the disk image is cached. The machines have no access
 to other networks. The CPU is emulated: expect ten minutes per story, and more on a busy machine. Exits with status 1
 if a check fails, and leaves nothing running.
 """
