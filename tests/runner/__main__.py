@@ -40,9 +40,6 @@ def _parse() -> tuple[argparse.Namespace, list[str]]:
     parser.add_argument("--jobs", default="6", help="the most cluster tests that run at a time")
     parser.add_argument("--unit-jobs", default="2", help="how many unit tests and simulations run at a time")
     parser.add_argument("--no-cluster", action="store_true", help="run only unit tests and simulations")
-    parser.add_argument(
-        "--beside", metavar="COMMAND", help="a command that runs beside the first queue, and must succeed"
-    )
     parser.add_argument("--after", metavar="COMMAND", help="a command that runs if all tests pass, and must succeed")
     return parser.parse_known_args()
 
@@ -130,8 +127,7 @@ def main() -> int:
     statuses: dict[str, int] = {}
     stages = [queues] if settings.suite == "short" else [{name: command} for name, command in queues.items()]
     for commands in stages:
-        beside = {"beside": shlex.split(settings.beside)} if settings.beside and not statuses else {}
-        statuses |= _run_together(commands | beside, output)
+        statuses |= _run_together(commands, output)
         if any(statuses[name] == pytest.ExitCode.INTERRUPTED for name in commands):
             break
     results = records.read(*(output / f"{name}.jsonl" for name in queues))
@@ -158,8 +154,7 @@ def main() -> int:
     _print_list("Skipped:", summary.skips(skipped))
     _print_list("FLAKY: failed, then passed alone. Each has a defect, in the test or in flota:", flaky)
     _print_list("Failed twice:" if repeated else "Failed:", failed)
-    names = {"cluster": "cluster tests", "unit": "unit tests and simulations"}
-    names |= {"beside": settings.beside, "after": settings.after}
+    names = {"cluster": "cluster tests", "unit": "unit tests and simulations", "after": settings.after}
     _print_list("Did not succeed:", [f"{names[name]} (exit status {status})" for name, status in errors.items()])
     outcomes = Counter(result.outcome for result in results)
     minutes, cpu_minutes = (time.monotonic() - started) / 60, sum(result.cpu_seconds for result in results) / 60

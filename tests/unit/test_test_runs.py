@@ -111,12 +111,11 @@ def test_a_cluster_test_is_run_again_named_and_counted(project: Path) -> None:
     [
         ("def test_it(): assert False", ()),
         ("import no_such_module", ()),
-        ("def test_it(): pass", ("--beside=false",)),
         ("def test_it(): pass", ("--after=false",)),
         ("def test_it(): pass", ("-k", "another")),
         (FAILS_ONCE + "def test_never_reached(): assert False", ("-x",)),
     ],
-    ids=["fails twice", "import error", "command beside", "command after", "no test selected", "stopped early"],
+    ids=["fails twice", "import error", "command after", "no test selected", "stopped early"],
 )
 def test_a_failure_or_an_incomplete_run_exits_with_status_1(
     project: Path, source: str, arguments: tuple[str, ...]
