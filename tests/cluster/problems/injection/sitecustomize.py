@@ -25,7 +25,7 @@ SHORTENED = {
     "flota.manager.problems.rules.past_outages": {"LISTED_FOR": 30.0, "LONG_WITHOUT_LEADER": 10.0},
     "flota.manager.controllers.features": {"WAY_BACK": 1.0},
     # The rows of a lab cause more messages, and longer ones, than a notifier's limits allow.
-    # Each message costs a CPU second, so a shorter period would starve the rows that run restic.
+    # Each message starts a process, so a shorter period would starve the rows that run restic.
     "flota.manager.controllers.notifications.outbox": {"PERIOD": 8.0, "_MAX_LINES": 200},
     "flota.manager.controllers.notifications.decide": {"_MAX_CONSEQUENCE_LENGTH": 300},
 }
@@ -33,6 +33,7 @@ SHORTENED = {
 _MAX_WAIT, _SHORTENED_WAIT = 60.0, 30.0
 _FAULTS = Path(os.environ.get("FLOTA_TEST_TABLE", os.devnull), os.uname().nodename)
 _real_time, _real_fdatasync = time.time, os.fdatasync
+_real_listdir = os.listdir
 
 
 def shifted_time():
@@ -51,6 +52,11 @@ def hanging_fdatasync(descriptor):
     if (_FAULTS / "disk-is-slow").exists():
         time.sleep(1.2)
     _real_fdatasync(descriptor)
+
+
+def listdir_with_one_plugin(path="."):
+    """Hide Apprise's other plugins, whose import takes most of the CPU time of a message."""
+    return ["custom_json.py"] if str(path).endswith("apprise/plugins") else _real_listdir(path)
 
 
 def injected_rule(view):
@@ -88,6 +94,8 @@ if _FAULTS.is_dir():
         (_FAULTS / "daemon-hangs").unlink()
         signal.pause()
     time.time, os.fdatasync = shifted_time, hanging_fdatasync
+    if "flota.manager.controllers.notifications.sender" in sys.orig_argv:
+        os.listdir = listdir_with_one_plugin
     sys.meta_path.insert(0, Finder())
     if "FLOTA_TEST_FAULTS" in os.environ:
         runpy.run_path(str(Path(__file__).parents[2] / "manager/injection/sitecustomize.py"))
