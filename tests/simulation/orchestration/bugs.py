@@ -81,7 +81,10 @@ BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
     "StopsFirstAlways": lambda: _plan_of(start_first=False),
     "MovesStopFirst": lambda: [(relocation, "starts_first", lambda service: False)],
     "MovesAllAtOnce": lambda: [(relocation, "_has_turn", lambda *_: True)],
-    "AnUpdateForgetsTheOneBefore": lambda: [(updater, "_serves", lambda slot: True)],
+    "AnUpdateForgetsTheOneBefore": lambda: [
+        (updater, "_serves", lambda slot: True),
+        (updater.Budget, "_awaited_until", lambda *_: 0.0),
+    ],
 }
 
 
