@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
 from flota.base.wall_time import wall_time_ns
-from flota.client.reconnect import RECONNECT_SECONDS, is_stream_lost
+from flota.client.reconnect import RECONNECT_SECONDS, is_manager_lost
 from flota.client.session import Session
 from flota.specs.log_cursor import LogCursor
 from flota.specs.ownership import STACK
@@ -107,7 +107,7 @@ async def follow(
                 # that stayed open for RECONNECT_SECONDS also counts as established.
                 if answered or time.monotonic() > began + RECONNECT_SECONDS:
                     deadline = time.monotonic() + RECONNECT_SECONDS
-                gone = is_stream_lost(error) and options.follow
+                gone = is_manager_lost(session, error) and options.follow
                 if not gone or time.monotonic() > deadline:
                     raise
             session.doubt_manager()

@@ -18,11 +18,20 @@ T = TypeVar("T")
 # A stream breaks when the leader fails. Another manager takes over well within this time.
 RECONNECT_SECONDS = 30.0
 _RETRY_SECONDS = 0.2
+_NOT_A_MANAGER = "This node is not a swarm manager"
 
 
 def is_stream_lost(error: BaseException) -> bool:
     """Whether a stream ended because its manager stopped. A graceful shutdown may cancel the streams first."""
     return status_of(error) in ("UNAVAILABLE", "CANCELLED")
+
+
+def is_manager_lost(session: Session, error: BaseException) -> bool:
+    """Whether the stream's manager has stopped, or was demoted while the session has other managers.
+
+    A demoted node refuses calls just before its manager stops, which is what makes an SSH tunnel fail over.
+    """
+    return is_stream_lost(error) or (_NOT_A_MANAGER in str(error) and not session.one_node)
 
 
 async def until_true(session: Session, read: Callable[[Callable[[], None]], Awaitable[bool]]) -> None:
@@ -45,7 +54,7 @@ async def until_true(session: Session, read: Callable[[Callable[[], None]], Awai
             if await read(on_message):
                 return
         except grpc.aio.AioRpcError as error:
-            if not is_stream_lost(error) or (not received and loop.time() > lost_at + RECONNECT_SECONDS):
+            if not is_manager_lost(session, error) or (not received and loop.time() > lost_at + RECONNECT_SECONDS):
                 raise
             session.doubt_manager()
         if received:

@@ -8,6 +8,7 @@ import pytest
 
 from flota.client import logs, reconnect
 from flota.client.session import Session
+from flota.node.node import NOT_MANAGER
 from flota.v1.logs_pb2 import LogOptions, LogSelector, SubscribeLogsMessage
 
 LOST = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
@@ -58,3 +59,19 @@ async def test_an_idle_log_stream_is_retried_for_30_seconds_after_a_disconnect(
     with pytest.raises(grpc.aio.AioRpcError):
         await logs.follow(session, LogSelector(), LogOptions(follow=True), logs._Collector())
     assert attempts == [4600, 4620, 4640]
+
+
+async def test_a_stream_outlasts_a_demotion_only_if_there_are_other_managers(monkeypatch):
+    monkeypatch.setattr(Session, "doubt_manager", lambda _: None)
+    metadata = grpc.aio.Metadata()
+    errors = [grpc.aio.AioRpcError(grpc.StatusCode.FAILED_PRECONDITION, metadata, metadata, NOT_MANAGER)] * 2
+
+    async def read(_):
+        if errors:
+            raise errors.pop()
+        return True
+
+    with pytest.raises(grpc.aio.AioRpcError):
+        await reconnect.until_true(Session("ssh://m1"), read)
+    await reconnect.until_true(Session("ssh://m1,m2"), read)
+    assert not errors
