@@ -11,6 +11,7 @@ from urllib.request import urlopen
 from flota.lab import Lab, LabNode
 from flota.v1.control_pb2 import CreateConfigRequest, ListConfigsRequest
 from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 
 DOCKER = (str(TOOLS["docker"]), "-H", "unix:///run/flota/docker.sock")
@@ -48,6 +49,18 @@ def services(node: LabNode) -> dict[str, str]:
 def page(address: str) -> str:
     with urlopen(f"http://{address}:8080/", timeout=10) as answer:
         return str(answer.read().decode())
+
+
+def wait_for_page(address: str, expected: str) -> None:
+    """Wait out refused connections too: just after a boot, the store still lists the tasks from before it."""
+
+    def is_served() -> bool:
+        try:
+            return page(address) == expected
+        except OSError:
+            return False
+
+    wait_until(is_served, f"{address} serves {expected!r}")
 
 
 class Visitor:

@@ -8,7 +8,7 @@ import pytest
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
-from tests.released.checks import EVERYWHERE, containers, page, roll, rows, services
+from tests.released.checks import EVERYWHERE, containers, page, roll, rows, services, wait_for_page
 
 pytestmark = [pytest.mark.xdist_group("released-5"), pytest.mark.timeout(600), pytest.mark.needs("root")]
 RUNNING = {"peers": 3, "shop_db": 1, "shop_web": 2}
@@ -44,7 +44,7 @@ def test_failed_and_blocked_rollouts_are_kept(rel5):
 
 def test_a_rollback_restores_the_shipped_files_and_runs_no_job_again(rel5):
     m1 = rel5.nodes["m1"]
-    wait_until(lambda: page(m1.address) == "second\n", "the second revision answers")
+    wait_for_page(m1.address, "second\n")
     m1.flota("stack", "rollback", "shop")
     assert {page(node.address) for node in rel5.nodes.values()} == {"first\n"}
     assert lines(rel5, "shop_db", "/data/log") == ["migrated-by-b2f4fab"]

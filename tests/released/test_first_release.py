@@ -12,7 +12,17 @@ from flota.v1.control_pb2 import ListNetworksRequest, ListSecretsRequest
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
-from tests.released.checks import DOCKER, EVERYWHERE, Visitor, configs, containers, page, roll, rows, services
+from tests.released.checks import (
+    DOCKER,
+    EVERYWHERE,
+    Visitor,
+    configs,
+    containers,
+    roll,
+    rows,
+    services,
+    wait_for_page,
+)
 
 pytestmark = [pytest.mark.xdist_group("released"), pytest.mark.timeout(600), pytest.mark.needs("root", "docker")]
 FILES = disks.HERE / disks.FIRST
@@ -57,7 +67,7 @@ def test_services_run_again_on_the_stored_nodes(rel: Lab) -> None:
     labels = m1.flota("node", "inspect", "w1", "m2", "--format", "{{json .Spec.Labels}}").splitlines()
     assert [json.loads(line) for line in labels] == [{"disk": "ssd", "zone": "a"}, {"zone": "b"}]
     for node in rel.nodes.values():
-        wait_until(lambda node=node: page(node.address) == "colour = green\n", f"the page, by {node.name}")  # type: ignore[misc]
+        wait_for_page(node.address, "colour = green\n")
 
 
 def test_objects_and_history_are_kept(rel: Lab) -> None:

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
-from tests.released.checks import EVERYWHERE, containers, page, roll, rows, services
+from tests.released.checks import EVERYWHERE, containers, page, roll, rows, services, wait_for_page
 
 pytestmark = [pytest.mark.xdist_group("released-4"), pytest.mark.timeout(600), pytest.mark.needs("root", "restic")]
 FILES = disks.HERE / disks.FOURTH
@@ -78,7 +78,7 @@ def test_the_stack_is_rolled_back_to_its_first_revision(rel4):
     m1, row = rel4.nodes["m1"], stored_row(rel4)
     assert rows(m1, "stack", "history", "-q", "shop") == ["1", "2"]
     assert m1.flota("stack", "history", "shop").count("converged") == 2
-    wait_until(lambda: page(m1.address) == "second\n", "the second revision answers")
+    wait_for_page(m1.address, "second\n")
     m1.flota("stack", "rollback", "shop")
     assert {page(node.address) for node in rel4.nodes.values()} == {"first\n"}
     assert m1.flota("exec", "shop_db", "sh", "-c", "echo $PASSWORD").strip() == row.split()[1]

@@ -12,7 +12,17 @@ from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 from tests.released import disks
-from tests.released.checks import DOCKER, EVERYWHERE, Visitor, containers, page, roll, routed, rows, services
+from tests.released.checks import (
+    DOCKER,
+    EVERYWHERE,
+    Visitor,
+    containers,
+    roll,
+    routed,
+    rows,
+    services,
+    wait_for_page,
+)
 
 pytestmark = [
     pytest.mark.xdist_group("released-2"),
@@ -47,7 +57,7 @@ def test_services_and_the_built_image_are_kept(rel2: Lab) -> None:
     }
     wait_until(lambda: services(rel2.nodes["m1"]) == expected, "all services as they were", step=1)
     for node in rel2.nodes.values():
-        wait_until(lambda node=node: page(node.address) == PAGE, f"the page, by {node.name}")
+        wait_for_page(node.address, PAGE)
 
 
 def test_routes_answer_at_the_floating_address_with_the_same_root(rel2: Lab) -> None:
