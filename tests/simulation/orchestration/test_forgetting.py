@@ -23,6 +23,8 @@ def remembering(keys: set[str]) -> set[str]:
 @pytest.mark.slow
 @story(3)
 async def test_removed_services_and_networks_leave_no_references_in_memory(world: FaultySwarm) -> None:
+    # The swarm of an earlier test may still be in memory, and the same seed would give the same ids.
+    world.rng.seed("short-lived")
     network = Network(id="short-lived-network")
     network.spec.annotations.name = "short-lived"
     await world.store.update(lambda tx: tx.create(network))
