@@ -90,7 +90,8 @@ def test_doctor_reports_a_daemon_that_is_slow_to_start(make_lab: MakeLab, tmp_pa
         wait_until(started.exists, "the daemon is held")
         try:
             names(w1, "daemon", "systemctl start flota")
-            names(m1, "w1", "flota node ls")
+            # A node without tasks announces no restart, so it is down after three heartbeats.
+            names(m1, "w1", "(flota node ls|run flota doctor there)")
         finally:
             gate.write_text("")
         upgrading.result()
