@@ -72,7 +72,6 @@ STORMS: dict[str, Callable[[], list[Replacement]]] = {
     "GivesAddressesTwice": lambda: [(addresses.Subnet, "give", _always_the_tenth)],
     "LeavesTasksOnNodesThatAreDown": lambda: [(slots, "must_leave", _stays_when_down)],
     "NeverWakes": lambda: [(loop.Orchestrator, "_set_alarm", lambda *_: None)],
-    "ForgetsWhatConsensusRefused": lambda: [(loop, "commit", _commit_and_forget)],
     "NeverEndsAnUpdate": lambda: [(replacement, "settle", lambda *_: [])],
 }
 # Bugs that violate the update configuration's disruption budget (test_budget.py).
@@ -81,6 +80,10 @@ BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
     "StopsFirstAlways": lambda: _plan_of(start_first=False),
     "MovesStopFirst": lambda: [(relocation, "starts_first", lambda service: False)],
     "MovesAllAtOnce": lambda: [(relocation, "_has_turn", lambda *_: True)],
+}
+# Bugs that random scenarios rarely show. Each has a scenario of its own in test_bugs.py.
+RARE: dict[str, Callable[[], list[Replacement]]] = {
+    "ForgetsWhatConsensusRefused": lambda: [(loop, "commit", _commit_and_forget)],
     "AnUpdateForgetsTheOneBefore": lambda: [
         (updater, "_serves", lambda slot: True),
         (updater.Budget, "_awaited_until", lambda *_: 0.0),

@@ -1,14 +1,20 @@
 """Verifies that the simulation's invariants detect every seeded bug."""
 
+import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from flota.rpc.errors import Unavailable
 from tests.simulation.orchestration.budget import drains_and_updates
-from tests.simulation.orchestration.bugs import BUDGETS, NODE_FAULT_BUGS, STORMS
+from tests.simulation.orchestration.bugs import BUDGETS, NODE_FAULT_BUGS, RARE, STORMS
 from tests.simulation.orchestration.chaos import ALWAYS, storm
 from tests.simulation.orchestration.storms import random_faults
+from tests.simulation.orchestration.verdicts import new_image, running
+from tests.simulation.orchestration.web import Fewest, web
+from tests.simulation.orchestration.world import Faults, World
 from tests.simulation.virtual_time import run
 
 _MAX_SEEDS = 60
@@ -19,8 +25,6 @@ FIRST = {
     "ForgetsConstraints": 4,
     "NeverEvicts": 59,
     "MovesAllAtOnce": 10,
-    "ForgetsWhatConsensusRefused": 15,
-    "AnUpdateForgetsTheOneBefore": 11,
 }
 
 
@@ -59,3 +63,44 @@ def test_the_partition_scenario_detects_the_seeded_bug(bug: str, monkeypatch: py
     for where, name, other in NODE_FAULT_BUGS[bug]():
         monkeypatch.setattr(where, name, other)
     assert first_seed_that_fails(random_faults, range(ALWAYS)) is not None, f"no seed showed {bug}"
+
+
+async def retries_a_refused_commit() -> bool:
+    async with World(1).alive(1) as world:
+        id = await running(world, web(1), 1)
+        await world.update(id, lambda spec: setattr(spec, "stopped", True))
+        with patch.object(world.ledger, "propose", side_effect=Unavailable("no quorum")):
+            await asyncio.sleep(1)
+        await asyncio.sleep(10)
+        return not world.up(id)
+
+
+async def keeps_the_budget_of_a_superseded_update() -> bool:
+    async with World(1, Faults(step=(1, 1), stop=(0.1, 0.1))).alive(1) as world:
+        spec = web(2)
+        spec.update.monitor.SetInParent()
+        id = await running(world, spec, 2)
+        watch = Fewest(world, id)
+        await new_image(world, id, "app:2")
+        await world.until(lambda: [task.spec.container.image for task in world.up(id)] == ["app:2"])
+        # The second slot's new task is slow to start.
+        world.faults.step = (30, 30)
+        await asyncio.sleep(0.5)
+        world.faults.step = (1, 1)
+        await world.update(id, lambda spec: spec.task.container.env.append("V=3"))
+        await world.until(watch(lambda: [list(task.spec.container.env) for task in world.up(id)] == [["V=3"]] * 2))
+        return watch.fewest == 1
+
+
+@pytest.mark.parametrize(
+    ("bug", "scenario"),
+    [
+        ("ForgetsWhatConsensusRefused", retries_a_refused_commit),
+        ("AnUpdateForgetsTheOneBefore", keeps_the_budget_of_a_superseded_update),
+    ],
+)
+def test_a_directed_scenario_detects_the_seeded_bug(bug, scenario, monkeypatch) -> None:
+    assert run(scenario())
+    for where, name, other in RARE[bug]():
+        monkeypatch.setattr(where, name, other)
+    assert not run(scenario())
