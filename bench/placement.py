@@ -35,13 +35,15 @@ from bench.placement_history import (
     machines_of,
     year,
 )
-from flota.manager.control.reboots import RebootCalls
+from flota.manager.control.servicer import Control
 from flota.manager.controllers.reboots.loop import Reboots
+from flota.manager.operations.lookup import find
 from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
 from flota.manager.store import Transaction
 from flota.simulation.cluster import SimulatedCluster
 from flota.simulation.virtual_time import run
 from flota.specs.reboots import is_pending
+from flota.v1.objects_pb2 import Task
 from flota.v1.reboots_pb2 import NodeReboot, RebootNodesRequest, RebootRequest
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
@@ -54,7 +56,7 @@ class Flota(SimulatedCluster):
         super().__init__(seed)
         self._machines = machines
         self._node_ids: list[str] = []
-        self._control = RebootCalls(self.store, self.clock, self.rng, list)
+        self._control = Control(self.store, self.clock, self.rng, list)
         self.reboots = Reboots(self.store, self.clock, self.rng, self._control.reboot_facts, self, self._boot)
         self.apps: dict[str, App] = {}
         self.moved: set[str] = set()
@@ -68,11 +70,9 @@ class Flota(SimulatedCluster):
         """Runs until cancelled."""
         with self.store.watch("task") as changes:
             async for batch in changes:
-                for task in (event.object for event in batch):
-                    if task.status.state == TaskState.TASK_STATE_RUNNING and task.former_node_id not in (
-                        "",
-                        task.node_id,
-                    ):
+                for task in (event.object for event in batch if isinstance(event.object, Task)):
+                    has_moved = task.former_node_id not in ("", task.node_id)
+                    if has_moved and task.status.state == TaskState.TASK_STATE_RUNNING:
                         self.moved.add(task.id)
 
     async def transfer_leadership(self) -> None:
@@ -80,7 +80,7 @@ class Flota(SimulatedCluster):
 
     async def _boot(self, node_id: str, request: RebootRequest) -> None:
         def change(tx: Transaction) -> None:
-            node = copy.deepcopy(tx.nodes.get(node_id))
+            node = copy.deepcopy(find(tx.nodes, "node", node_id))
             node.description.can_reboot = True
             node.description.boot_id = f"{request.boot_id}+"
             tx.update(node)
@@ -92,7 +92,7 @@ class Flota(SimulatedCluster):
             case App():
                 await self._deploy(change)
             case Removal(name):
-                await self.store.update(lambda tx: tx.remove(tx.services.by_name(name)))
+                await self.store.update(lambda tx: tx.remove(find(tx.services, "service", name)))
                 del self.apps[name]
             case Loss(machine):
                 await self.fail([self._node_ids[machine]])
@@ -116,7 +116,7 @@ class Flota(SimulatedCluster):
             spec.task.container.image = f"app:{app.version}"
 
         def update(tx: Transaction) -> None:
-            service = copy.deepcopy(tx.services.by_name(app.name))
+            service = copy.deepcopy(find(tx.services, "service", app.name))
             configure(service.spec)
             service.spec_version.index = self.store.index + 1
             service.ClearField("update_status")
