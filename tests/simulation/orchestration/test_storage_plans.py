@@ -2,12 +2,9 @@
 
 import asyncio
 import copy
-from contextlib import asynccontextmanager
-from unittest.mock import patch
 
 import pytest
 
-from flota.manager import leader_loops
 from flota.manager.access.owners import caller_of
 from flota.manager.controllers.stacks import release
 from flota.manager.controllers.stacks.planning import make_plan
@@ -16,49 +13,20 @@ from flota.manager.volumes import bind_tracker
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.networks.shared_mode import LABEL
 from flota.v1.recovery_pb2 import Recovery
-from flota.v1.stack_pb2 import DeployInput, StackEvent
+from flota.v1.stack_pb2 import DeployInput
 from flota.v1.store_pb2 import Object, StoreSnapshot
 from flota.v1.types_pb2 import NodeAvailability
 from flota.v1.users_pb2 import Owner, User, UserRole
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
-from tests.simulation.orchestration.followed import followed
-from tests.simulation.orchestration.homes import DRAIN, set_swarm
+from tests.simulation.orchestration.homes import DRAIN
 from tests.simulation.orchestration.scheduled import change_cluster
+from tests.simulation.orchestration.storage_plans import deploy, file, problems, report, swarm
 from tests.simulation.scenes import on_virtual_time
-from tests.unit.manager.problems.support import found
 
 pytestmark = pytest.mark.slow
 
 ACTIVE = NodeAvailability.NODE_AVAILABILITY_ACTIVE
 CREATED = "{type: bind, source: /srv/db, target: /db, bind: {create_host_path: true}}"
-
-
-@asynccontextmanager
-async def swarm(level=6):
-    """Three nodes. Those in `world.with_path` have every bind source."""
-
-    async def check(node, task):
-        if node.id not in world.with_path and not all(one.bind_create_source for one in task.spec.container.mounts):
-            raise FailedPrecondition("there is no such path on this node")
-
-    with patch.object(leader_loops, "BindTracker", lambda *given: bind_tracker.BindTracker(*given[:2], check)):
-        async with followed(nodes=3) as world:
-            world.with_path, world.check_task = set(), check
-            await set_swarm(world, level=level)
-            yield world
-
-
-def file(volumes="a: {}, b: {}, c: {}", **services):
-    listed = ", ".join(f'{name}: {{image: "app:1", {keys}}}' for name, keys in services.items())
-    return f"{{services: {{{listed}}}, volumes: {{{volumes}}}}}"
-
-
-async def deploy(world, **services):
-    """Deploy by hand, and return the warnings."""
-    await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(file(**services)), prune=True))
-    await asyncio.sleep(150)
-    events = release.newest_run(world.store, "shop").events
-    return "\n".join(one.text for one in events if one.kind == StackEvent.KIND_WARNING)
 
 
 def nodes(world, *names):
@@ -67,14 +35,6 @@ def nodes(world, *names):
 
 def hostname(world, node_id):
     return world.store.nodes.get(node_id).description.hostname
-
-
-async def problems(world, code):
-    return [one.text for one in await found(world.store, world.clock.now(), code)]
-
-
-async def report(world, node_id, name="shop_a", **fields):
-    await world.change_node(node_id, lambda node: node.description.volumes.add(name=name, **fields))
 
 
 async def database(world, mount=CREATED):

@@ -15,7 +15,7 @@ from flota.v1.following_pb2 import ENV_FILE_VALUES_ALL, ENV_FILE_VALUES_COMMITTE
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.stack_pb2 import DeployInput
 from flota.v1.store_pb2 import Object, StoreSnapshot
-from tests.simulation.orchestration.test_storage_plans import deploy, file, problems, report, swarm
+from tests.simulation.orchestration.storage_plans import deploy, file, problems, report, swarm
 from tests.simulation.scenes import on_virtual_time
 
 SLICED = "a: {name: 'v{{.Task.Slot}}{{slice .Service.Name 4}}'}"

@@ -14,7 +14,7 @@ from flota.manager.scheduler.priority import Priorities
 from flota.manager.store import Store
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
-from tests.unit.manager.scheduler.test_placement_rules import GIB, Cluster, node
+from tests.unit.manager.scheduler.cluster import GIB, Cluster, node
 
 MIB = 1 << 20
 ZONE = ("node.labels.zone",)

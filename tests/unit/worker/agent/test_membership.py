@@ -40,7 +40,7 @@ from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.reporter import Reporter
 from tests.addresses import free_address
 from tests.unit.manager.dispatcher.swarm import DISCONNECTED, DOWN, READY, RUNNING, Swarm, key_of, task
-from tests.unit.manager.dispatcher.test_unreachable_nodes import Wire
+from tests.unit.manager.dispatcher.wire import Wire
 
 TIMEOUT = 60.0
 
