@@ -14,5 +14,5 @@ def test_every_module_name_of_the_previous_release_resolves(tmp_path):
         for file in (source / package).rglob("*.py")
         if file.stem != "__init__"
     ]
-    assert "flota.worker.standalone.archive" in names
+    assert "flota.worker.process" in names
     assert [name for name in names if importlib.util.find_spec(name) is None] == []
