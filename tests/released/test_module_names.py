@@ -1,12 +1,15 @@
-"""During an upgrade, a daemon of the previous release imports and starts the new code by its former module names."""
+"""During an upgrade, a daemon of an earlier release imports and starts the new code by its former module names."""
 
 import importlib.util
+
+import pytest
 
 from tests.released import disks
 
 
-def test_every_module_name_of_the_previous_release_resolves(tmp_path):
-    disks.release(tmp_path, disks.PREVIOUS)
+@pytest.mark.parametrize("commit", [disks.FOURTH, disks.PREVIOUS])
+def test_every_module_name_of_an_earlier_release_resolves(tmp_path, commit):
+    disks.release(tmp_path, commit)
     source = tmp_path / "source"
     names = [
         "flota." + ".".join(file.relative_to(source).with_suffix("").parts).removeprefix("flota.")
@@ -14,5 +17,5 @@ def test_every_module_name_of_the_previous_release_resolves(tmp_path):
         for file in (source / package).rglob("*.py")
         if file.stem != "__init__"
     ]
-    assert "flota.worker.process" in names
+    assert "flota.worker.__main__" in names
     assert [name for name in names if importlib.util.find_spec(name) is None] == []
