@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from flota.worker.runtime import apparmor
-from tests.needs import TOOLS, require
+from tests.needs import TOOLS
 from tests.unit.worker.runtime.bundles import MACHINE, configuration, container
 
 PARSER = TOOLS["apparmor_parser"]
@@ -37,7 +37,6 @@ def test_the_profile_depends_on_the_spec_and_on_whether_the_default_is_loaded(
 @pytest.fixture(scope="module")
 def rules() -> list[tuple[re.Pattern[str], int, bool]]:
     """The profile's file rules as (path pattern, permission bits, whether the rule denies)."""
-    require("apparmor_parser")
     command = [PARSER, "--skip-kernel-load", "--skip-cache", "--config-file=/dev/null", "--dump=rule-exprs"]
     done = subprocess.run(command, input=apparmor.profile(), capture_output=True, text=True, errors="replace")
     assert done.returncode == 0, done.stderr[-2000:]
@@ -45,6 +44,7 @@ def rules() -> list[tuple[re.Pattern[str], int, bool]]:
     return [(re.compile(path), int(bits, 16), bool(deny)) for path, deny, bits in found]
 
 
+@pytest.mark.needs("apparmor_parser")
 @pytest.mark.parametrize(
     ("path", "allowed", "refused"),
     [
@@ -81,8 +81,8 @@ def test_the_profile_denies_mounts_and_allows_signals_from_the_daemon() -> None:
     assert 'signal (receive) peer="flotad",' in text
 
 
+@pytest.mark.needs("apparmor_parser")
 def test_the_profile_denies_the_kernels_ciphers_under_an_abi_with_network_rules(tmp_path, monkeypatch) -> None:
-    require("apparmor_parser")
     (abi := tmp_path / "3.0").write_text("network_v8 {af_mask {unix inet alg vsock\n}\n}\n")
     monkeypatch.setattr(apparmor, "_ABI", abi)
 
