@@ -12,7 +12,6 @@ import pytest
 from flota.base.format_versions import release
 from flota.cli.groups import Command, Group
 from flota.cli.main import main, root
-from tests.needs import require
 from tests.unit.cli.commands import ALL
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -331,9 +330,15 @@ _flota_completion
 """
 
 
-@pytest.mark.parametrize(("shell", "script"), [("bash", BASH), ("fish", FISH), ("zsh", ZSH)])
+@pytest.mark.parametrize(
+    ("shell", "script"),
+    [
+        ("bash", BASH),
+        pytest.param("fish", FISH, marks=pytest.mark.needs("fish")),
+        pytest.param("zsh", ZSH, marks=pytest.mark.needs("zsh")),
+    ],
+)
 def test_a_real_shell_completes_names(shell: str, script: str, swarm: Daemon, flota: Flota) -> None:
-    require(shell)
     for name in ("web", "worker", "other"):
         flota("service", "create", "-d", "--name", name, "busybox")
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
