@@ -74,7 +74,7 @@ def is_there(name: str) -> bool:
     if name == "lab":
         return not why_no_lab()
     if name in CAPABILITIES:
-        effective = re.search(r"CapEff:\s*(\w+)", Path("/proc/self/status").read_text())[1]
+        [effective] = re.findall(r"CapEff:\s*(\w+)", Path("/proc/self/status").read_text())
         return bool(int(effective, 16) & (1 << CAPABILITIES[name]))
     place = TOOLS[name]
     return place.exists() if isinstance(place, Path) else shutil.which(place) is not None
