@@ -70,6 +70,7 @@ async def test_a_saved_archive_loads_elsewhere_and_saves_identically(store: Imag
         await other.stop()
 
 
+@pytest.mark.needs("skopeo")
 async def test_a_saved_archive_is_readable_as_docker_archive_and_oci_archive(store: ImageStore, tmp_path: Path) -> None:
     saved = tmp_path / "saved.tar"
     saved.write_bytes(await archive(store, "web:2"))
