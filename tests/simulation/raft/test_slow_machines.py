@@ -9,33 +9,11 @@ import pytest
 
 from flota.manager.raft.interface import NoQuorum
 from tests.examples import soak
-from tests.simulation.raft.driven import live
-from tests.simulation.raft.history import check
 from tests.simulation.raft.members import Wire
-from tests.simulation.raft.slow_machines import SlowWorld
 from tests.simulation.raft.storm import OF_NO_INTEREST as DATA
 
 SEEDS = [1, 2, *soak(range(3, 20))]
 HANGS = (1000, 1000)
-
-
-@pytest.fixture
-def play(tmp_path, monkeypatch):
-    def run(story, seed=0, size=None):
-        world = SlowWorld(seed, tmp_path, monkeypatch)
-        world.names = world.names[:size]
-
-        async def whole():
-            await world.found()
-            await story(world, world.leader())
-            for name in list(world.nodes):
-                await world.crash(name)
-
-        live(world, whole, monkeypatch)
-        assert not world.broken
-        check(world.clients.history)
-
-    return run
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -1,20 +1,12 @@
 """What the core does between `ready` and `advance`, and with extended timeouts."""
 
-from flota.manager.raft.core import Config, Raft, Role
-from flota.manager.raft.log import RaftLog
-from flota.v1.raft_pb2 import ConfState, Entry, RaftMessage, SnapshotMeta
-
-
-def member():
-    return Raft(1, ConfState(voters=[1, 2, 3]), RaftLog(), config=Config(election_ticks=10, lease_ticks=8))
-
-
-def receive(raft, sender, kind, **fields):
-    raft.step(RaftMessage(type=f"TYPE_{kind}", to=raft.id, **{"from": sender}, **fields))
+from flota.manager.raft.core import Role
+from flota.v1.raft_pb2 import Entry, RaftMessage, SnapshotMeta
+from tests.unit.manager.raft.cores import follower, receive
 
 
 def test_entries_that_were_overwritten_during_their_write_do_not_become_stable():
-    raft = member()
+    raft = follower(lease_ticks=8)
     receive(raft, 2, "APPEND", term=1, entries=[Entry(term=1, index=1)])
     writing = raft.ready()
     receive(raft, 3, "APPEND", term=2, entries=[Entry(term=2, index=1)])
@@ -23,7 +15,7 @@ def test_entries_that_were_overwritten_during_their_write_do_not_become_stable()
 
 
 def test_neither_a_membership_change_nor_a_snapshot_is_overtaken_during_a_write():
-    raft = member()
+    raft = follower(lease_ticks=8)
     entries = [Entry(term=1, index=1), Entry(term=1, index=2, type=Entry.TYPE_CONF_CHANGE), Entry(term=1, index=3)]
     receive(raft, 2, "APPEND", term=1, entries=entries)
     assert raft.applicable() == []
@@ -34,7 +26,7 @@ def test_neither_a_membership_change_nor_a_snapshot_is_overtaken_during_a_write(
 
 
 def test_a_pre_vote_is_granted_during_a_write_but_a_vote_is_not():
-    raft = member()
+    raft = follower(lease_ticks=8)
     for _ in range(10):
         raft.tick()
     raft.ready()
@@ -45,7 +37,7 @@ def test_a_pre_vote_is_granted_during_a_write_but_a_vote_is_not():
 
 
 def test_a_leader_with_an_extended_timeout_ignores_candidates_but_has_no_longer_lease():
-    raft = member()
+    raft = follower(lease_ticks=8)
     receive(raft, 2, "TIMEOUT_NOW")
     raft.advance(raft.ready())
     receive(raft, 2, "VOTE_RESPONSE", term=1)

@@ -38,3 +38,20 @@ def test_a_commit_only_append_waits_for_entries_but_a_probe_does_not() -> None:
         return wire.sent
 
     assert run(story()) == [(0.0, PROBED, 10), (0.02, 2, 11), (0.03, 2, 12), (0.03, 2, 12), (0.05, 3, 10)]
+
+
+def test_a_commit_only_append_waits_its_own_pause_and_is_dropped_on_close() -> None:
+    async def story() -> list[tuple[float, int, int]]:
+        wire = Wire()
+        sender = Sender(wire, lambda message: None, lambda id: False)  # type: ignore[arg-type]
+        sender.send([append(2, 10), append(2, 11, entries=1)])
+        await asyncio.sleep(0.03)
+        sender.send([append(2, 12)])
+        await asyncio.sleep(1)
+        sender.send([append(2, 13)])
+        sender.close()
+        sender.send([append(2, 14)])
+        await asyncio.sleep(1)
+        return wire.sent
+
+    assert run(story()) == [(0.0, 2, 11), (0.08, 2, 12)]

@@ -1,0 +1,153 @@
+"""One member's view of its group, from given times of contact and given reports."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from flota.manager.raft.interface import NoQuorum, RaftConfig
+from flota.manager.raft.quorum_watch import QuorumWatch
+from flota.manager.raft.timings import Timings
+from flota.v1.raft_pb2 import Entry, MemberTimings
+from tests.unit.manager.raft.cores import configuration, follower, leader, receive, replicate
+
+CONFIG = RaftConfig(silence=1)
+
+
+class Group:
+    """The clock and the transport of member 1. All other members are connected and quick."""
+
+    def __init__(self, raft, patch):
+        patch.setattr("flota.manager.raft.quorum_watch.time", self)
+        self.now = 0
+        self.disk = SimpleNamespace(trouble="", current_write_time=0)
+        self.timings = Timings(raft, self.disk)
+        self.watch = QuorumWatch(raft, self, self.disk, self.timings, CONFIG)
+        self.now = 1000
+        self.connected = {member.raft_id for member in raft.conf.members} - {1}
+        self.heard = dict.fromkeys(self.connected, self.now)
+        self.reports = {id: MemberTimings() for id in self.connected}
+        self.problems = {}
+
+    def monotonic(self):
+        return self.now
+
+    def reachable(self, id):
+        return id in self.connected
+
+    def last_contact(self, id):
+        return self.heard.get(id, float("-inf"))
+
+    def problem_of(self, id):
+        return self.problems.get(id, "")
+
+    def timings_of(self, id):
+        return self.reports.get(id)
+
+
+@pytest.fixture
+def group(monkeypatch):
+    return Group(leader(), monkeypatch)
+
+
+def test_a_member_is_reachable_if_it_is_connected_healthy_and_recently_active(monkeypatch):
+    group = Group(leader(configuration(range(1, 6))), monkeypatch)
+    group.connected.remove(2)
+    group.problems[3] = "EIO"
+    group.heard[4] -= 3
+    assert [member.reachable for member in group.watch.members] == [True, False, False, False, True]
+    assert len(group.watch.reports()) == 2
+    group.disk.trouble = "EROFS"
+    assert [member.trouble for member in group.watch.members] == ["EROFS", "", "EIO", "", ""]
+
+
+def test_contact_with_an_address_is_judged_by_that_member_alone(group):
+    group.heard[2] -= 3
+    assert not group.watch.has_contact_with("m2:2377")
+    assert group.watch.has_contact_with("m2:2377", within=4)
+    assert group.watch.has_contact_with("m3:2377")
+
+
+def test_a_starting_or_resumed_member_gives_the_others_time_to_be_heard(group):
+    group.now, group.heard = 1.5, {}
+    assert not group.watch.cannot_commit
+    group.now = 1000
+    group.watch.resumed()
+    assert group.watch.cannot_commit
+    group.heard[2] = 900
+    assert not group.watch.cannot_commit
+
+
+def test_a_follower_needs_only_its_leader_even_with_a_failed_disk(monkeypatch):
+    raft = follower(configuration(range(1, 6)))
+    group = Group(raft, monkeypatch)
+    group.heard = {2: group.now}
+    assert group.watch.cannot_commit
+    receive(raft, 2, "HEARTBEAT", term=1)
+    group.disk.trouble = "EIO"
+    assert not group.watch.cannot_commit
+
+
+@pytest.mark.parametrize("member", [leader, follower])
+def test_a_failed_disk_stops_a_leader_and_a_member_without_one(member, monkeypatch):
+    group = Group(member(), monkeypatch)
+    group.disk.trouble = "EIO"
+    with pytest.raises(NoQuorum, match="cannot write to its disk: EIO"):
+        group.watch.next_check_in(group.now)
+
+
+@pytest.mark.parametrize(("silent_for", "may_be_pause"), [(2, True), (500, False)])
+def test_a_lost_quorum_names_the_missing_members(group, silent_for, may_be_pause):
+    group.heard = {2: group.now - silent_for}
+    group.problems[3] = "EIO"
+    with pytest.raises(NoQuorum, match="1 of 3 managers") as raised:
+        group.watch.next_check_in(group.now)
+    assert "Reachable: m1 (m1:2377). Missing: m2 (m2:2377), m3 (m3:2377, its disk refuses: EIO)." in str(raised.value)
+    assert raised.value.may_be_pause == may_be_pause
+
+
+def test_a_timeout_names_the_slow_disks_that_a_quorum_needs_and_failed_elections(monkeypatch):
+    group = Group(leader(configuration(learners=[4])), monkeypatch)
+    group.connected.remove(4)
+    group.reports[2].write_ms = group.reports[4].write_ms = 3000
+    group.watch.measure()
+    assert group.watch.next_check_in(group.now) == CONFIG.silence
+    with pytest.raises(NoQuorum, match=r"did not agree .* Missing: none$"):
+        group.watch.next_check_in(0)
+    group.reports[3].write_ms = 2000
+    group.timings.failed_elections = 2
+    group.watch.measure()
+    reasons = "Slow disks: m2 (3.0 s for a write), m3 (2.0 s for a write). Failed elections: 2"
+    assert str(group.watch.error()).endswith(reasons)
+
+
+@pytest.fixture
+def writing_leader():
+    """A leader with a learner. Its followers have acknowledged an entry that it is still writing."""
+    raft = leader(configuration(learners=[4]))
+    raft.propose([Entry(data=b"a")])
+    for id in (2, 3, 4):
+        receive(raft, id, "APPEND_RESPONSE", term=1, index=2)
+    return raft
+
+
+@pytest.mark.parametrize("obstacle", ["", "quick leader", "unreachable", "behind", "slow", "earlier release"])
+def test_a_slow_leader_yields_to_the_quickest_voter_of_a_quicker_quorum(writing_leader, obstacle, monkeypatch):
+    group = Group(writing_leader, monkeypatch)
+    group.disk.current_write_time = 0.9 if obstacle == "quick leader" else 8
+    group.reports[2].write_ms = 7000 if obstacle == "slow" else 100
+    group.reports[3].write_ms = 50
+    if obstacle == "unreachable":
+        group.connected.remove(2)
+    elif obstacle == "behind":
+        writing_leader.progress[2].match = 1
+    elif obstacle == "earlier release":
+        del group.reports[2]
+    successor = group.watch.quicker_member()
+    assert (successor and successor.node_id) == (None if obstacle else "m3")
+
+
+def test_a_leader_knows_how_far_each_member_is_behind(writing_leader, monkeypatch):
+    watch = Group(writing_leader, monkeypatch).watch
+    assert [member.behind for member in watch.members] == [1, 0, 0, 0]
+    replicate(writing_leader)
+    assert [member.behind for member in watch.members] == [0, 0, 0, 0]

@@ -1,0 +1,122 @@
+"""What a member's gRPC services accept from another manager, and what they refuse."""
+
+import zlib
+
+import grpc.aio
+import pytest
+
+from flota.manager.raft.membership_service import MembershipServicer
+from flota.rpc.channels import node_channel
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
+from flota.v1.raft_pb2 import Member, MemberTimings, RaftBatch, RaftJoinRequest, RaftMessage, SnapshotChunk
+from flota.v1.raft_pb2_grpc import RaftTransportStub
+from tests.addresses import free_address
+from tests.unit.manager.raft.machines import Machines, eventually
+
+PEER = 77
+
+
+@pytest.fixture
+async def machines(tmp_path):
+    machines = Machines(tmp_path)
+    await machines.up(1)
+    yield machines
+    await machines.down()
+
+
+@pytest.fixture
+def first(machines):
+    return machines.all["m1"]
+
+
+@pytest.fixture
+async def stub(machines, first):
+    async with node_channel(machines.make("m2").identity, first.address) as channel:
+        yield RaftTransportStub(channel)
+
+
+def message(sender=PEER, **fields):
+    return RaftMessage(**{"from": sender}, **fields)
+
+
+async def test_a_stream_carries_its_senders_level_timings_and_disk_errors(first, stub):
+    transport = first.node.transport
+    slow = MemberTimings(write_ms=900)
+    sender = Member(raft_id=PEER, node_id="m2")
+    misdirected = message(type=RaftMessage.TYPE_HEARTBEAT, to=5, term=1000)
+    call = stub.Stream()
+    await call.write(RaftBatch(messages=[misdirected], sender=sender, feature_level=7, timings=slow, trouble="EIO"))
+    await eventually(lambda: transport.problem_of(PEER) == "EIO")
+    assert transport.last_contact(PEER) == float("-inf")
+    await call.write(RaftBatch())
+    await eventually(lambda: not transport.problem_of(PEER))
+    assert transport.last_contact(PEER) > 0
+    assert (transport.timings_of(PEER), transport.servicer.levels[PEER]) == (slow, 7)
+    assert first.node.raft.term < 1000
+    assert transport.addresses() == []
+
+
+async def test_a_stream_belongs_to_one_member(stub):
+    call = stub.Stream()
+    await call.write(RaftBatch(messages=[message()]))
+    await call.write(RaftBatch(messages=[message(PEER + 1)]))
+    assert "may not speak for several members" in await call.details()
+
+
+@pytest.mark.parametrize("fault", ["for another member", "wrong checksum", "not complete", "starting or stopping"])
+async def test_a_faulty_snapshot_is_refused_and_leaves_no_file(first, stub, fault):
+    if fault == "starting or stopping":
+        first.node.transport.detach()
+    chunk = SnapshotChunk(
+        message=message(to=5 if fault == "for another member" else first.node.raft.id),
+        data=b"state",
+        checksum=0 if fault == "wrong checksum" else zlib.crc32(b"state"),
+        last=fault != "not complete",
+    )
+    call = stub.SendSnapshot()
+    await call.write(chunk)
+    if not chunk.last:
+        await call.done_writing()
+    with pytest.raises(grpc.aio.AioRpcError, match=fault):
+        await call
+    await eventually(lambda: not list(first.directory.glob("snapshots/*.tmp")))
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"address": "2377"}, InvalidArgument),
+        ({"address": "m2:port"}, InvalidArgument),
+        ({"feature_level": 6}, FailedPrecondition),
+        # These requests are valid, and fail only because no member runs.
+        ({"feature_level": 7}, Unavailable),
+        ({"feature_level": 6, "raft_id": PEER}, Unavailable),
+    ],
+)
+async def test_a_join_needs_a_port_and_a_new_member_needs_the_swarms_level(fields, error):
+    with pytest.raises(error):
+        await MembershipServicer(lambda: 7).Join(RaftJoinRequest(**{"address": "m2:2377"} | fields), None)
+
+
+async def test_a_join_from_an_address_that_refuses_connections_gives_the_reason(first):
+    with pytest.raises(FailedPrecondition, match=r"cannot reach this one .*refused.*--advertise-addr"):
+        await first.node.transport.join(first.address, free_address())
+
+
+async def test_a_found_address_holds_until_the_members_configured_address_changes(first):
+    transport = first.node.transport
+    configured, found, changed = (free_address() for _ in range(3))
+    transport.redirect(PEER, found)
+    transport.set_peers([first.node.member, Member(raft_id=PEER, address=configured)])
+    assert (transport.addresses(), transport.addresses(connected=True)) == ([configured], [])
+    assert not transport.reachable(PEER)
+    transport.redirect(PEER, found)
+    transport.set_peers([Member(raft_id=PEER, address=configured)])
+    assert transport.address_of(PEER) == found
+    transport.set_peers([Member(raft_id=PEER, address=changed)])
+    assert transport.address_of(PEER) == changed
+    transport.set_peers([])
+    transport.send(message(to=PEER))
+    assert (transport.address_of(PEER), transport.reachable(PEER)) == ("", False)
+    with pytest.raises(Unavailable, match="no member"):
+        await transport.deliver_snapshot(message(to=PEER), None)
