@@ -15,6 +15,7 @@ from flota.checkout.output import BuildOutput
 from flota.client.errors import ClientError
 from flota.client.registry_auth import credentials_for
 from flota.client.session import Session
+from flota.specs.findings import Finding
 from flota.stacks import sops
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import read_variables
@@ -190,7 +191,7 @@ def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput, a
             # Viewers and notifications get the message, which may quote a value.
             hidden = "the decrypted text is invalid here; `flota stack config` on a decrypted copy says why"
             raise ComposeError(hidden, error.file, error.line, error.key) from None
-    stack.warnings = [public(text) for text in (*warnings, *stack.warnings)]
+    stack.warnings = [Finding.of(text).edited(public) for text in (*warnings, *stack.warnings)]
     if not stack.services:
         raise ComposeError("it has no services; to remove the stack: flota stack rm", paths[0])
     own = (str(checkout.folder), request.private_folder)

@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from flota.specs.findings import Finding, Severity
 from flota.stacks.compose.tree import Place, Spot
-from flota.stacks.errors import ComposeError
+from flota.stacks.errors import ComposeError, one_line
 
 # Unicode spaces in text copied from web pages, which YAML and shells do not treat as spaces.
 NO_BREAK = "\xa0"
@@ -32,12 +33,18 @@ def collecting() -> Iterator[dict[str, None]]:
         _collected.reset(token)
 
 
-def note(at: Place | Spot, text: str) -> None:
+def note(at: Place | Spot, text: str, severity: Severity = Severity.WARNING, remedy: str = "") -> None:
     """Add a warning about the value at this place."""
     notes = _collected.get()
     if notes is not None:
-        error = at.error(text) if isinstance(at, Spot) else ComposeError(text, at.file, at.line)
-        notes[str(error)] = None
+        notes[finding_at(at, text, severity, remedy)] = None
+
+
+def finding_at(at: Place | Spot, text: str, severity: Severity = Severity.WARNING, remedy: str = "") -> Finding:
+    """Return a finding about the value at this place."""
+    error = at.error(text) if isinstance(at, Spot) else ComposeError(text, at.file, at.line)
+    text = f"{error.key}: {error.message}" if error.key else error.message
+    return Finding(text, severity, remedy=remedy, file=error.file, line=error.line).edited(one_line)
 
 
 def note_quotes(text: str, place: Place) -> None:
