@@ -41,12 +41,15 @@ def slots_to_remove(service: Service, slots: list[Slot], count: int, world: Worl
 
 
 class _RemovalOrder:
-    """Orders equally useful tasks by the scores of their nodes (scheduler/score.py)."""
+    """Orders equally useful tasks by the spread in the scores of their nodes (scheduler/score.py).
+
+    The slot number breaks ties instead of the load, because DNS names, templates and commands refer to `SERVICE.1`.
+    """
 
     def __init__(self, service: Service, tasks: list[Task], world: World) -> None:
         view = world.scheduler_view()
         if view is None:
-            # A new leader's scheduler is still reading the store. Do without the load of other services.
+            # A new leader's scheduler is still reading the store. Do without the tasks of other services.
             view = NodeSnapshot.empty(world.tables, world.rng)
             do_at_once(view.read(world.tables, world.tables.tasks.by("service", service.id)))
         self._view = view
@@ -55,10 +58,6 @@ class _RemovalOrder:
         model = next((task for task in tasks if task.id not in self._outdated), tasks[0])
         self._scorer = view.placement.scorer(view.demand_of(model), world.now)
         self._scorer.suppose_only(Counter(task.node_id for task in tasks))
-        container = service.spec.task.container
-        # Replicas that may have an identity leave from the highest number, as far as the spread allows.
-        has_files = container.mounts or container.configs or container.secrets
-        self._is_numbered = bool(has_files) or b".Task." in service.spec.task.SerializeToString()
 
     def worst_first(self, tasks: list[Task]) -> Iterator[Task]:
         """Yield the tasks. Each counts as removed when the next one is chosen."""
@@ -85,17 +84,14 @@ class _RemovalOrder:
                 del by_zones[zones]
 
     def _key(self, task: Task) -> tuple[float, ...]:
-        """Return the terms of the task's score without its zones, negated so that the worst task sorts first."""
+        """Return the task's sort key within its zone. The worst task sorts first."""
         is_current = task.id not in self._outdated
         info = self._view.nodes.nodes.get(task.node_id)
         if info is None:
             return False, 0, is_current, -task.slot
         score = self._scorer.score_in_place(info)
         is_followed = not score.replicas and self._view.affinities.has_followers(self._service_id, info.id)
-        if self._is_numbered:
-            return is_followed, -score.replicas, is_current, -task.slot
-        # As in a rebalance, a penalty is no reason to give up the spread of tasks that work.
-        return is_followed, -score.replicas, is_current, -score.penalty, -score.failures, -score.load, -task.slot
+        return is_followed, -score.replicas, is_current, -task.slot
 
 
 def _is_at_home(task: Task, world: World) -> bool:

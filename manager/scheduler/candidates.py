@@ -6,6 +6,7 @@ from random import Random
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import Checks, passing, static_checks
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet
+from flota.v1.objects_pb2 import Node
 
 _NODE_LABEL = "node.labels."
 _ENGINE_LABEL = "engine.labels."
@@ -51,18 +52,22 @@ class CandidateCache:
         infos = list(self._nodes.nodes.values())
         self._rng.shuffle(infos)
         candidates = Candidates(Zone(), {info.id for info in passing(checks, infos, self._nodes)}, {})
-        labels = [label for label in preferences if label.startswith((_NODE_LABEL, _ENGINE_LABEL))]
         for info in infos:
             zone = candidates.root
-            for label in labels:
-                zone = zone.children.setdefault(_value_of(label, info), Zone())
+            for value in zone_labels(info.node, preferences):
+                zone = zone.children.setdefault(value, Zone())
                 candidates.zones.setdefault(info.id, []).append(zone)
             if info.id in candidates.node_ids:
                 zone.nodes.append(info)
         return candidates
 
 
-def _value_of(label: str, info: NodeInfo) -> str:
-    if label.startswith(_NODE_LABEL):
-        return info.node.spec.annotations.labels.get(label.removeprefix(_NODE_LABEL), "")
-    return info.node.description.engine.labels.get(label.removeprefix(_ENGINE_LABEL), "")
+def zone_labels(node: Node, preferences: tuple[str, ...]) -> list[str]:
+    """Return the node's value for each spread preference that names a label."""
+    values = []
+    for label in preferences:
+        if label.startswith(_NODE_LABEL):
+            values.append(node.spec.annotations.labels.get(label.removeprefix(_NODE_LABEL), ""))
+        elif label.startswith(_ENGINE_LABEL):
+            values.append(node.description.engine.labels.get(label.removeprefix(_ENGINE_LABEL), ""))
+    return values

@@ -125,9 +125,7 @@ class Demand:
             ports=host_ports(task),
             constraints=tuple(placement.constraints),
             platforms=tuple((platform.os, platform.architecture) for platform in placement.platforms),
-            preferences=tuple(
-                preference.spread.descriptor for preference in placement.preferences if preference.HasField("spread")
-            ),
+            preferences=spread_preferences(spec),
             max_replicas=placement.max_replicas,
             is_global=not task.slot,
             binpack=(placement.strategy or strategy) == BINPACK and fills_nodes(task.spec),
@@ -138,6 +136,11 @@ class Demand:
             devices=_devices(task, find_network),
             plain_networks=_has_plain_networks(task, find_network),
         )
+
+
+def spread_preferences(spec: TaskSpec) -> tuple[str, ...]:
+    """Return the labels over which the tasks are spread, the outermost first."""
+    return tuple(preference.spread.descriptor for preference in spec.placement.preferences)
 
 
 def counted_as(task: Task) -> str:

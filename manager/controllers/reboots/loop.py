@@ -137,8 +137,9 @@ class Reboots(KeyedController[str]):
         plan: MaintenancePlan | None = None
         if needs_plan:
             plan = await plan_reboot(self._store, self._clock, node, self._facts(), unattended=node.reboot.unattended)
-        is_back = node.reboot.HasField("back_since") or node.reboot.restores_spread
-        to_return = is_back and await has_tasks_to_return(node, self._store, self._clock.now())
+        to_return: bool | None = None
+        if steps.may_take_tasks_back(node.reboot, self._clock.now()):
+            to_return = await has_tasks_to_return(node, self._store, self._clock.now())
 
         def change(tx: Transaction) -> Step | None:
             stored = tx.nodes.get(node.id)

@@ -56,8 +56,13 @@ class Situation:
     leads_since: float = 0.0
     # The index of the newest transaction.
     index: int = 0
-    # Whether the spread of a service that ran on the node has yet to be restored.
-    has_tasks_to_return: bool = False
+    # Whether tasks have yet to move back to the node. None = not checked, see `may_take_tasks_back`.
+    has_tasks_to_return: bool | None = False
+
+
+def may_take_tasks_back(entry: NodeReboot, now: float) -> bool:
+    """Whether `decide` needs `has_tasks_to_return`, which costs a pass over all tasks."""
+    return entry.restores_spread or (entry.HasField("back_since") and now >= seconds(entry.back_since) + SETTLE)
 
 
 def needs_plan(node: Node, tables: ReadTables) -> bool:
@@ -174,6 +179,8 @@ def _after_boot(node: Node, at: Situation) -> NodeReboot:
         entry.back_since.CopyFrom(timestamp(at.now))
         entry.message = entry.message if entry.phase == NodeReboot.PHASE_FAILED else ""
     elif at.now >= max(seconds(entry.back_since), at.tables.waits_restart_at, at.leads_since) + SETTLE:
+        if at.has_tasks_to_return is None:
+            return entry
         if at.has_tasks_to_return:
             entry.restores_spread = True
             return queue.in_phase(entry, NodeReboot.PHASE_RETURNING, at.now)

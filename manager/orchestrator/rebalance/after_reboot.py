@@ -1,13 +1,15 @@
-"""Restores the spread of the services that a reboot has moved off a node.
+"""Moves tasks back to a rebooted node, to restore the spread of their services and to relieve the other nodes.
 
 The reboot controller sets `NodeReboot.restores_spread` and waits. The rebalancer makes the moves.
 """
 
 from flota.manager.orchestrator.rebalance.movable import is_moving
 from flota.manager.orchestrator.rebalance.plan import Goal, Request, plan
+from flota.manager.scheduler.candidates import zone_labels
+from flota.manager.scheduler.demand import spread_preferences
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import ReadTables
-from flota.v1.objects_pb2 import Node
+from flota.v1.objects_pb2 import Node, Service
 from flota.v1.reboots_pb2 import NodeReboot
 
 
@@ -19,7 +21,15 @@ def restores_spread(node: Node) -> bool:
 def requests_after_reboot(node: Node, tables: ReadTables) -> list[Request]:
     """Return a request for each service that ran on the node before its reboot."""
     services = filter(None, map(tables.services.get, sorted(node.reboot.ready_before)))
-    return [Request(service, Goal.SPREAD, target_id=node.id) for service in services]
+    queued = tables.nodes.by("reboot", NodeReboot.PHASE_QUEUED)
+
+    def goal(service: Service) -> Goal:
+        # The next reboot in the node's zone fills the node anyway, with tasks that have to move.
+        preferences = spread_preferences(service.spec.task)
+        zone = zone_labels(node, preferences)
+        return Goal.SPREAD if any(zone_labels(other, preferences) == zone for other in queued) else Goal.LOAD
+
+    return [Request(service, goal(service), target_id=node.id) for service in services]
 
 
 async def has_tasks_to_return(node: Node, tables: ReadTables, now: float) -> bool:

@@ -204,28 +204,35 @@ async def test_no_capacity_is_kept_for_a_global_task_that_will_not_come(world, s
 
 
 @in_swarm(4)
-async def test_a_scale_down_keeps_the_zones_even_and_relieves_the_fuller_nodes(world):
+async def test_a_scale_down_keeps_the_zones_even(world):
     await set_zones(world, "aaab")
     app = await world.deploy(service("app", 6, zoned=True))
-    for name in ("w1", "w3", "w4"):
-        await world.deploy(service(f"on-{name}"), on=name)
     await update(world, app, scale(4))
     assert world.places(app)["w4"] == 2
     await update(world, app, scale(2))
-    assert world.places(app) == {"w2": 1, "w4": 1}
+    assert world.places(app)["w4"] == 1
 
 
-@pytest.mark.parametrize("tie", ["data", "slot number", "follower"])
+@in_swarm(3)
+async def test_a_scale_down_keeps_the_lowest_slots_whatever_the_load(world):
+    app = await world.deploy(service("app"), on="w1")
+    await world.deploy(service("other", 3), on="w1")
+    for replicas in (3, 2, 1):
+        await update(world, app, scale(replicas))
+        assert sorted(task.slot for task in world.up(app)) == [1, 2, 3][:replicas]
+
+
+@pytest.mark.parametrize("tie", ["data", "follower"])
 @in_swarm()
-async def test_a_scale_down_keeps_the_task_on_the_fuller_node_if_something_depends_on_it(world, tie):
-    volume = {"data": "data", "slot number": "data-{{.Task.Slot}}"}.get(tie, "")
-    db = await world.deploy(service("db", volume=volume), on="w1")
+async def test_a_scale_down_keeps_the_task_that_something_depends_on(world, tie):
+    db = await world.deploy(service("db", volume="data" if tie == "data" else ""), on="w1")
     await world.change_node(world.ids["w1"], lambda node: node.description.volumes.add(name="data"))
-    await world.deploy(service("other", 2, *["service.db==same-node"] * (tie == "follower")), on="w1")
     await update(world, db, scale(2))
     assert world.places(db) == {"w1": 1, "w2": 1}
+    if tie == "follower":
+        await world.deploy(service("side", 1, "service.db==same-node"), on="w2")
     await update(world, db, scale(1))
-    assert world.places(db) == {"w1": 1}
+    assert world.places(db) == {"w1" if tie == "data" else "w2": 1}
 
 
 # Affinities.
@@ -396,6 +403,26 @@ async def test_a_rolling_reboot_ends_with_each_service_spread_as_before(world, f
     await world.until_idle()
     assert list(map(world.places, ids)) == before
     assert [(world.phase(name), world.node(name).reboot.message) for name in world.ids] == [("done", "")] * 3
+
+
+@pytest.mark.parametrize(("zones", "returned_at_once"), [("aa", 0), ("ab", 2)])
+@in_swarm()
+async def test_a_rolling_reboot_leaves_no_node_empty(world, zones, returned_at_once):
+    await set_zones(world, zones)
+    ids = [await world.deploy(service(name, zoned=True, start_first=True)) for name in "abcd"]
+    await world.request("w1", "w2")
+    await world.until(lambda: world.phase("w1") == "done", 7200)
+    assert sum(world.places(id)["w1"] for id in ids) == returned_at_once
+    await world.until_idle()
+    assert sum(map(world.places, ids), Counter()) == {"w1": 2, "w2": 2}
+
+
+@in_swarm()
+async def test_a_single_replica_that_stops_first_is_not_stopped_again_after_a_reboot(world):
+    ids = [await world.deploy(service(name), on="w1") for name in "abc"]
+    await world.request("w1")
+    await world.until_idle()
+    assert sum(map(world.places, ids), Counter()) == {"w2": 3}
 
 
 @pytest.mark.parametrize("seed", seeds(6))
