@@ -1,5 +1,6 @@
 """What a node's status means for decisions about its tasks."""
 
+from flota.base.deadlines import PAUSE_AND_RECONNECT
 from flota.manager.clock import seconds
 from flota.specs.node_availability import availability as availability
 from flota.specs.node_availability import awaits_reboot as awaits_reboot
@@ -60,3 +61,9 @@ def is_lost_again(node: Node, now: float) -> bool:
 def is_flapping(node: Node, now: float) -> bool:
     """Whether the node recently had several consecutive outages."""
     return stable_from(node) > now
+
+
+def may_be_paused(node: Node, now: float) -> bool:
+    """Whether a tolerated pause can still explain that the node is DOWN, and the node was not flapping before."""
+    status = node.status
+    return status.may_serve and status.losses <= 2 and now < seconds(status.silent_since) + PAUSE_AND_RECONNECT

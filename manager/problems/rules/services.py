@@ -3,6 +3,7 @@
 import math
 from collections.abc import Sequence
 
+from flota.manager.availability import may_be_paused
 from flota.manager.clock import seconds
 from flota.manager.operations.statuses import status_of
 from flota.manager.orchestrator.tasks import serves
@@ -110,6 +111,7 @@ def replicas(view: View, service: Service) -> Findings:
     # could outlast the code's delay.
     is_expected |= bool(ready) and ready + _new_replicas(view, service, tasks, wanted) >= wanted
     lost = _lost_nodes(view, tasks)
+    is_expected |= ready + sum(may_be_paused(node, view.now) for node in lost) >= wanted
     yield REPLICAS.problem(
         service,
         text,

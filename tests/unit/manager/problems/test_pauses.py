@@ -2,10 +2,14 @@
 
 import pytest
 
+from flota.manager.clock import timestamp
+from flota.manager.problems.model import View
 from flota.manager.problems.rules.nodes import DOWN
-from flota.manager.problems.rules.services import REPLICAS
+from flota.manager.problems.rules.services import REPLICAS, replicas
 from flota.manager.problems.tracker import Tracker
 from flota.v1.objects_pb2 import Node, Service
+from flota.v1.types_pb2 import NodeState
+from tests.unit.manager.volumes.swarm import NOW, Volumes
 
 NODE_DOWN = DOWN.problem(Node(id="w1"), "text", "")
 SHORT = REPLICAS.problem(Service(id="web"), "text", "")
@@ -23,3 +27,23 @@ def test_the_time_between_outages_does_not_count(problems, seconds_of_30, first_
         tracker.advance({problem.id: problem for problem in problems if now % 30 < seconds_of_30}, now)
         alarms += [now for problem in tracker.listed({}, now) if not problem.pending]
     assert min(alarms, default=None) == first_alarm
+
+
+@pytest.mark.parametrize(("silence", "losses", "alarms"), [(12, 1, False), (12, 3, True), (25, 1, True)])
+async def test_repeated_pauses_of_the_only_replica_raise_no_alarm(silence, losses, alarms):
+    swarm, tracker = await Volumes().fill("copies=1"), Tracker([])
+    await swarm.add_task("a")
+    listed = []
+    for second in range(600):
+        now = NOW + second
+        if second % 30 == 3:
+            await swarm.set_state(
+                "a", NodeState.NODE_STATE_DOWN, silent_since=timestamp(now - 3), may_serve=True, losses=losses
+            )
+        elif second % 30 == silence:
+            await swarm.set_state("a", NodeState.NODE_STATE_READY)
+        found = replicas.check(View(swarm.store, now), swarm.store.services.get("db"))
+        tracker.advance({problem.id: problem for problem in found}, now)
+        listed += tracker.listed({}, now)
+    assert listed
+    assert any(not problem.pending for problem in listed) == alarms
