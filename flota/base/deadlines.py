@@ -68,6 +68,8 @@ LEADER_WRITE_TIMEOUT = 2.0
 QUICKER_DISK = 4
 # The longest time that the renewal of a node's leases waits for the write that gives another task its first lease.
 FIRST_LEASE_TIMEOUT = 0.25
+# The time that a majority of the managers gets to extend a lease, or to confirm that it has not.
+LEASE_MAJORITY_TIMEOUT = TOLERATED_PAUSE
 
 
 # Between a node and the leader.
@@ -81,8 +83,8 @@ PAUSE_AND_RECONNECT = TOLERATED_PAUSE + 5.0
 LAST_REPLICA_TIMEOUT = TOLERATED_PAUSE + 2.0
 # How long a node that announced a restart is waited for.
 RESTART_TIMEOUT = 300.0
-# The longest that a task's stop waits for other nodes. After a minute, the orchestrator presumes that it has stopped.
-MAX_DRAINING_TIME = 50.0
+# The longest that a task's stop waits for another node, which may have to restart and to apply its assignments.
+MAX_DRAINING_TIME = RESTART_TIMEOUT + MAX_DELAY
 # A worker repeats an unanswered heartbeat on new connections after this base time, and at most MAX_SEARCH_DELAY.
 HEARTBEAT_ANSWER_TIME = 1.0
 # The longest that a worker waits for one manager before it tries others.

@@ -28,6 +28,7 @@ from flota.manager.dispatcher.liveness.late_nodes import LateNodes, Probe
 from flota.manager.dispatcher.liveness.presence import TOLD_WITHIN, Presence
 from flota.manager.dispatcher.loop_rate_limit import LoopShare
 from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
+from flota.manager.dispatcher.networks import delayed_stops
 from flota.manager.dispatcher.networks.connection_draining import ConnectionDraining
 from flota.manager.dispatcher.node_writer import NodeWriter, State, StatusChange
 from flota.manager.dispatcher.outbox import Outbox, gap
@@ -63,8 +64,6 @@ _STALL_THRESHOLD = 0.1
 _TOUCHES_AT_ONCE = 8_000
 # The number of sessions to end per event loop iteration.
 _ENDED_AT_ONCE = 32
-# A new leader drains the connections of a task that was told to stop less than these seconds ago.
-_RECENT_STOP = 30.0
 _WORDS = ("task", "node", "service", "network", "secret", "config", "cluster")
 
 
@@ -89,6 +88,8 @@ class Term:
         self._presence = Presence(rng, self._moved, own_node_id, unreachable)
         self._late_nodes = LateNodes(store, self._presence, probe, lambda task_id: self._assignments.senders(task_id))
         self._own_node_id = own_node_id
+        # When `_watch_presence` should run next.
+        self._poll_at = math.inf
         self._clones = Clones()
         self._contents = SessionContents(store, managers, root_ca)
         # When each manager with a session got its current address, in wall seconds.
@@ -154,6 +155,9 @@ class Term:
             group.create_task(self._nodes.run(), name="dispatcher: nodes")
             group.create_task(self._statuses.run(), name="dispatcher: status")
             group.create_task(self._namesakes.run(), name="dispatcher: namesakes")
+            group.create_task(
+                delayed_stops.record(self._store, self._clock, self._withdrawals), name="dispatcher: stops"
+            )
 
     # Calls.
 
@@ -279,6 +283,8 @@ class Term:
         images: HeldImages | None = None,
     ) -> float:
         """Record a heartbeat, and return the seconds until the next one is due. Raises FailedPrecondition."""
+        # A heartbeat that has waited for a stall to end is not late.
+        self._discount_stall()
         period = self._presence.heartbeat(node_id, session_id, self._time())
         if usage is not None:
             bound(usage)
@@ -388,9 +394,9 @@ class Term:
                 self._open_watch()
 
     def _resume_draining(self) -> Iterator[None]:
-        """Hold the tasks that were told to stop just now. An earlier leader may not have withdrawn them everywhere."""
+        """Hold the tasks that an earlier leader may not have withdrawn everywhere."""
         for task in self._assignments.stopping():
-            if self._clock.now() - seconds(task.meta.updated_at) < _RECENT_STOP:
+            if delayed_stops.may_delay(task, self._clock.now()):
                 self._hold_task(task.id, starts=False)
             yield
 
@@ -441,19 +447,24 @@ class Term:
         while True:
             period = self._presence.period
             alarm = self._presence.next_alarm()
-            wanted = min(self._time() + min(period / 2, _POLL_INTERVAL), alarm if alarm is not None else float("inf"))
-            await asyncio.sleep(max(0.0, wanted - self._time()))
-            now = self._time()
-            if (late := now - wanted) > _STALL_THRESHOLD:
-                if late > period / 2:
-                    _log.warning("this process stood still: nodes get more time", seconds=round(late, 2))
-                self._presence.postpone(late, now)
+            self._poll_at = min(self._time() + min(period / 2, _POLL_INTERVAL), math.inf if alarm is None else alarm)
+            await asyncio.sleep(max(0.0, self._poll_at - self._time()))
+            self._discount_stall()
             if self._presence.missing:
                 # All missing nodes may be queued to be accepted.
                 self._presence.delay.record(await self._time_to_accept() * self._presence.missing, self._time())
             self._late_nodes.poll(group)
             for session in self._presence.expire(self._time()):
                 session.end(FailedPrecondition("the session expired: no heartbeats"))
+
+    def _discount_stall(self) -> None:
+        """Postpone all deadlines by the time for which this process has just stood still, if it has."""
+        now = self._time()
+        if (late := now - self._poll_at) > _STALL_THRESHOLD:
+            if late > self._presence.period / 2:
+                _log.warning("this process stood still: nodes get more time", seconds=round(late, 2))
+            self._presence.postpone(late, now)
+            self._poll_at = now
 
     async def _time_to_accept(self) -> float:
         """Measure the seconds that the event loop needs to accept one call. gRPC accepts calls one at a time."""
@@ -521,6 +532,8 @@ class Term:
         """Return how much longer than usual a task's stop waits for the node to stop sending to it."""
         task = self._store.tasks.get(task_id)
         if task is None or ("task", task_id) in self._held_back or not self._is_expected(node_id):
+            return 0.0
+        if not delayed_stops.may_delay(task, self._clock.now()):
             return 0.0
         if not self._assignments.replicas.is_served(task.service_id):
             # The other nodes hold their connections meanwhile, whereas a late node would lose its own.

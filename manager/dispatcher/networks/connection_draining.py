@@ -8,7 +8,7 @@ Likewise, a new task waits up to `START_LIMIT` seconds for the nodes that enforc
 
 Those times are short, because a service without a ready task waits too. While another task serves, or new connections
 are held, waiting fails no request, and a slow or restarting node gets more time (`extra_time`), up to
-MAX_DRAINING_TIME in total.
+MAX_DRAINING_TIME in total. delayed_stops.py stores such long waits.
 
 A client that has resolved the task's own address bypasses the load balancer. If there may be one, the task also keeps
 running until the last DNS answer has expired.
@@ -82,6 +82,10 @@ class ConnectionDraining:
         """Record that the node has a stream again, and return the tasks that it must confirm."""
         self._left.pop(node_id, None)
         return self._held_by(node_id)
+
+    def awaited_nodes(self) -> dict[str, str]:
+        """Return, by task id, one of the nodes that the task waits for."""
+        return {task_id: min(nodes) for task_id, nodes in self._waiting.items() if nodes}
 
     def end(self) -> None:
         """Cancel all timers. No more tasks are released."""

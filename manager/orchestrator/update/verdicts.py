@@ -148,6 +148,7 @@ def _judge_task(
         return Verdict(proof, task)
     node = world.node(task.node_id)
     limit = plan.deadline
+    since = max(map(seconds, (task.meta.created_at, task.not_before, task.released_at, task.running_since)))
     if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_node_ready(node):
         limit = deadline_while_unreachable(service, plan, world)
         decision.wake(world.now + _RECHECK_INTERVAL)
@@ -156,7 +157,7 @@ def _judge_task(
         old = world.tables.tasks.get(task.replaces)
         if old is not None and not is_terminal(old):
             limit += old.spec.container.stop_grace_period.seconds + STOP_TIMEOUT
-    since = max(map(seconds, (task.meta.created_at, task.not_before, task.released_at, task.running_since)))
+            since = max(since, seconds(old.meta.updated_at))
     if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not _has_lost_task(slot, task, world):
         # The update may have skipped the slot for a long time, while it had no node.
         since = max(since, seconds(task.status.applied_at))

@@ -86,7 +86,7 @@ def decide(move: VolumeMove, tables: ReadTables, now: float, caught_up: bool) ->
     if not group.placed:
         return Step(Action.HAND_OVER)
     grace = max(task.spec.container.stop_grace_period.seconds or STOP_GRACE_SECONDS for task in group.placed)
-    since = max(seconds(move.since), tables.waits_restart_at)
+    since = max(seconds(move.since), tables.waits_restart_at, *(seconds(task.meta.updated_at) for task in group.placed))
     until, name = since + grace + STOP_TIMEOUT, slot_name(group.placed[0])
     return Step(Action.WAIT, f"{name} to stop", until) if now < until else Step(Action.FAIL, f"{name} did not stop")
 

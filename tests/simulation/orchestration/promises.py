@@ -52,8 +52,6 @@ _GRACE = 7.0
 _LAST_REPLICA_FOR = 13.0
 _ANNOUNCED_FOR = 240.0
 _DECIDED_WITHIN = 3.0
-# Heartbeats that a stalled leader reads late extend all timeouts for about this many seconds.
-_DELAY_FADES_WITHIN = 20.0
 
 
 class Promises:
@@ -201,7 +199,7 @@ class Promises:
         now = world.clock.now()
         if world.leader_since is None or now - world.leader_since < _GRACE:
             return
-        if now < world.patient_until + _DELAY_FADES_WITHIN:
+        if now < world.patient_until:
             return
         informed = [one for one in world.machines if one.connected and one.receives and one.silence < 1.2]
         informed = [one for one in informed if not one.stalled and one.longest_idle_time(now - 1.5) < 2.0]

@@ -7,7 +7,15 @@ import pytest
 from flota.manager.control.tasks import shown_with_node
 from flota.manager.operations.statuses import status_of
 from flota.v1.objects_pb2 import Cluster
-from flota.v1.types_pb2 import NodeAvailability, NodeState, RebalancePolicy, RestartPolicy, TaskState, UpdateStatus
+from flota.v1.types_pb2 import (
+    NodeAvailability,
+    NodeState,
+    RebalancePolicy,
+    RestartPolicy,
+    TaskState,
+    UpdateConfig,
+    UpdateStatus,
+)
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.stories import another, away, seconds_to_replacement_task, story
 
@@ -218,6 +226,32 @@ async def test_an_announced_daemon_restart_delays_replacement_across_a_failover(
     assert len(other.balanced) == len(world.runs(service_id)) == 3
     assert world.store.nodes.get(machine.id).status.state == NodeState.NODE_STATE_DISCONNECTED
     assert await seconds_to_replacement_task(world, service_id) == pytest.approx(100, abs=1.5)
+
+
+@story(2)
+async def test_updates_wait_for_a_slow_restart_of_another_node_across_a_failover(world: FaultySwarm) -> None:
+    slow, other = world.machines
+    services = []
+    for order in (UpdateConfig.ORDER_START_FIRST, UpdateConfig.ORDER_STOP_FIRST):
+        spec = world.spec(f"web{order}", 2, on=other)
+        spec.update.order = order
+        spec.update.parallelism = 1
+        spec.update.deadline.seconds = 30
+        services.append(await world.deploy(spec))
+    await world.deploy(world.spec("client", on=slow))
+    known = list(world.promises.programs)
+    await slow.stop(in_order=True)
+    for service_id in services:
+        await world.update(service_id, lambda spec: spec.task.container.env.append("V=2"))
+    await asyncio.sleep(130)
+    world.stop_leader()
+    world.start_leader()
+    await asyncio.sleep(130)
+    assert all(program.ended is None for program in known)
+    slow.start()
+    await asyncio.sleep(60)
+    for service_id in services:
+        assert world.store.services.get(service_id).update_status.state == UpdateStatus.STATE_COMPLETED
 
 
 @story(2)

@@ -25,9 +25,9 @@ class Scene:
     """Two workers on one network. w1 runs the only replica of `web`, and w2 a client."""
 
     def __init__(self):
-        self.store = Store()
-        LocalProposer(self.store)
         self.clock = VirtualClock()
+        self.store = Store(self.clock)
+        LocalProposer(self.store)
         self.machine_answers = False
         self.probes = []
         self.loops = {}
@@ -178,13 +178,28 @@ def test_a_stop_waits_for_a_slow_restart_while_another_task_serves(another_serve
     run(story())
 
 
-def test_a_held_task_is_stopped_before_the_orchestrator_presumes_so():
+@pytest.mark.parametrize("stall", [2, 10, 25])
+def test_a_dead_machine_is_down_as_quickly_after_the_leader_has_stalled(stall):
+    async def story():
+        async with running() as scene:
+            asyncio.get_running_loop().jump(stall)
+            # These are read before the leader's own timers fire.
+            for node_id, session_id in scene.sessions.items():
+                scene.term.heartbeat(node_id, session_id)
+            await scene.stall("w1", 3.4)
+            assert scene.w1.status.state == DOWN
+
+    run(story())
+
+
+def test_a_held_task_is_stopped_before_the_orchestrator_presumes_so_if_the_wait_cannot_be_stored():
     async def story():
         async with running() as scene:
             await scene.create(task("t2", "w1", "n1", state=RUNNING))
             await scene.stall("w2", 0)
             await scene.term.announce_restart("w2", scene.sessions["w2"])
             await scene.stop_task("t1")
+            scene.store._proposer.propose = lambda _: asyncio.Event().wait()
             await asyncio.sleep(STOP_TIMEOUT - 5)
             assert scene.desired["t1"] == SHUTDOWN
 
