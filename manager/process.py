@@ -66,6 +66,7 @@ from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.nodes import CalledNodes
 from flota.manager.volumes.copies.service import VolumeCopies
 from flota.manager.volumes.leases import WriterLeases
+from flota.manager.volumes.leases.extensions import LeaseExtensions, ask_manager
 from flota.manager.volumes.moves.loop import Moves
 from flota.manager.volumes.moves.nodes import CalledTransferNodes
 from flota.manager.volumes.moves.service import VolumeMoves
@@ -141,7 +142,14 @@ class Manager:
         )
         self._unreachable_nodes = UnreachableNodes(self._router.leader_channel, self._dispatcher.silent)
         self._floating_addresses = FloatingAddresses(self.store, lambda: self.raft)
-        self._leases = WriterLeases(self.store, clock, lambda: self.raft.led_term if self.raft is not None else None)
+        self._lease_extensions = LeaseExtensions(
+            self.store,
+            lambda: self.raft.raft if self.raft is not None else None,
+            lambda member, node_id: ask_manager(self._channel(self._transport.address_of(member.raft_id)), node_id),
+        )
+        self._leases = WriterLeases(
+            self.store, clock, lambda: self.raft.led_term if self.raft is not None else None, self._lease_extensions
+        )
         self._sleeping_services = SleepingServices(self.store, self._clock)
         self._load_controller = LoadController(self.store, self._clock)
         self._log_broker = LogBroker(self.store)
@@ -280,6 +288,7 @@ class Manager:
         dispatcher_pb2_grpc.add_FloatingAddressesServicer_to_server(self._floating_addresses, server)
         dispatcher_pb2_grpc.add_SleepingServicesServicer_to_server(self._sleeping_services, server)
         volume_copies_pb2_grpc.add_WriterLeasesServicer_to_server(self._leases, server)
+        volume_copies_pb2_grpc.add_LeaseExtensionsServicer_to_server(self._lease_extensions, server)
         volume_copies_pb2_grpc.add_VolumeCopiesServicer_to_server(
             VolumeCopies(self.store, self._clock, self._copies), server
         )

@@ -238,6 +238,16 @@ class Raft:
         """The number of elections that have ended without a leader since this member last knew one."""
         return max(0, self._elections - 1)
 
+    @property
+    def is_changing_membership(self) -> bool:
+        """Whether the configuration is joint, or this member has received a newer one than it has applied."""
+        return membership.is_joint(self.conf) or self._has_unapplied_conf(self.log.last_index)
+
+    def _has_unapplied_conf(self, last_index: int) -> bool:
+        if self._new_snapshot is not None:
+            return True
+        return any(entry.type == Entry.TYPE_CONF_CHANGE for entry in self.log.slice(self.log.applied + 1, last_index))
+
     def probes(self, id: int) -> bool:
         """Whether the leader is still probing for the end of this member's log."""
         progress = self.progress.get(id)
@@ -563,11 +573,8 @@ class Raft:
     # Elections.
 
     def _may_campaign(self) -> bool:
-        if not membership.may_vote(self.conf, self.id) or self._new_snapshot is not None:
-            return False
         # A committed change that is not applied yet may change the voters: apply it first.
-        unapplied = self.log.slice(self.log.applied + 1, self.log.committed)
-        return not any(entry.type == Entry.TYPE_CONF_CHANGE for entry in unapplied)
+        return membership.may_vote(self.conf, self.id) and not self._has_unapplied_conf(self.log.committed)
 
     def _campaign(self, pre: bool, forced: bool = False) -> None:
         """Start an election or, with `pre`, a pre-vote (9.6)."""

@@ -2,32 +2,43 @@
 
 A lease is counted from when its request was sent, however late the response arrives. This module renews leases, and the
 container's watchdog kills the task (runtime/watchdog_program.py). The managers' side is manager/volumes/leases/.
+
+The leader grants and renews leases. If a renewal is overdue, a majority of the managers can extend the lease instead.
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Protocol
 
 import grpc.aio
 import structlog
 
+from flota.base.background import TaskGroup
+from flota.base.deadlines import LEASE_MAJORITY_TIMEOUT
 from flota.rpc.auth.identity import Identity
 from flota.rpc.calls import reply
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.v1.volume_copies_pb2 import RenewLeasesRequest
-from flota.v1.volume_copies_pb2_grpc import WriterLeasesStub
+from flota.rpc.fan_out import responses
+from flota.v1.volume_copies_pb2 import ExtendLeasesRequest, ExtendLeasesResponse, RenewLeasesRequest
+from flota.v1.volume_copies_pb2_grpc import LeaseExtensionsStub, WriterLeasesStub
 from flota.worker.runtime.container import ContainerError
 
 _log = structlog.get_logger("leases")
 # A lease is renewed _RENEWALS times per lease duration, and at least every _MAX_PERIOD seconds. A failed or refused
 # request is retried after _RETRY seconds.
 _RENEWALS, _MAX_PERIOD, _RETRY = 10, 5.0, 0.25
+# A renewal is overdue when less than this fraction of the lease is left.
+_OVERDUE_BELOW = 0.8
 
 # Requests leases for these tasks from the leader, with a timeout in seconds. Returns the tasks that got one.
 Ask = Callable[[list[str], float], Awaitable[Iterable[str]]]
+# Asks the manager at an address to extend the leases of these tasks.
+AskToExtend = Callable[[str, list[str]], Awaitable[ExtendLeasesResponse]]
 
 
 class Watchdogs(Protocol):
@@ -44,6 +55,8 @@ class _Lease:
     granted: asyncio.Event = field(default_factory=asyncio.Event)
     # The error if the container's watchdog could not be started.
     fault: str = ""
+    # Keeps a renewal and an extension from starting the watchdog at the same time.
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class Leases:
@@ -53,11 +66,13 @@ class Leases:
         self._watchdogs = watchdogs
         self._leases: dict[str, _Lease] = {}
         self._news = asyncio.Event()
+        self._has_leases = asyncio.Event()
 
     def hold(self, task_id: str, seconds: float) -> None:
         """Renew the task's lease from now on, until `release`."""
         self._leases[task_id] = _Lease(seconds)
         self._news.set()
+        self._has_leases.set()
 
     async def acquire(self, task_id: str, seconds: float) -> None:
         """Call `hold`, and wait until the lease is granted and the container has a watchdog. Raises ContainerError."""
@@ -101,12 +116,47 @@ class Leases:
         is_awaited = any(not lease.granted.is_set() for lease in self._leases.values())
         return _RETRY if is_awaited else min(shortest / _RENEWALS, _MAX_PERIOD)
 
+    async def extend_overdue(self, managers: Callable[[], list[str]], ask: AskToExtend) -> None:
+        """Have a majority of the managers extend the leases that the leader has not renewed, until cancelled."""
+        while await self._has_leases.wait():
+            while self._leases:
+                shortest = min(lease.seconds for lease in self._leases.values())
+                if overdue := {id: lease for id, lease in self._leases.items() if self._is_overdue(id, lease)}:
+                    calls = [partial(ask, address, list(overdue)) for address in managers()]
+                    await self._extend_by_majority(overdue, calls, min(shortest / 4, LEASE_MAJORITY_TIMEOUT))
+                await asyncio.sleep(min(shortest / _RENEWALS, _MAX_PERIOD))
+            self._has_leases.clear()
+
+    def _is_overdue(self, task_id: str, lease: _Lease) -> bool:
+        """Whether the task has a lease that still lasts, but was not renewed in time."""
+        left = self._watchdogs().leased_until(task_id) - self._watchdogs().now()
+        return self._leases.get(task_id) is lease and 0 < left < _OVERDUE_BELOW * lease.seconds
+
+    async def _extend_by_majority(
+        self, overdue: dict[str, _Lease], calls: Iterable[Callable[[], Awaitable[ExtendLeasesResponse]]], seconds: float
+    ) -> None:
+        asked_at = self._watchdogs().now()
+        agreed: defaultdict[tuple[str, frozenset[int]], set[int]] = defaultdict(set)
+        async with aclosing(responses(calls, seconds)) as answers:
+            async for answer in answers:
+                voters = frozenset(answer.voters)
+                for task_id in answer.task_ids:
+                    agreed[task_id, voters].add(answer.raft_id)
+                    if task_id in overdue and 2 * len(agreed[task_id, voters] & voters) > len(voters):
+                        lease = overdue.pop(task_id)
+                        # If the lease has run out meanwhile, the leader may have ended the task.
+                        if self._is_overdue(task_id, lease):
+                            await self._extend(task_id, lease, asked_at)
+                if not overdue:
+                    return
+
     async def _extend(self, task_id: str, lease: _Lease, asked_at: float) -> None:
         watchdogs, until = self._watchdogs(), asked_at + lease.seconds
         if until <= watchdogs.now():
             return
         try:
-            await watchdogs.lease(task_id, until)
+            async with lease.lock:
+                await watchdogs.lease(task_id, until)
         except ContainerError as error:
             lease.fault = str(error)
             _log.warning("cannot extend a task's lease", task=task_id, reason=str(error))
@@ -125,7 +175,9 @@ class LeaseLink:
     async def run(self, leases: Leases) -> None:
         """Renew the leases until cancelled."""
         try:
-            await leases.run(self._ask)
+            async with TaskGroup() as group:
+                group.create_task(leases.run(self._ask), name="leases: renewals")
+                group.create_task(leases.extend_overdue(self._managers, self._ask_to_extend), name="leases: extensions")
         finally:
             await self._disconnect()
 
@@ -141,6 +193,11 @@ class LeaseLink:
         except FlotaError:
             await self._disconnect()
             raise
+
+    async def _ask_to_extend(self, address: str, task_ids: list[str]) -> ExtendLeasesResponse:
+        async with node_channel(self._identity, address) as channel:
+            request = ExtendLeasesRequest(task_ids=task_ids)
+            return await reply(LeaseExtensionsStub(channel).ExtendLeases(request, timeout=LEASE_MAJORITY_TIMEOUT))
 
     async def _disconnect(self) -> None:
         channel, self._channel = self._channel, None

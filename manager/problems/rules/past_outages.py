@@ -27,7 +27,7 @@ LEASE_EXPIRED = Code(
     "replicas",
     WARNING,
     meaning="A task was killed because its node could not renew the [lease](volume-copies.md) of its volume. The node "
-    "was down or partitioned, or the managers had no leader. Each such task is listed for ten minutes.",
+    "was down or partitioned, or most managers were. Each such task is listed for ten minutes.",
     remedy="Check that the service runs again. If it should outlast such outages, give the mount a longer `lease=`.",
 )
 

@@ -13,10 +13,12 @@ from flota.manager.clock import Clock
 from flota.manager.store import Store, StoreError, Transaction, WatchClosed
 from flota.manager.store.schema import ANY_LEASE
 from flota.manager.volumes.leases import rules
+from flota.manager.volumes.leases.extensions import LeaseExtensions
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.specs.volumes.copies import LEASE_LOSS_ERROR, lease_of
 from flota.v1.objects_pb2 import Task
+from flota.v1.raft_pb2 import ConfState
 from flota.v1.volume_copies_pb2 import RenewLeasesRequest, RenewLeasesResponse
 from flota.v1.volume_copies_pb2_grpc import WriterLeasesServicer
 
@@ -33,11 +35,15 @@ class WriterLeases(WriterLeasesServicer):
 
     name = "leases"
 
-    def __init__(self, store: Store, clock: Clock, led_term: Callable[[], int | None]) -> None:
+    def __init__(
+        self, store: Store, clock: Clock, led_term: Callable[[], int | None], extensions: LeaseExtensions
+    ) -> None:
         self._store = store
         self._clock = clock
         self._led_term = led_term
+        self._extensions = extensions
         self._term: int | None = None
+        self._membership: ConfState | None = None
         self._grants: rules.Grants | None = None
         self._withdrawn: set[str] = set()
 
@@ -74,15 +80,26 @@ class WriterLeases(WriterLeasesServicer):
         """Runs until cancelled."""
         try:
             while True:
-                if self._grants is None or self._term != self._led_term():
-                    self._term, self._grants = self._led_term(), rules.Grants(self._withdrawn)
-                leased = self._store.tasks.by("lease", ANY_LEASE)
-                for task in self._grants.withdraw_expired(leased, self._store, asyncio.get_running_loop().time()):
-                    await self._end(task)
+                if self._grants is None or not self._is_unchanged():
+                    self._term = self._led_term()
+                    self._membership = self._extensions.membership()
+                    self._grants = rules.Grants(self._withdrawn)
+                await self._end_expired(self._grants)
                 await asyncio.sleep(_POLL_INTERVAL)
                 await self._until_any()
         finally:
             self._grants = None
+
+    def _is_unchanged(self) -> bool:
+        """Whether the term and the managers are still those with which the timers began."""
+        return self._term == self._led_term() and self._membership == self._extensions.membership()
+
+    async def _end_expired(self, grants: rules.Grants) -> None:
+        now = asyncio.get_running_loop().time()
+        for task in grants.overdue(self._store.tasks.by("lease", ANY_LEASE), self._store, now):
+            has_expired = await self._extensions.none_since(task.node_id, now - rules.expiry_time(task))
+            if has_expired and self._is_unchanged() and grants.withdraw(task, now):
+                await self._end(task)
 
     async def _until_any(self) -> None:
         with suppress(WatchClosed), self._store.watch("task") as changes:

@@ -9,6 +9,7 @@ Tasks that write to the same leased volume never run on two nodes at once, even 
 * The leader marks a task as ended `lease` plus a margin after its last grant, and never renews its lease after that
   decision. A new leader counts from the start of its leadership, because no earlier leader can have granted a lease
   since.
+* While no leader answers, a majority of the managers extends the leases that still last (extensions.py).
 
 Clocks are never compared; they only have to run at about the same speed.
 """
@@ -35,6 +36,17 @@ def is_free_for(task: Task, tables: ReadTables) -> bool:
         if homes and all(home.node_id != task.node_id for home in homes):
             return False
     return bool(names)
+
+
+def is_renewable(task: Task, tables: ReadTables) -> bool:
+    """Whether the task holds a lease, and may keep it."""
+    return task.holds_lease and is_free_for(task, tables)
+
+
+def expiry_time(task: Task) -> float:
+    """Return the seconds after its last renewal or extension at which the task has certainly stopped."""
+    lease = lease_of(task.spec.container.mounts)
+    return lease + margin(lease)
 
 
 def acquire(tx: Transaction, task_id: str) -> None:
@@ -71,23 +83,29 @@ class Grants:
 
     def grant(self, task: Task, tables: ReadTables, now: float) -> bool:
         """Renew the task's lease if allowed. `tables` must include everything committed before the node's request."""
-        if not task.holds_lease or task.id in self._withdrawn or not is_free_for(task, tables):
+        if task.id in self._withdrawn or not is_renewable(task, tables):
             return False
         self._granted_at[task.id] = now
         return True
 
-    def withdraw_expired(self, leased: Iterable[Task], tables: ReadTables, now: float) -> list[Task]:
-        """Withdraw expired leases, and return their tasks, which have certainly stopped and will not start again."""
+    def overdue(self, leased: Iterable[Task], tables: ReadTables, now: float) -> list[Task]:
+        """Return the tasks whose leases have expired, unless a majority has extended them."""
         tasks = {task.id: task for task in leased}
         self._withdrawn &= tasks.keys()
         self._granted_at = {id: self._granted_at.get(id, now) for id in tasks}
         for task in tasks.values():
-            lease = lease_of(task.spec.container.mounts)
             if not _is_timed(task, tables):
                 self._granted_at[task.id] = now
-            elif now >= self._granted_at[task.id] + lease + margin(lease):
-                self._withdrawn.add(task.id)
-        return [task for task in tasks.values() if task.id in self._withdrawn]
+        return [task for task in tasks.values() if self._is_overdue(task, now)]
+
+    def withdraw(self, task: Task, now: float) -> bool:
+        """Never renew the lease of a task that was overdue at `now`. Return False if it was renewed since."""
+        if self._is_overdue(task, now):
+            self._withdrawn.add(task.id)
+        return task.id in self._withdrawn
+
+    def _is_overdue(self, task: Task, now: float) -> bool:
+        return task.id in self._withdrawn or now >= self._granted_at[task.id] + expiry_time(task)
 
 
 def _is_timed(task: Task, tables: ReadTables) -> bool:

@@ -213,3 +213,123 @@ class WriterLeases:
             timeout,
             metadata,
             _registered_method=True)
+
+
+class LeaseExtensionsStub:
+    """Keeps leases alive while no leader renews them. Every manager answers from its memory.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.ExtendLeases = channel.unary_unary(
+                '/flota.v1.LeaseExtensions/ExtendLeases',
+                request_serializer=flota_dot_v1_dot_volume__copies__pb2.ExtendLeasesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_volume__copies__pb2.ExtendLeasesResponse.FromString,
+                _registered_method=True)
+        self.GetLastExtension = channel.unary_unary(
+                '/flota.v1.LeaseExtensions/GetLastExtension',
+                request_serializer=flota_dot_v1_dot_volume__copies__pb2.GetLastExtensionRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_volume__copies__pb2.GetLastExtensionResponse.FromString,
+                _registered_method=True)
+
+
+class LeaseExtensionsServicer:
+    """Keeps leases alive while no leader renews them. Every manager answers from its memory.
+    """
+
+    def ExtendLeases(self, request, context):
+        """Agrees to extend leases that tasks of the calling node hold. UNAVAILABLE below feature level 7.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetLastExtension(self, request, context):
+        """The leader asks a majority of the managers before it ends a task whose lease has run out.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_LeaseExtensionsServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'ExtendLeases': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExtendLeases,
+                    request_deserializer=flota_dot_v1_dot_volume__copies__pb2.ExtendLeasesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_volume__copies__pb2.ExtendLeasesResponse.SerializeToString,
+            ),
+            'GetLastExtension': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetLastExtension,
+                    request_deserializer=flota_dot_v1_dot_volume__copies__pb2.GetLastExtensionRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_volume__copies__pb2.GetLastExtensionResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'flota.v1.LeaseExtensions', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('flota.v1.LeaseExtensions', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class LeaseExtensions:
+    """Keeps leases alive while no leader renews them. Every manager answers from its memory.
+    """
+
+    @staticmethod
+    def ExtendLeases(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.LeaseExtensions/ExtendLeases',
+            flota_dot_v1_dot_volume__copies__pb2.ExtendLeasesRequest.SerializeToString,
+            flota_dot_v1_dot_volume__copies__pb2.ExtendLeasesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetLastExtension(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.LeaseExtensions/GetLastExtension',
+            flota_dot_v1_dot_volume__copies__pb2.GetLastExtensionRequest.SerializeToString,
+            flota_dot_v1_dot_volume__copies__pb2.GetLastExtensionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

@@ -87,3 +87,46 @@ class WriterLeasesServicer(metaclass=_abc_1.ABCMeta):
         """Acquires or renews the leases of tasks of the calling node."""
 
 def add_WriterLeasesServicer_to_server(servicer: WriterLeasesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class LeaseExtensionsStub:
+    """Keeps leases alive while no leader renews them. Every manager answers from its memory."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> LeaseExtensionsAsyncStub: ...
+    ExtendLeases: _grpc.UnaryUnaryMultiCallable[_volume_copies_pb2.ExtendLeasesRequest, _volume_copies_pb2.ExtendLeasesResponse]
+    """Agrees to extend leases that tasks of the calling node hold. UNAVAILABLE below feature level 7."""
+    GetLastExtension: _grpc.UnaryUnaryMultiCallable[_volume_copies_pb2.GetLastExtensionRequest, _volume_copies_pb2.GetLastExtensionResponse]
+    """The leader asks a majority of the managers before it ends a task whose lease has run out."""
+
+@_typing.type_check_only
+class LeaseExtensionsAsyncStub(LeaseExtensionsStub):
+    """Keeps leases alive while no leader renews them. Every manager answers from its memory."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ExtendLeases: _aio.UnaryUnaryMultiCallable[_volume_copies_pb2.ExtendLeasesRequest, _volume_copies_pb2.ExtendLeasesResponse]  # type: ignore[assignment]
+    """Agrees to extend leases that tasks of the calling node hold. UNAVAILABLE below feature level 7."""
+    GetLastExtension: _aio.UnaryUnaryMultiCallable[_volume_copies_pb2.GetLastExtensionRequest, _volume_copies_pb2.GetLastExtensionResponse]  # type: ignore[assignment]
+    """The leader asks a majority of the managers before it ends a task whose lease has run out."""
+
+class LeaseExtensionsServicer(metaclass=_abc_1.ABCMeta):
+    """Keeps leases alive while no leader renews them. Every manager answers from its memory."""
+
+    @_abc_1.abstractmethod
+    def ExtendLeases(
+        self,
+        request: _volume_copies_pb2.ExtendLeasesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_volume_copies_pb2.ExtendLeasesResponse, _abc.Awaitable[_volume_copies_pb2.ExtendLeasesResponse]]:
+        """Agrees to extend leases that tasks of the calling node hold. UNAVAILABLE below feature level 7."""
+
+    @_abc_1.abstractmethod
+    def GetLastExtension(
+        self,
+        request: _volume_copies_pb2.GetLastExtensionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_volume_copies_pb2.GetLastExtensionResponse, _abc.Awaitable[_volume_copies_pb2.GetLastExtensionResponse]]:
+        """The leader asks a majority of the managers before it ends a task whose lease has run out."""
+
+def add_LeaseExtensionsServicer_to_server(servicer: LeaseExtensionsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -16,7 +16,7 @@ from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.leases import Leases
 from flota.worker.volumes.transfer import receiver
 
-_extend, _withdraw, _record, _copy = Leases._extend, rules.Grants.withdraw_expired, plan.record, promotion._copy
+_extend, _withdraw, _record, _copy = Leases._extend, rules.Grants.overdue, plan.record, promotion._copy
 _passes, _step = receiver.Passes.__init__, Runner._step
 
 
@@ -71,7 +71,7 @@ async def _in_use_or_not(self, name):
 BUGS = {
     "LeaseCountsFromItsAnswer": (12, "two writers", [(Leases, "_extend", _extend_from_now)]),
     "NoMargin": (8, "two writers", [(rules, "margin", lambda lease: 0.0)]),
-    "NewLeaderDoesNotWait": (1, "two writers", [(rules.Grants, "withdraw_expired", _withdraw_what_it_has_not_granted)]),
+    "NewLeaderDoesNotWait": (1, "two writers", [(rules.Grants, "overdue", _withdraw_what_it_has_not_granted)]),
     "GrantsBesideAHolder": (11, "two writers", [(rules, "is_free_for", lambda task, _: rules.leased_volumes(task))]),
     "PromotesBesideAWriter": (0, "two writers", [
         (promotion, "choose", lambda some, tables, node_id="": promotion.Promotion(

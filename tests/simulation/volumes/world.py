@@ -41,6 +41,7 @@ from flota.worker.volumes.transfer import system
 from tests.simulation.orchestration import machines
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.ledger import BY_LEADER
+from tests.simulation.volumes.managers import only_manager
 from tests.simulation.volumes.promises import Promises
 from tests.simulation.volumes.transfers import Sessions, Snapshots
 
@@ -253,7 +254,9 @@ class World(FaultySwarm):
         self._terms = 0
         # The bandwidth limits with which senders were started.
         self.rates = set()
-        self.leases = WriterLeases(self.store, self.clock, lambda: self._terms if self.term is not None else None)
+        self.leases = WriterLeases(
+            self.store, self.clock, lambda: self._terms if self.term is not None else None, only_manager(self.store)
+        )
 
     @asynccontextmanager
     async def alive(self, nodes=3):

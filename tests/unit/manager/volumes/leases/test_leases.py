@@ -8,6 +8,7 @@ from flota.manager.volumes.leases import WriterLeases
 from flota.manager.volumes.leases.rules import Grants, is_free_for
 from flota.specs.volumes.copies import margin
 from flota.v1.types_pb2 import TaskState
+from tests.simulation.volumes.managers import only_manager
 from tests.unit.manager.volumes.swarm import Volumes
 
 MOUNT = "copies=3,lease=20s"
@@ -31,18 +32,20 @@ async def test_a_lease_expires_after_its_margin_and_is_never_granted_again():
     assert grants.grant(task, swarm.store, 100)
     expiry = 120 + margin(20)
     for _ in range(2):
-        assert grants.withdraw_expired([task], swarm.store, expiry - 0.1) == []
+        assert grants.overdue([task], swarm.store, expiry - 0.1) == []
         assert grants.grant(task, swarm.store, expiry - 0.1)
         expiry = expiry - 0.1 + 20 + margin(20)
-    assert grants.withdraw_expired([task], swarm.store, expiry - 0.1) == []
-    assert grants.withdraw_expired([task], swarm.store, expiry) == [task]
+    assert grants.overdue([task], swarm.store, expiry - 0.1) == []
+    assert grants.overdue([task], swarm.store, expiry) == [task]
+    assert not grants.withdraw(task, expiry - 0.1)
+    assert grants.withdraw(task, expiry)
     assert not grants.grant(task, swarm.store, expiry)
 
 
 async def test_a_renewal_does_not_wait_for_the_write_of_another_tasks_first_lease(monkeypatch):
     swarm = await Volumes().fill(MOUNT)
     holder, new = await swarm.add_task("a", holds_lease=True), await swarm.add_task("a")
-    leases = WriterLeases(swarm.store, SystemClock(), lambda: 1)
+    leases = WriterLeases(swarm.store, SystemClock(), lambda: 1, only_manager(swarm.store))
     running = asyncio.create_task(leases.run())
     with monkeypatch.context() as patch:
         patch.setattr(swarm.store._proposer, "propose", lambda _: asyncio.Event().wait())
