@@ -155,9 +155,10 @@ def _judge_task(
     elif task.desired_state == TaskState.TASK_STATE_READY and not task.standby:
         # The time that the old task takes to stop does not count against the deadline.
         old = world.tables.tasks.get(task.replaces)
-        if old is not None and not is_terminal(old):
-            limit += old.spec.container.stop_grace_period.seconds + STOP_TIMEOUT
+        if old is not None:
             since = max(since, seconds(old.meta.updated_at))
+            if not is_terminal(old):
+                limit += old.spec.container.stop_grace_period.seconds + STOP_TIMEOUT
     if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not _has_lost_task(slot, task, world):
         # The update may have skipped the slot for a long time, while it had no node.
         since = max(since, seconds(task.status.applied_at))
