@@ -67,8 +67,7 @@ class Allocator(WatchLoop):
                         self._unblock()
                     else:
                         self._dirty[service.id] = "service"
-                        if isinstance(event.old, Service) and event.old.endpoint.ports != service.endpoint.ports:
-                            # Another service may wait for a port that this one has given up.
+                        if service.id in self._blocked or _changes_allocation(service, event):
                             self._unblock()
                 case Network() as network:
                     if removed:
@@ -100,7 +99,8 @@ class Allocator(WatchLoop):
         if removed or is_terminal(task):
             self._dirty.pop(task.id, None)
             self._blocked.pop(task.id, None)
-            if self._allocation.release_task(task.id):
+            # A blocked service may have needed an address for this task's slot.
+            if self._allocation.release_task(task.id) or task.service_id in self._blocked:
                 self._unblock()
             self._note_retired(task)
         elif task.status.state == TaskState.TASK_STATE_NEW and task.id not in self._blocked:
@@ -166,9 +166,8 @@ class Allocator(WatchLoop):
             self._allocation.reload(object_id)
             if object_id in dirty:
                 self._dirty[object_id] = dirty[object_id]
-            else:
-                # A network's new subnet was not committed. Retry the objects that wait for it.
-                self._unblock()
+            # Retry the objects that wait for the uncommitted addresses or subnet.
+            self._unblock()
         return RETRY_DELAY if failed else 0.0
 
     def _take(self) -> dict[str, str]:
@@ -226,14 +225,7 @@ class Allocator(WatchLoop):
         self._refused.pop(service_id, None)
         if made is not None:
             services[service_id] = made
-            self._unblock_tasks_of(service_id)
         return made
-
-    def _unblock_tasks_of(self, service_id: str) -> None:
-        for task_id, kind in list(self._blocked.items()):
-            task = self._store.tasks.get(task_id) if kind == "task" else None
-            if task is not None and task.service_id == service_id:
-                self._dirty[task_id] = self._blocked.pop(task_id)
 
     def _task(self, task_id: str, services: dict[str, Service]) -> Task | None:
         task = self._store.tasks.get(task_id)
@@ -263,6 +255,16 @@ class Allocator(WatchLoop):
         waiting.status.message = reason
         waiting.status.error = reason if tell else ""
         return Group(object_id, update=[waiting])
+
+
+def _changes_allocation(service: Service, event: Event) -> bool:
+    """Whether the service has gained what its tasks wait for, or given up what other objects wait for."""
+    old = event.old
+    if not isinstance(old, Service):
+        return False
+    if old.HasField("endpoint") != service.HasField("endpoint"):
+        return True
+    return old.endpoint != service.endpoint or old.slot_addresses != service.slot_addresses
 
 
 def _frees_subnets(node: Node, event: Event) -> bool:

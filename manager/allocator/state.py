@@ -7,6 +7,7 @@ write nothing. If a copy could not be committed, `reload` resets the state to th
 import copy
 from collections.abc import Iterator
 
+from flota.manager.allocator.addresses import Exhausted, Taken
 from flota.manager.allocator.networks import Networks, may_grow, version_of
 from flota.manager.allocator.ports import Key, assign_ports, ingress_keys
 from flota.manager.allocator.retired_subnets import with_retired_in_use
@@ -130,7 +131,12 @@ class Allocation:
         allocated.slot_addresses.extend(self._kept.allocate(service))
         self._settle_tasks(service.id)
         if not self._has_endpoint(service):
-            allocated.endpoint.CopyFrom(self._endpoint(service))
+            try:
+                allocated.endpoint.CopyFrom(self._endpoint(service))
+            except (Exhausted, Taken):
+                # The changes to the slot addresses will not be committed.
+                self.reload(service.id)
+                raise
         return allocated
 
     def is_allocated(self, service: Service) -> bool:
@@ -190,7 +196,8 @@ class Allocation:
     def _settle_tasks(self, service_id: str) -> None:
         """Recompute which addresses belong to the service's tasks rather than to their slots."""
         for task in self._tables.tasks.by("service", service_id):
-            if task.id in self._tasks:
+            # A task whose addresses are not committed yet has none in the store.
+            if task.id in self._tasks and task.networks:
                 self._tasks[task.id] = self._kept.own(task)
 
     # Tasks.

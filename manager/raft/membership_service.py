@@ -21,7 +21,6 @@ from flota.manager.raft.quorum_watch import QuorumWatch
 from flota.manager.raft.transport import RaftTransport
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, Unavailable
-from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.raft_pb2 import (
     ConfChange,
     ConfState,
@@ -300,9 +299,8 @@ class MembershipServicer(RaftMembershipServicer):
 
     async def Leave(self, request: RaftLeaveRequest, context: Any) -> RaftLeaveResponse:
         """Remove the node that the request names, or by default the caller."""
-        caller = current_caller()
-        node_id = request.node_id or caller.node_id
-        if not node_id and caller.kind != Kind.CALLER_MANAGER:
+        node_id = request.node_id or current_caller().node_id
+        if not node_id:
             raise InvalidArgument.of("node_id", node_id, "the id of a manager is needed")
         await self._ready().remove(node_id)
         return RaftLeaveResponse()

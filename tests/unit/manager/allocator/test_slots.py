@@ -161,7 +161,7 @@ async def test_slot_addresses_are_released_only_when_their_tasks_stop(world: Wor
 
 
 async def test_a_task_reports_that_no_address_is_free_for_its_services_virtual_ip(world: World) -> None:
-    await world.service(5)
+    await world.service(4)
     await world.task("a1", 1)
     await world.service(1, stable=False, id="late")
     refused = await world.task("l", 1, "late")

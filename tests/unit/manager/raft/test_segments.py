@@ -2,7 +2,8 @@
 
 import ctypes
 import errno
-from contextlib import closing
+from contextlib import closing, suppress
+from pathlib import Path
 
 import pytest
 
@@ -154,3 +155,18 @@ def test_a_forced_new_cluster_keeps_every_entry_and_removes_every_other_member(t
     loaded = load(tmp_path)
     assert (loaded.snapshot.conf_state.voters, loaded.snapshot.conf_state.removed) == ([1], [2, 3, 4])
     assert loaded.hard_state == HardState(term=3, commit=4)
+
+
+def test_a_closed_storage_leaves_no_file_open(tmp_path):
+    with opened(tmp_path) as storage:
+        append(storage, 1, 2)
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):
+            assert not link.readlink().is_relative_to(tmp_path)
+
+
+def test_the_current_key_is_kept_although_no_file_uses_it(tmp_path):
+    with opened(tmp_path) as storage:
+        storage.forget_old_keys()
+        append(storage, 1)
+    assert indexes(tmp_path) == [1]
