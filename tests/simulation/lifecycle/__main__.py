@@ -8,6 +8,7 @@ import gc
 import logging
 import os
 import sys
+import traceback
 from collections import defaultdict
 
 import structlog
@@ -18,22 +19,29 @@ from tests.simulation.lifecycle.histories import History, generate, parse, shrin
 
 # The number of failing seeds that are shrunk for each check.
 _EXAMPLES = 1
+_PROGRESS_INTERVAL = 500
+
+
+def _failures(history: History) -> dict[str, str]:
+    try:
+        return violations(play(history))
+    except Exception:  # noqa: BLE001 - one history must not end a long run
+        return {"no_exception": traceback.format_exc()}
 
 
 def check_seeds(seeds: range) -> bool:
     failures = defaultdict(list)
-    for seed in seeds:
-        try:
-            for check in violations(play(generate(seed))):
-                failures[check].append(seed)
-        except Exception as error:
-            error.add_note(f"seed {seed}: {'; '.join(generate(seed))}")
-            raise
+    for count, seed in enumerate(seeds, 1):
+        for check, violation in _failures(generate(seed)).items():
+            failures[check].append(seed)
+            print(f"seed {seed}: '{'; '.join(generate(seed))}'\n  {check}: {violation}", flush=True)
+        if count % _PROGRESS_INTERVAL == 0:
+            print(f"{count} of {len(seeds)} histories are checked", flush=True)
     for check, failing in failures.items():
         print(f"{check} fails for {len(failing)} seeds, such as {failing[:8]}")
         for seed in failing[:_EXAMPLES]:
-            history = shrink(generate(seed), lambda history, check=check: check in violations(play(history)))
-            print(f"  '{'; '.join(history)}'\n    {violations(play(history))[check]}", flush=True)
+            history = shrink(generate(seed), lambda history, check=check: check in _failures(history))
+            print(f"  '{'; '.join(history)}'\n    {_failures(history)[check]}", flush=True)
     print(f"{len(set().union(*failures.values()))} of {len(seeds)} histories violate a guarantee")
     return not failures
 

@@ -4,6 +4,7 @@ Each check yields the time and a description of every violation. No scheduler ca
 so the checks allow for the delays below, and for nodes that are out of reach.
 """
 
+import re
 from collections.abc import Iterator
 from itertools import combinations, pairwise
 from math import inf
@@ -122,31 +123,30 @@ def stop_first_never_runs_twice(record: Record) -> Violations:
 
 
 def failed_tasks_fail_the_update(record: Record) -> Violations:
-    if record.flags.get("on_failure") == "continue":
-        return
     for claim in _transitions(record, "completed"):
         began = max(command.start for command in record.during(0, claim.start, "create", *_SPEC_CHANGES[:5]))
-        for run in record.runs:
-            is_new = run.image == claim.image and run.created >= began
-            if is_new and run.failed < claim.start - _LATENCY and not _is_disturbed(record, run.failed):
-                yield claim.start, f"the update is completed although {run} has failed"
+        new = (run for run in record.runs if run.image == claim.image and run.created >= began)
+        failed = {run.slot: run for run in new if run.failed < claim.start - _LATENCY}
+        known = [run for run in failed.values() if not _is_disturbed(record, run.failed)]
+        if len(known) > _admitted_failures(record, claim):
+            yield claim.start, f"the update is completed although {known[0]} has failed"
 
 
 def failure_action_runs(record: Record) -> Violations:
-    """A version that fails at once costs a healthy service one batch of replicas at most."""
+    """A version that fails at once never succeeds, and costs one batch of replicas unless the user asked to go on."""
     action = record.flags.get("on_failure", "pause")
     for command, before in _undisturbed_updates(record):
         behaviour = behaviour_of(command.words[1])
         is_deaf = behaviour.listens_after == inf and (record.is_exposed or "health" in record.flags)
         fails_at_once = min(behaviour.exits_after, behaviour.sick_after) < 3 and not behaviour.only_on
-        if action == "continue" or not (is_deaf or fails_at_once):
+        if not (is_deaf or fails_at_once):
             continue
         end = min(command.end, record.end)
         state = record.claim_at(end).update_state
-        if command.status != 1 or not state.startswith(action):
+        if command.status != 1 or not state.startswith("rollback" if action == "rollback" else "paused"):
             yield end, f"`{command}` exits with {command.status}, and the update is {state}"
         stopped = [run for run in before if not run.answers(end)]
-        if len(stopped) > int(record.flags.get("parallelism", 1)):
+        if action != "continue" and len(stopped) > int(record.flags.get("parallelism", 1)):
             yield end, f"`{command}` has stopped {len(stopped)} good replicas"
 
 
@@ -171,10 +171,8 @@ def success_is_true(record: Record) -> Violations:
             continue
         image = record.claim_at(time).image
         ready = {run.slot for run in record.runs if run.image == image and _seems_ready(record, run, time)}
-        if success == completed and record.flags.get("on_failure") == "continue":
-            # As in Swarm, this failure action completes an update although some of its tasks have failed.
-            ready |= {run.slot for run in record.runs if run.image == image and run.failed < time}
-        if len(ready) < _placeable(record, time):
+        admitted = _admitted_failures(record, record.claim_at(time)) if success == completed else 0
+        if len(ready) + admitted < _placeable(record, time):
             yield time, f"{success}, but {len(ready)} replicas of {image} are ready"
 
 
@@ -261,6 +259,12 @@ def violations(record: Record) -> dict[str, str]:
 def _is_disturbed(record: Record, time: float) -> bool:
     """Whether a fault may have kept news from the leader or from a node."""
     return bool(record.during(time - _RECOVERY_TIME, time, *_FAULTS))
+
+
+def _admitted_failures(record: Record, claim: Claim) -> int:
+    """As in Swarm, the failure action `continue` completes an update with failed slots. It has to say how many."""
+    remark = re.search(r"(\d+) of \d+ new tasks failed", claim.update_message)
+    return int(remark[1]) if remark and record.flags.get("on_failure") == "continue" else 0
 
 
 def _can_know_readiness(record: Record, run: Run) -> bool:

@@ -86,7 +86,9 @@ class Claim:
     # As in `service inspect`.
     update_state: str
     is_green: bool
+    # Of the rollout, and of the update.
     message: str
+    update_message: str
     start: float = field(compare=False)
 
 

@@ -194,7 +194,7 @@ class ClaimRecorder:
     def _claim(self):
         service = self._store.services.by_name(SERVICE)
         if service is None:
-            return Claim("", 0, "", False, "", now())
+            return Claim("", 0, "", False, "", "", now())
         rollout = self._store.rollouts.get(service.id)
         if rollout is None or rollout.spec_version != service.spec_version:
             rollout = Rollout()
@@ -206,6 +206,7 @@ class ClaimRecorder:
             UpdateStatus.State.Name(state).removeprefix("STATE_").lower() if state else "",
             rollout.phase == Rollout.PHASE_SUCCEEDED,
             rollout.message,
+            service.update_status.message,
             now(),
         )
 
