@@ -17,6 +17,8 @@ STOP_GRACE_SECONDS = 10
 RESTART_DELAY_SECONDS = 5
 MONITOR_SECONDS = 5
 PARALLELISM = 1
+# The fields of a service's spec that hold an UpdateConfig.
+UPDATE_CONFIGS = ("update", "rollback")
 # This default is not written into specs, because the effective deadline also includes the health check's start period.
 UPDATE_DEADLINE_SECONDS = 600
 # The mode of a service that a newer release created with a mode unknown here. Such a service is left unchanged.
@@ -54,6 +56,13 @@ def with_defaults(asked: ServiceSpec) -> ServiceSpec:
         # An empty Placement, as an empty constraint list produces, means the same as no Placement.
         spec.task.ClearField("placement")
     return spec
+
+
+def omits_defaults(spec: ServiceSpec) -> bool:
+    """Whether the spec is as a user wrote it. A stored spec that a client sends back has all its durations."""
+    has_monitors = spec.update.HasField("monitor") and spec.rollback.HasField("monitor")
+    has_delays = spec.task.restart.HasField("delay") and spec.task.container.HasField("stop_grace_period")
+    return not (has_monitors and has_delays)
 
 
 def _fill_update(spec: ServiceSpec, word: str) -> None:

@@ -189,7 +189,9 @@ def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRe
         return service
     spec = spec_of("service", request)
     _keep_replicas(find(tx.services, "service", request.service_id), spec)
-    return services.update_service(tx, op, request.service_id, spec, request.version, request.as_given)
+    return services.update_service(
+        tx, op, request.service_id, spec, request.version, request.as_given, explicit_monitors=request.explicit_monitors
+    )
 
 
 def _keep_replicas(stored: Service, spec: ServiceSpec) -> None:

@@ -4,14 +4,16 @@
 carries the result from one change of the spec to the next.
 """
 
-from flota.manager.store import ReadTables, Transaction
+from flota.manager.store import ReadTables, Transaction, tasks_of
 from flota.specs.rollout import updates
+from flota.specs.rollout.monitoring import Result, monitor, ran_for
 from flota.specs.rollout.status import is_about
 from flota.specs.services.replicas import max_replicas
-from flota.specs.services.service_tasks import is_another, is_job, is_outdated
+from flota.specs.services.service_tasks import ended_as_expected, is_another, is_job, is_outdated
 from flota.v1 import features
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.task_states import REPLICAS
 
 
 def standing_of(tables: ReadTables, service: Service) -> "Service.Standing.ValueType":
@@ -21,6 +23,8 @@ def standing_of(tables: ReadTables, service: Service) -> "Service.Standing.Value
         return Service.STANDING_FAILED
     if updates.is_unfinished(service) or service.gate.stage:
         return service.standing or Service.STANDING_UNPROVEN
+    if updates.is_rolling_back(service):
+        return service.standing
     if service.update_status.state or is_job(service):
         return Service.STANDING_PROVEN
     if service.standing == Service.STANDING_UNPROVEN and _has_run(tables, service):
@@ -33,21 +37,37 @@ def is_proven(tables: ReadTables, service: Service) -> bool:
     return standing_of(tables, service) == Service.STANDING_PROVEN
 
 
-def has_failed_in_replicas(tables: ReadTables, service: Service) -> bool:
+def has_failed_in_replicas(tables: ReadTables, service: Service, now: float) -> bool:
     """Whether the version has failed beyond its gate. A rollback to one that failed there meets the gate again."""
-    return standing_of(tables, service) == Service.STANDING_FAILED and not service.gate.stage
-
-
-def may_be_restored(tables: ReadTables, service: Service) -> bool:
-    """Whether a second rollback may undo the rollback of the current version, as in Swarm.
-
-    An update in progress qualifies unless it has tried tasks, and none of them has passed the monitor time.
-    """
     standing = standing_of(tables, service)
-    if standing != Service.STANDING_UNPROVEN or not updates.is_under_way(service) or service.gate.stage:
-        return standing == Service.STANDING_PROVEN
-    tried = [task for task in tables.tasks.by("service", service.id) if not is_outdated(service, task, None)]
-    return not tried or any(task.proven for task in tried)
+    if service.gate.stage or is_job(service):
+        return False
+    if standing != Service.STANDING_PROVEN:
+        return standing == Service.STANDING_FAILED or Result.FAILED in _results(tables, service, now, strict=True)
+    if service.update_status.state or _has_run(tables, service):
+        return False
+    # No update judges a first version. It may crash until its database is up, so one task that has passed is enough.
+    results = _results(tables, service, now, strict=False)
+    return Result.FAILED in results and Result.PASSED not in results
+
+
+def may_be_restored(tables: ReadTables, service: Service, now: float) -> bool:
+    """Whether a second rollback may undo the rollback of the current version, as in Swarm."""
+    is_halted = service.gate.stage or (updates.is_paused(service) and not updates.is_rolling_back(service))
+    return not is_halted and not has_failed_in_replicas(tables, service, now)
+
+
+def _results(tables: ReadTables, service: Service, now: float, *, strict: bool) -> set[Result]:
+    """Return what the stored replicas of the current version have shown."""
+    period = updates.monitor_of(service.spec.update)
+    results = set()
+    for task in tasks_of(tables, service.id, REPLICAS):
+        if is_outdated(service, task, None):
+            continue
+        result = monitor(task, period, now, strict=strict).result
+        was_stopped_late = result is Result.UNKNOWN and (ran_for(task) or 0.0) > period
+        results.add(Result.PASSED if was_stopped_late or ended_as_expected(service, task) else result)
+    return results
 
 
 def _has_run(tables: ReadTables, service: Service) -> bool:

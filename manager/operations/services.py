@@ -1,6 +1,8 @@
 """Create, update, roll back and remove services, inside a transaction. No function changes the spec it is given."""
 
-from collections.abc import Hashable
+from collections.abc import Collection, Hashable
+
+from google.protobuf.duration_pb2 import Duration
 
 from flota.manager.access.fields import first_difference
 from flota.manager.access.image_rights import limit_images
@@ -29,6 +31,7 @@ from flota.manager.operations.rollback_targets import (
     is_first_run,
     is_proven,
     may_be_restored,
+    standing_of,
 )
 from flota.manager.operations.rollbacks import has_unsigned_target
 from flota.manager.operations.routes import check_routes_free
@@ -40,7 +43,7 @@ from flota.manager.orchestrator.rollout import gate_status
 from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Transaction, tasks_of
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
-from flota.specs.defaults import mode_of, with_defaults
+from flota.specs.defaults import MONITOR_SECONDS, UPDATE_CONFIGS, mode_of, omits_defaults, with_defaults
 from flota.specs.ownership import HOOK_SERVICE
 from flota.specs.rollout.canaries import comparison
 from flota.specs.rollout.slots import is_failed_job
@@ -78,6 +81,7 @@ def create_service(
     if (holder := tx.services.by_name(name)) is not None:
         raise AlreadyExists(f"service name {name!r} is taken by service {holder.id}")
     service = Service(id=id or op.new_id(), spec=with_defaults(asked), as_given=_storable(tx, as_given))
+    _note_explicit_monitors(tx, service, asked, () if has_passed else UPDATE_CONFIGS)
     _complete(tx, op, service.spec, None)
     _admit(tx, op, service, None)
     service.spec_version.index = op.next_version()
@@ -104,6 +108,7 @@ def update_service(
     goes_back: bool = False,
     has_run: bool = False,
     may_become_job: bool = False,
+    explicit_monitors: Collection[str] = (),
 ) -> Service:
     """Update a service's spec. Any update runs a failed job again.
 
@@ -130,6 +135,7 @@ def update_service(
     changed = Service()
     changed.CopyFrom(stored)
     changed.spec.CopyFrom(with_defaults(spec))
+    _note_explicit_monitors(tx, changed, spec, {*stored.explicit_monitors, *explicit_monitors})
     changed.spec.task.container.registry_auth = login_for(spec, stored.spec)
     _complete(tx, op, changed.spec, stored.spec)
     if changed.spec != stored.spec:
@@ -145,7 +151,7 @@ def update_service(
     )
     # Compare again, because pinning a signed image may have made the spec equal to the stored one.
     if changed.spec == stored.spec and not is_unsuccessful(stored):
-        if not as_given and not runs_again:
+        if not as_given and not runs_again and changed.explicit_monitors == stored.explicit_monitors:
             return stored
         if not update_status.is_under_way(stored):
             # Docker's client would take the result of the previous update for the result of this one.
@@ -180,6 +186,14 @@ def _storable(tx: Transaction, as_given: bytes) -> bytes:
     if len(as_given) > _LARGEST_AS_GIVEN:
         raise InvalidArgument.of("as_given", f"{len(as_given)} bytes", f"at most {_LARGEST_AS_GIVEN} are allowed")
     return as_given if features.supports(tx.cluster, features.SPEC_AS_GIVEN) else b""
+
+
+def _note_explicit_monitors(tx: Transaction, service: Service, asked: ServiceSpec, known: Collection[str]) -> None:
+    """Record the monitor times that equal the default but are the user's own, as those in `known` are."""
+    if features.supports(tx.cluster, features.EXPLICIT_MONITORS):
+        given = [name for name in UPDATE_CONFIGS if name in known or omits_defaults(asked)]
+        default = Duration(seconds=MONITOR_SECONDS)
+        service.explicit_monitors[:] = [name for name in given if getattr(asked, name).monitor == default]
 
 
 def _note_follower(tx: Transaction, op: Operation, service: Service, stored: Service | None) -> None:
@@ -286,7 +300,7 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
     if _keeps_rollback_target(tx, op, changed.spec, stored):
         scale_rollback_target(changed, stored)
     else:
-        _set_rollback_target(changed, None if has_failed_in_replicas(tx, stored) else stored)
+        _set_rollback_target(changed, None if has_failed_in_replicas(tx, stored, op.now()) else stored)
     if has_unsigned_target(tx, op, changed):
         _set_rollback_target(changed, None)
     changed.spec_version.index = op.next_version()
@@ -300,6 +314,7 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
 
 
 def _set_rollback_target(changed: Service, target: Service | None) -> None:
+    changed.ClearField("previous_standing")
     if target is None:
         changed.ClearField("previous_spec")
         changed.ClearField("previous_spec_version")
@@ -396,7 +411,11 @@ def _begin_rollback(tx: Transaction, op: Operation, changed: Service, stored: Se
     keep_scale(changed, stored)
     update_status.leave_gate(changed)
     # A second rollback must not return to a bad version. `rollback --to` still can.
-    _set_rollback_target(changed, stored if may_be_restored(tx, stored) else None)
+    _set_rollback_target(changed, stored if may_be_restored(tx, stored, op.now()) else None)
+    if features.supports(tx.cluster, features.VERSION_STANDING):
+        is_previous = changed.spec_version == stored.previous_spec_version
+        changed.standing = stored.previous_standing if is_previous else Service.STANDING_PROVEN
+        changed.previous_standing = standing_of(tx, stored)
     if is_job(changed):
         _begin_run(changed, op.now())
         return

@@ -1,9 +1,9 @@
 """The constraint enforcer: evicts tasks from nodes that no longer meet their constraints or resource reservations.
 
-When a node's labels, role or resources change, each of its tasks is checked against the task's own spec. A running task
-that no longer fits is marked (`Task.evicted`), and the orchestrator moves it using the service's update order and pace
-(relocation.py). A task that cannot be moved is shut down. Either way, the task becomes REJECTED once it has stopped. A
-task is also evicted if it reads a volume whose data has moved to another node.
+When a node's labels, role or resources change, each of its tasks is checked against the task's own spec. A running
+replica that no longer fits is marked (`Task.evicted`), and the orchestrator moves or stops it as in a drain. Other
+tasks are shut down. Either way, the task becomes REJECTED once it has stopped. A task is also evicted if it reads a
+volume whose data has moved to another node.
 
 Only active nodes are checked: a drained node is emptied anyway, and a paused node keeps its tasks. Based on SwarmKit's
 manager/orchestrator/constraintenforcer, which stops all tasks at once and uses the service's newest constraints.
@@ -23,10 +23,10 @@ from flota.manager.store import Event, ReadTables, Store
 from flota.manager.volumes.homes import read_elsewhere
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.constraints import node_fits
-from flota.specs.defaults import mode_of
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
+from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, TaskState
 
 # Tasks checked per iteration, which takes a few milliseconds.
@@ -91,12 +91,12 @@ def _can_move(task: Task) -> bool:
 
 
 def _evict(service: Service | None, task: Task, why: str, now: float) -> list[Group]:
-    moves = service is not None and mode_of(service.spec) == "replicated" and serves(task)
-    if moves and task.evicted == why:
+    # The orchestrator stops a running replica, once its service can spare it.
+    is_paced = service is not None and is_replica(task) and task.status.state == TaskState.TASK_STATE_RUNNING
+    if is_paced and task.evicted == why:
         return []
-    leaving = with_desired_state(
-        task, task.desired_state if moves else TaskState.TASK_STATE_SHUTDOWN, now, why, ENFORCER
-    )
+    desired = task.desired_state if is_paced else TaskState.TASK_STATE_SHUTDOWN
+    leaving = with_desired_state(task, desired, now, why, ENFORCER)
     leaving.evicted = leaving.status.error = why
     return [Group(task.node_id, update=[leaving])]
 

@@ -6,7 +6,7 @@ that, `retries` consecutive failures make the container unhealthy. That state is
 kept for users. The semantics follow Docker's daemon/health.go.
 
 Unlike in Docker, some starting tasks (`checks_early`) also get early checks between the scheduled ones, until the first
-success. Their failures do not count.
+success. Other tasks get one only after a minute without a check. The failures of early checks do not count.
 """
 
 import asyncio
@@ -30,6 +30,8 @@ _INTERVAL = _TIMEOUT = 30.0
 _START_INTERVAL = 5.0
 # The range in seconds of the pause between early checks. The pause grows with the container's age.
 _MIN_EARLY_PAUSE, _MAX_EARLY_PAUSE = 0.25, 5.0
+# The pause for other tasks. With a longer interval, their first check could come after the deadline of their deploy.
+_LONG_EARLY_PAUSE = 60.0
 _RETRIES = 3
 _SHELL = ("/bin/sh", "-c")
 # Limits on a check's output: characters in an error message, and bytes in a stored result.
@@ -140,9 +142,9 @@ class Health:
         self._time = asyncio.get_running_loop().time
         self._started = self._time()
 
-    async def until_healthy(self) -> None:
+    async def until_healthy(self, *, only_scheduled: bool = False) -> None:
         """Wait for the first success. Raises Unhealthy."""
-        while not await self._probe(starting=True):
+        while not await self._probe(starting=True, early=not only_scheduled and not self._check.start_interval):
             pass
 
     async def until_unhealthy(self) -> None:
@@ -158,12 +160,12 @@ class Health:
                 return
             self.found.failing_streak += 1
 
-    async def _probe(self, *, starting: bool) -> bool:
+    async def _probe(self, *, starting: bool, early: bool = False) -> bool:
         """Wait for the next check and run it; whether it succeeded. Raises Unhealthy after too many failures."""
         check, found = self._check, self.found
         forgiven = starting and self._time() - self._started < check.start_period
         due = self._time() + ((check.start_interval or _START_INTERVAL) if forgiven else check.interval)
-        if starting and check.tries_early and await self._succeeds_before(due):
+        if early and await self._succeeds_before(due):
             return True
         await asyncio.sleep(due - self._time())
         forgiven = starting and self._time() - self._started < check.start_period
@@ -181,7 +183,9 @@ class Health:
     async def _succeeds_before(self, due: float) -> bool:
         """Try the check repeatedly until the next scheduled one is `due`. Return whether a try succeeded."""
         while True:
-            pause = min(max((self._time() - self._started) / 8, _MIN_EARLY_PAUSE), _MAX_EARLY_PAUSE)
+            pause = _LONG_EARLY_PAUSE
+            if self._check.tries_early:
+                pause = min(max((self._time() - self._started) / 8, _MIN_EARLY_PAUSE), _MAX_EARLY_PAUSE)
             if self._time() + pause >= due:
                 return False
             await asyncio.sleep(pause)

@@ -78,7 +78,7 @@ class ReadinessMonitor:
         spared_until, is_reported = now() + self._spared_for(), False
         while True:
             try:
-                return await health.until_healthy()
+                return await health.until_healthy(only_scheduled=self._is_standalone)
             except Unhealthy as error:
                 if now() >= spared_until:
                     raise

@@ -89,4 +89,6 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
         from flota.client import route_hosts
 
         warnings += await route_hosts.host_warnings(session, spec.routes, found.spec.routes, route_hosts.look_up)
-    await change(session, found, UpdateServiceRequest(spec=spec), service, options, warnings)
+    monitors = [name for name in ("update", "rollback") if flags[f"{name}_monitor"]]
+    request = UpdateServiceRequest(spec=spec, explicit_monitors=monitors)
+    await change(session, found, request, service, options, warnings)

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import dataclass
+from typing import Literal
 
 from flota.specs.defaults import MONITOR_SECONDS, UPDATE_DEADLINE_SECONDS
 from flota.specs.rollout.updates import is_rolling_back, monitor_of
@@ -23,8 +24,7 @@ class Plan:
     # (start-first).
     monitor: float
     trial: float
-    # Whether a new task's crash counts until the update ends. Stored specs have the default monitor time written out,
-    # so only another value limits the time in which crashes count.
+    # Whether a new task's crash counts until the update ends, as it does unless the user gave a monitor time.
     strict: bool
     deadline: float
     action: "UpdateConfig.FailureAction.ValueType"
@@ -40,9 +40,8 @@ class Plan:
         """Return the service's update configuration, or its rollback configuration during a rollback."""
         rolling_back = is_rolling_back(service)
         spec = service.spec
-        config = spec.rollback if rolling_back else spec.update
-        if not (spec.HasField("rollback") if rolling_back else spec.HasField("update")):
-            config = UpdateConfig(parallelism=1)
+        name: Literal["update", "rollback"] = "rollback" if rolling_back else "update"
+        config = getattr(spec, name) if spec.HasField(name) else UpdateConfig(parallelism=1)
         delay = config.delay.ToNanoseconds() / 1e9
         monitor = monitor_of(config)
         deadline = UPDATE_DEADLINE_SECONDS + spec.task.container.healthcheck.start_period.ToNanoseconds() / 1e9
@@ -60,7 +59,7 @@ class Plan:
             # kept.
             monitor=monitor if monitor > delay or not monitor else delay + 1.0,
             trial=monitor,
-            strict=monitor == MONITOR_SECONDS,
+            strict=monitor == MONITOR_SECONDS and name not in service.explicit_monitors,
             deadline=deadline,
             action=action,
             ratio=config.max_failure_ratio,

@@ -97,6 +97,7 @@ def failed(
         # The previous spec may be from a time when the service was stopped.
         changed.spec.stopped = service.spec.stopped
         changed.spec_version.CopyFrom(service.previous_spec_version)
+        changed.standing = service.previous_standing
         changed.ClearField("previous_spec")
         changed.ClearField("previous_spec_version")
         leave_gate(changed)

@@ -1161,6 +1161,8 @@ class Service(_message.Message):
     RESTORED_FIELD_NUMBER: _builtins.int
     SLICE_ENDS_FIELD_NUMBER: _builtins.int
     STANDING_FIELD_NUMBER: _builtins.int
+    PREVIOUS_STANDING_FIELD_NUMBER: _builtins.int
+    EXPLICIT_MONITORS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     waits_for: _builtins.str
     """A human-readable description of what blocks the service's first tasks or its update; empty if nothing does."""
@@ -1174,6 +1176,8 @@ class Service(_message.Message):
     """What was known about the current version at the last change of the spec. Only a proven version becomes
     `previous_spec`. Feature level 7.
     """
+    previous_standing: Global___Service.Standing.ValueType
+    """The standing of `previous_spec`: UNPROVEN if a rollback has interrupted its update. Feature level 7."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1261,6 +1265,12 @@ class Service(_message.Message):
         service, or "" for all others. Empty unless the service uses such a template.
         """
 
+    @_builtins.property
+    def explicit_monitors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """"update" and "rollback", if the user gave a monitor time that equals the default. The spec cannot tell, because it
+        has its defaults written out. Feature level 7.
+        """
+
     def __init__(
         self,
         *,
@@ -1293,10 +1303,12 @@ class Service(_message.Message):
         restored: _builtins.bool = ...,
         slice_ends: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
         standing: Global___Service.Standing.ValueType = ...,
+        previous_standing: Global___Service.Standing.ValueType = ...,
+        explicit_monitors: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "schedule_status", b"schedule_status", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "schedule_status", b"schedule_status", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

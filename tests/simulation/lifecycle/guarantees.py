@@ -200,7 +200,11 @@ def rollbacks_avoid_failed_versions(record: Record) -> Violations:
             continue
         failures = (run for run in record.runs if run.image == claim.image and not run.behaviour.is_good)
         was_paused = any(other.update_state == "paused" for other in earlier)
-        if any(was_paused or run.failed < claim.start - _LATENCY for run in failures):
+        # A second rollback undoes the first, as in Swarm, if the version had not failed by then.
+        left = min(other.start for other in record.claims if all(other.start > old.start for old in earlier))
+        is_undo = record.claim_at(left).update_state.startswith("rollback")
+        known_until = (left if is_undo else claim.start) - _LATENCY
+        if any(was_paused or run.failed < known_until for run in failures):
             yield claim.start, f"a rollback leads to {claim.image}, which has failed"
 
 

@@ -23,6 +23,8 @@ HISTORIES = [
     "create quick --replicas=2; update crashes; stop; start; rollback",
     "create helper-first --replicas=3 --volume-per-slot; sleep 12; update helper-first; reboot n1 n2 n3",
     "create helper-first --replicas=3; power-off n1 20",
+    "create crashes; update quick; rollback",
+    "create crashes --on-failure=rollback; stop; start; update exits",
 ]
 
 

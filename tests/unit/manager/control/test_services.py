@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.scheduler.demand import BINPACK
 from flota.rpc.errors import (
     AlreadyExists,
@@ -510,3 +511,23 @@ async def test_a_rollbacks_failure_action_cannot_be_rollback(cluster: Cluster) -
 
     with refused(InvalidArgument, "invalid rollback failure action 'rollback': allowed are pause and contin…"):
         await create_service(cluster, "web", forever)
+
+
+async def test_a_monitor_time_of_five_seconds_is_explicit_only_if_the_user_gave_it(cluster: Cluster) -> None:
+    def five_seconds(spec: ServiceSpec) -> None:
+        spec.update.monitor.seconds = 5
+
+    service = await create_service(cluster, "web", five_seconds)
+    assert not Plan.of(service).strict
+
+    async def is_explicit_after(spec: ServiceSpec, **fields) -> bool:
+        request = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=spec, **fields)
+        service.CopyFrom((await cluster.control.UpdateService(request, None)).service)
+        return not Plan.of(service).strict
+
+    assert await is_explicit_after(service.spec)
+    assert not await is_explicit_after(service_spec("web"))
+    assert not await is_explicit_after(service.spec)
+    assert await is_explicit_after(service.spec, explicit_monitors=["update"])
+    assert not await is_explicit_after(service_spec("web"))
+    assert await is_explicit_after(service_spec("web", five_seconds))

@@ -3,6 +3,7 @@
 import pytest
 
 from flota.manager.orchestrator.disruption import JOB_TIMEOUT, waits_for
+from flota.manager.orchestrator.enforcer import evicted
 from flota.specs.rollout.drains import drain_of
 from flota.specs.rollout.status import evaluate
 from flota.v1.features import LEVEL
@@ -156,3 +157,16 @@ def test_a_drain_waits_for_a_running_job_up_to_a_limit(mode):
     tables.now = limit
     tables.decide()
     assert tables.get(job).desired_state == SHUTDOWN
+
+
+def test_an_eviction_waits_until_a_global_service_can_spare_the_task():
+    spec = web(**{"global": {}}, task={"placement": {"constraints": ["node.labels.disk!=hdd"]}})
+    tables = swarm(spec, None)
+    leaving, other = tables.task("n1"), add(tables, "n2", COMING_BACK["starting"])
+    [eviction] = evicted(tables.node("n1", disk="hdd"), tables, tables.now)
+    tables.tasks.put(*eviction.update)
+    tables.decide()
+    assert not is_being_replaced(tables, leaving)
+    tables.turn(other, RUNNING)
+    tables.decide()
+    assert is_being_replaced(tables, leaving)
